@@ -10,7 +10,6 @@ import itertools
 import time
 from typing import Any
 
-from ftray.cli.tool import ToolClient
 from ftray.cluster_utils import Cluster
 from ftray.perf import remote
 from ftray.perf.measures import Samples, init_arguments
@@ -25,6 +24,8 @@ HERE = "drained"
 
 def drain(system: Any) -> Samples:
     """Milliseconds until a node with 1 GB of primary copies has handed them on, while tasks run."""
+    from ftray.cli.tool import ToolClient  # not above: Ray's interpreter imports this module and lacks our dependencies
+
     with Cluster(heads=1, nodes=2, num_cpus=1, object_store_bytes=STORE_BYTES, fsync=False) as cluster:
         cluster.connect(**init_arguments(system.__name__, {}))
         make = system.remote(num_cpus=0, resources={HERE: 1}, max_retries=0)(remote.make_block)

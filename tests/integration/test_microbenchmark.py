@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from integration.harness import MARK, marked, wait_for_none, wait_until
+from integration.harness import MARK, ROOT, marked, wait_for_none, wait_until
 
 from ftray.perf.definitions import BENCHMARKS
 from ftray.perf.growth import GROWTH, Growth
@@ -36,6 +36,11 @@ def test_a_benchmark_is_measured(capfd: pytest.CaptureFixture[str]) -> None:
     (row,) = json.loads(capfd.readouterr().out)["benchmarks"]
     assert len(row["systems"]["ftray"]["samples"]) == 2
     assert row["systems"]["ftray"]["min"] > 0
+
+
+def test_benchmarks_can_be_imported_by_an_interpreter_without_our_dependencies() -> None:
+    """Ray's is one."""
+    subprocess.run([sys.executable, "-S", "-E", "-c", "import ftray.perf.child"], cwd=ROOT, check=True)
 
 
 def test_recovery_is_measured_by_real_kills() -> None:
