@@ -31,6 +31,7 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any
 
+from ftray.chaos import signals
 from ftray.exceptions import FtrayError
 from ftray.raylet import scratch, starting
 
@@ -69,6 +70,11 @@ class NodeProcess:
         return str(self.ready.get("node_id", ""))
 
     @property
+    def unique_id(self) -> str:
+        """Ray's name for what tells nodes apart."""
+        return self.node_id
+
+    @property
     def session_dir(self) -> str:
         return str(self.ready.get("session_dir", ""))
 
@@ -82,7 +88,13 @@ class NodeProcess:
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Sends a signal, and waits for the end. What does not end in time is killed."""
-        self._node.stop(signum, timeout_s)
+        if self.process.poll() is None:
+            signals.send(self.pid, signum)
+        self.wait(timeout_s)
+
+    def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Waits for the end of one that has been told to end. What does not end in time is killed."""
+        self._node.wait(timeout_s)
 
 
 class Cluster:
@@ -181,6 +193,16 @@ class Cluster:
         return self.head_node.session_dir
 
     @property
+    def worker_nodes(self) -> set[NodeProcess]:
+        """`nodes`, as Ray has them."""
+        return set(self.nodes)
+
+    @property
+    def gcs_address(self) -> str:
+        """`address`, by another name of Ray's."""
+        return self.address
+
+    @property
     def _heads_address(self) -> str:
         return ",".join(endpoint.removeprefix("tcp:") for endpoint in self.endpoints)
 
@@ -196,12 +218,15 @@ class Cluster:
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """`ftray.init` for this process, with this cluster's address. `shutdown` ends that session, too."""
+        return self._join(self.address, namespace, arguments)
+
+    def _join(self, address: str, namespace: str | None, arguments: Mapping[str, Any]) -> Any:
         import ftray
 
         former = {name: os.environ.get(name) for name in self.environ}
         os.environ.update(self.environ)
         try:
-            return ftray.init(address=self.address, namespace=namespace, **arguments)
+            return ftray.init(address=address, namespace=namespace, **arguments)
         finally:
             for name, value in former.items():
                 if value is None:
@@ -241,7 +266,10 @@ class Cluster:
 
     def remove_node(self, node: NodeProcess, signum: int = signal.SIGTERM, allow_graceful: bool = True) -> None:
         """Ends a node, by SIGKILL unless `allow_graceful`. Raises ValueError if the cluster does not have it."""
-        if not allow_graceful or signum is False:  # by position, as Ray has it
+        if isinstance(signum, bool):  # by position, as Ray has it
+            allow_graceful = signum
+            signum = signal.SIGTERM
+        if not allow_graceful:
             signum = signal.SIGKILL
         if node in self.heads:
             self.stop_head(self.heads.index(node), signum)

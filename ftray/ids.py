@@ -87,6 +87,11 @@ def group_of_resource(name: str) -> bytes | None:
         return None
 
 
+def plain_resource(name: str) -> str:
+    """What a resource is called outside of placement groups."""
+    return name.rpartition("_group_")[0] if group_of_resource(name) else name
+
+
 def group_among(resources: Iterable[str]) -> bytes | None:
     """The placement group in which something runs that asks for these."""
     for name in resources:

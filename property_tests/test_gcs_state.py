@@ -86,7 +86,7 @@ class Twin:
                 return True
             if actor.state is ActorState.DEAD:
                 continue
-            if actor.owner is not None and (actor.owner in self.gone or not self._alive(actor.owner_node)):
+            if actor.owner is not None and not self._alive(actor.owner_node):
                 self._end(actor)
                 return True
             if actor.placed() and not self._alive(actor.node):
@@ -94,6 +94,9 @@ class Twin:
                     self._next(actor, ActorState.PENDING)
                 else:
                     self._fail(actor)
+                return True
+            if actor.owner in self.gone:
+                self._end(actor)
                 return True
         return False
 
@@ -276,12 +279,16 @@ class Twin:
         known, actor = self.actors.get(m.actor_id), self._at(m.actor_id, m.incarnation)
         if actor is None or not actor.placed() or (known and known.left and known.left[0] == m.incarnation):
             return self.ActorDied(c.ActorDied(m.actor_id, m.incarnation, CAUSE))
+        worker = actor.worker if actor.state is ActorState.ALIVE else b"nobody"
         if actor.owner is None or actor.max_restarts < 0 or actor.restarts < actor.max_restarts:
-            if actor.state is ActorState.ALIVE:
-                self.gone.add(actor.worker)
             self._next(actor, ActorState.RESTARTING)
         else:
             self._end(actor, may_run=False)
+        self.gone.discard(worker)  # it may have an heir
+        for owned in self.actors.values():
+            ends = owned.name or not self.jobs[owned.job][2]
+            if owned.owner == worker and ends and owned.state is not ActorState.DEAD:
+                self._end(owned)
         return True
 
     def ActorUnplaced(self, m: c.ActorUnplaced) -> bool:

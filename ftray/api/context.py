@@ -14,6 +14,7 @@ from ftray.api.actor import current_actor as current_actor_of
 from ftray.api.entry import get_core, running_core
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete
+from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource, plain_resource
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
@@ -52,6 +53,7 @@ class RuntimeContext:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._context = core.context()
+        self._place = core.place()
 
     def get_job_id(self) -> str:
         return self._core.job_id.hex()
@@ -104,6 +106,20 @@ class RuntimeContext:
         """
         return current_actor_of(self._core)
 
+    def get_placement_group_id(self) -> str | None:
+        """That of the placement group in which the task or actor runs; None outside of any."""
+        return self._place[:GROUP_ID_BYTES].hex() or None
+
+    @property
+    def current_placement_group_id(self) -> Id:
+        """Nil outside of any."""
+        return Id(self.get_placement_group_id() or "")
+
+    @property
+    def should_capture_child_tasks_in_placement_group(self) -> bool:
+        """Whether what it submits runs in its placement group too."""
+        return len(self._place) > GROUP_ID_BYTES
+
     def get_assigned_resources(self) -> dict[str, float]:
         """What this worker has of its node for the task or actor that it runs; the CPUs of a task also while it waits
         in `get` and has lent them. Raises RuntimeError in a driver, FtrayError when the node does not answer."""
@@ -113,7 +129,8 @@ class RuntimeContext:
         worker_id, actor_id = core.worker_id.hex(), core.executor.actor_id.hex()
         for lease in ask_raylet("node")["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
-                return {name: float(amount) for name, amount in lease["resources"].items()}
+                held, places = lease["resources"].items(), group_resource(BUNDLE, b"")
+                return {plain_resource(name): float(amount) for name, amount in held if not name.startswith(places)}
         return {}
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:

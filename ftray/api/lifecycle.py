@@ -207,6 +207,8 @@ def _begin(
     if not _registered_at_fork:
         _registered_at_fork = True
         os.register_at_fork(after_in_child=_in_child)
+    if os.environ.get("FTRAY_FORCED_ADDRESS"):
+        address, new_node = os.environ["FTRAY_FORCED_ADDRESS"], {}
     if address is None:
         address = os.environ.get("FTRAY_ADDRESS") or None
     if address in (None, "local"):

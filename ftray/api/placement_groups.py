@@ -16,6 +16,7 @@ from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import rules_of_selector
 from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemoved
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
+from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
 from ftray.ids import GROUP_ID_BYTES, PUT_INDEX
 from ftray.scheduling.resources import ResourceSet
@@ -31,8 +32,8 @@ STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
 
 class PlacementGroup:
-    """A handle of a placement group, to hand to others. The group lives as long as its maker, or until it is removed,
-    whoever has handles."""
+    """A handle of a placement group, to hand to others. The group lives as long as its program, or until it is
+    removed, whoever has handles."""
 
     def __init__(self, id: bytes, bundles: Sequence[Mapping[str, float]] | None = None) -> None:
         self._id = id
@@ -79,23 +80,20 @@ class PlacementGroup:
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
         value = serialize(self, "placement group").to_bytes()
 
-        def told(record: GroupRecord | None) -> bool:
+        def told(there: bool) -> None:
             entry = core.entries.get(object_id)
             if entry is None:
-                return True
-            if record is None or record.state not in (GroupState.CREATED, GroupState.REMOVED):
-                return False
-            if record.state is GroupState.CREATED:
+                return
+            if there:
                 core.objects.resolve(object_id, entry, INLINE, value)
             else:
                 error = TaskPlacementGroupRemoved(f"placement group {self._id.hex()} was removed before it was ready")
                 core.objects.resolve(object_id, entry, FAILED, error)
-            return True
 
         with core.lock:
             core.drain()
             core.table.add_owned(object_id)
-            core.groups.follow(self._id, told)
+            core.groups.when_settled(self._id, told)
             core.settle()
         return ObjectRef(object_id, core)
 
@@ -132,7 +130,7 @@ def placement_group(
     """Reserves all of these bundles of resources, or none; returns at once, see `PlacementGroup.ready`.
 
     `strategy`: "PACK" on few nodes, "SPREAD" over many, "STRICT_PACK" on one, "STRICT_SPREAD" each on another one.
-    `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` it outlives its maker.
+    `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` it outlives its program.
     Raises TypeError and ValueError for what could never be, and when the name is taken.
     """
     specs = _checked(bundles)
@@ -207,9 +205,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
 
 
 def _row(record: GroupRecord) -> dict[str, Any]:
-    waits = record.state not in (GroupState.CREATED, GroupState.REMOVED)
     state = record.state.name if record.state in _SHOWN else "PENDING"
-    cause = record.cause.reason if record.cause is not None else ""
     return {
         "placement_group_id": record.group_id.hex(),
         "name": record.name,
@@ -217,7 +213,7 @@ def _row(record: GroupRecord) -> dict[str, Any]:
         "bundles_to_node_id": {index: bundle.node_id.hex() for index, bundle in enumerate(record.bundles)},
         "strategy": record.strategy.name,
         "state": state,
-        "reason": (record.missing or cause) if waits or record.state is GroupState.REMOVED else "",
+        "reason": reason_of(record),
         "stats": {"scheduling_attempt": record.attempt + 1},
     }
 

@@ -96,6 +96,7 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
     wanted = {name: amount for name, amount in needs.items() if name not in asked}
     for name, amount in (*asked.items(), (BUNDLE, PLACE)):
         wanted[group_resource(name, group.binary(), number)] = amount
+        wanted[group_resource(name, group.binary())] = amount  # what it has is not free for who asks for any bundle
     captures = CAPTURES if strategy.placement_group_capture_child_tasks else b""
     return Placing(wanted, group=group.binary() + captures)
 

@@ -145,7 +145,7 @@ class RemoteFunction(Runs[F]):
             self._class.spread, self._class.where = placing.spread, placing.where
             if placing.group and not self._class.group:
                 self._class.group = placing.group[:GROUP_ID_BYTES]
-                core.groups.follow(self._class.group)
+                core.groups.use(self._class)
         self._core = core
 
     @remote_attribute

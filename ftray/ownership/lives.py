@@ -114,8 +114,18 @@ class Lives:
         self._judge(worker_id, doubt)
 
     def found(self, worker_id: bytes) -> None:
-        """There is a connection to the process: it lives."""
-        self._doubts.pop(worker_id, None)
+        """There is a connection to the process: it lives. Who has lost another one need not wait for its node's word,
+        which would find no doubt any more."""
+        doubt = self._doubts.pop(worker_id, None)
+        if doubt is not None and doubt.word is None:
+            self.effects.append(TryAgain(worker_id))
+
+    def moved(self, worker_id: bytes, endpoint: str) -> None:
+        """Its heir is there. The node that was asked about it may have ended without an answer."""
+        doubt = self._doubts.get(worker_id)
+        if doubt is not None and doubt.endpoint != endpoint:
+            doubt.endpoint, doubt.refusals = endpoint, 0
+            self.effects.append(AskNode(worker_id, endpoint))
 
     def doubted(self, there: Callable[[str], bool]) -> set[bytes]:
         """Of those whose lives are in doubt, the ones that listened at such an endpoint."""

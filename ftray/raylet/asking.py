@@ -48,8 +48,8 @@ class Asking:
         self._reactor = reactor
         self._questions: dict[int, _Question] = {}
         self._next = 0
-        self.left_events: deque[dict[str, Any]] = deque(maxlen=LEFT_EVENTS_MAX)
-        """What workers that have left remembered of their tasks."""
+        self.left_events: deque[str] = deque(maxlen=LEFT_EVENTS_MAX)
+        """What workers that have left remembered of their tasks, as JSON: as dicts they take far more room."""
         self.lives: deque[tuple[float, int, str, str]] = deque(maxlen=LIVES_MAX)
         """(seconds since the epoch, process id, "ended", what it ran) of processes that are gone."""
 
@@ -79,7 +79,7 @@ class Asking:
         if message.request == 0:
             for row in json.loads(bytes(payload)).get("events", ()):
                 row["pid"] = client.pid
-                self.left_events.append(row)
+                self.left_events.append(json.dumps(row, separators=(",", ":")))
             return
         question = self._questions.get(message.request)
         if question is None or question.waiting.pop(client.worker_id, None) is None:

@@ -9,6 +9,7 @@ Rules
 - Nodes report what is free there when it changes, and with each `LOAD_PERIOD_MS` as a sign of life.
 - A link that breaks is no death: it is made anew, and then both sides say all that the other one must know. Who is dead
   is said by the control service alone. Then every driver and worker here is told (`NodeGone`).
+- What can't be said anew, since nothing is left of it here (an object was freed), is kept for a while (`tell`).
 
 Rejected: a link from each owner to each node (thousands, where a few do; an owner's death would be seen by many, one
 after the other); loads by way of the leader (a hop more, and nothing while there is none).
@@ -53,11 +54,14 @@ from ftray.wire.node_messages import (
     ClientGone,
     ClientSays,
     ClientTold,
+    CopiesFreed,
+    DropCopies,
     FindObjects,
     LeasesOver,
     NodeGone,
     NodeHello,
     NodeLoad,
+    Numbered,
     ObjectsFound,
     ObjectsTaken,
     OwnerHere,
@@ -65,6 +69,7 @@ from ftray.wire.node_messages import (
 )
 from ftray.wire.places import place_of
 from ftray.wire.reactor import Link
+from ftray.wire.recent import Recent
 from ftray.wire.store_messages import ObjectsPrefetched, Whereabouts
 
 if TYPE_CHECKING:
@@ -86,7 +91,7 @@ FIND_MS = 2_000.0
 class Other:
     """Another node that lives."""
 
-    __slots__ = ("address", "doubts", "heard_ms", "link", "node_id", "tries")
+    __slots__ = ("address", "causes", "doubts", "heard_ms", "link", "node_id", "recent", "tries")
 
     def __init__(self, node_id: bytes, address: str) -> None:
         self.node_id = node_id
@@ -97,6 +102,9 @@ class Other:
         self.heard_ms = 0.0
         self.doubts: dict[tuple[bytes, bytes], str] = {}
         """(client here, process there) -> its endpoint: who has asked whether that lives."""
+        self.causes: dict[tuple[bytes, int], AskDeathCause] = {}
+        """By client here and request, what it has not answered."""
+        self.recent = Recent()
 
 
 class Cluster:
@@ -152,6 +160,8 @@ class Cluster:
                 other = self.others[node_id] = Other(node_id, record.endpoint)
                 self.dead.pop(node_id, None)
                 self.dividing.view.label(node_id, record.labels)
+                self.dividing.view.report(node_id, record.resources, {})
+                self.dividing.lost(node_id, dead=False)  # until its link is open
                 self.dividing.report_own()
                 self._dial(other)
                 if len(self.others) == 1:
@@ -175,6 +185,8 @@ class Cluster:
             link, other.link = other.link, None
             link.close("the node is dead")
         self.dividing.lost(node_id, dead=True)
+        self._causes_unknown(other)
+        self._free_in_place_of(other)
         for client in self.raylet.clients.by_id.values():
             client.link.send(NodeGone(node_id, why, self.raylet.heirs.endpoints))
         for told in self.on_death:
@@ -182,7 +194,30 @@ class Cluster:
         for search in list(self._searches.values()):
             search.answered(node_id, ())
 
+    def _free_in_place_of(self, dead: Other) -> None:
+        """It may not have passed on to those who have copies that objects were freed."""
+        told = (decode(each.header) for each in dead.recent)
+        freed = (each for each in told if isinstance(each, CopiesFreed) and each.attempt < 0)
+        self.drop_copies([object_id for each in freed for object_id in each.object_ids])
+
+    def drop_copies(self, object_ids: list[bytes]) -> None:
+        """These were freed, and nobody knows who has copies."""
+        if object_ids:
+            self.raylet.store.drop_copies(object_ids)
+            for node_id in self.others:
+                self.tell(node_id, DropCopies(tuple(object_ids)))
+
     # --- links -------------------------------------------------------------------------------------------------------
+
+    def tell(self, node_id: bytes, message: Message) -> None:
+        """Says something that arrives once, whatever becomes of links, unless that node dies."""
+        other = self.others.get(node_id)
+        if other is not None:
+            self._requests += 1
+            numbered = Numbered(self._requests, encode(message))
+            other.recent.add(numbered, self.raylet.reactor.now_ms())
+            if other.link is not None:
+                other.link.send(numbered)
 
     def _dial(self, other: Other) -> None:
         if self.others.get(other.node_id) is other and not self.raylet.stopping:
@@ -203,12 +238,17 @@ class Cluster:
         """Both sides may have forgotten, or missed, anything: all is said anew."""
         other: Other = link.tag
         node_id = other.node_id
+        if self.others.get(node_id) is not other:
+            link.close("the node is dead")
+            return
         other.link, other.tries = link, 0
         other.heard_ms = self.raylet.reactor.now_ms()
         coming = dict.fromkeys(self.raylet.heirs.coming(), ())
-        link.send(NodeHello(self.node_id, {**coming, **self.dividing.leases_at(node_id)}))
+        link.send(NodeHello(self.node_id, {**coming, **self.dividing.leases_at(node_id)}, node_id))
         for worker_id, endpoint in self.raylet.heirs.here().items():
             link.send(OwnerHere(worker_id, endpoint))
+        for message in other.recent.again(other.heard_ms):
+            link.send(message)
         self.dividing.linked(node_id)
         self.raylet.prefetches.linked(node_id)
         for (asker, worker_id), endpoint in other.doubts.items():
@@ -222,6 +262,7 @@ class Cluster:
             other.link = None
             self.dividing.lost(other.node_id, dead=False)
             self.raylet.draining.link_lost(other.node_id)
+            self._causes_unknown(other)
         self.raylet.reactor.call_later(pause_ms(1), partial(self._dial, other))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
@@ -254,7 +295,12 @@ class Cluster:
             return
         late_ms = raylet.reactor.now_ms() - raylet.config.node_late_ms
         for other in self.others.values():
-            if other.link is not None and other.heard_ms < late_ms and self.dividing.view.silence(other.node_id):
+            if other.link is None:
+                if other.heard_ms < raylet.reactor.now_ms() - raylet.config.heartbeat_timeout_ms:
+                    self.dividing.give_up(other.node_id)
+                continue
+            other.recent.forget(other.heard_ms - raylet.config.heartbeat_timeout_ms)
+            if other.heard_ms < late_ms and self.dividing.view.silence(other.node_id):
                 log.warning("node %s is silent: it gets no new work until it is heard again", short(other.node_id))
                 self.dividing.soon()
         raylet.reactor.call_later(LOAD_PERIOD_MS / 2, self._look)
@@ -288,6 +334,8 @@ class Cluster:
             host = other.address.rpartition(":")[0]
             if host != self.raylet.info.address.rpartition(":")[0]:
                 message.host = host.removeprefix("tcp:")
+        elif isinstance(message, DeathCauseKnown):
+            other.causes.pop((told.worker_id, message.request), None)
         elif isinstance(message, LifeKnown) and message.word != Word.HERE:
             other.doubts.pop((told.worker_id, message.worker_id), None)
         client.link.send(message, payload)
@@ -298,12 +346,25 @@ class Cluster:
         other = self.others.get(node_id) if node_id is not None else None
         if node_id is None:
             here(client, message)
+        elif not isinstance(message, AskDeathCause):
+            self.tell(node_id, ClientSays(client.worker_id, client.job_id, encode(message)))
         elif other is not None and other.link is not None:
+            other.causes[client.worker_id, message.request] = message
             self.pass_on(other, client, message)
-        elif isinstance(message, AskDeathCause):
-            why = self.dead.get(node_id, "its node can't be reached")
-            cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
-            client.link.send(DeathCauseKnown(message.request, asdict(cause)))
+        else:
+            self._cause_unknown(node_id, client, message)
+
+    def _causes_unknown(self, other: Other) -> None:
+        """It will not answer what it was asked: tasks wait for that before they fail."""
+        while other.causes:
+            (worker_id, _), message = other.causes.popitem()
+            if worker_id in self.raylet.clients.by_id:
+                self._cause_unknown(other.node_id, self.raylet.clients.by_id[worker_id], message)
+
+    def _cause_unknown(self, node_id: bytes, client: Client, message: AskDeathCause) -> None:
+        why = self.dead.get(node_id, "its node can't be reached")
+        cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
+        client.link.send(DeathCauseKnown(message.request, asdict(cause)))
 
     def _ask_life(self, client: Client, message: AskLife) -> None:
         message.endpoint = self.raylet.heirs.endpoints.get(message.worker_id, message.endpoint)

@@ -7,6 +7,7 @@ Rules
 - What is free elsewhere is known from the nodes' own reports.
 - Nodes hear first that fewer are wanted, and then what is given back: what was given back while it was wanted would be
   granted anew.
+- Tasks on a node that lives and is long out of reach run again elsewhere, if they may and can. The others wait.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, Key, Level
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.messages import LeaseDemand, LeaseGranted, LeaseInfeasible, ReturnLeases
-from ftray.wire.node_messages import NodeLoad
+from ftray.wire.node_messages import LeaseCutOff, NodeLoad
 from ftray.wire.store_messages import Whereabouts
 
 if TYPE_CHECKING:
@@ -38,6 +39,11 @@ class Dividing:
         self._demands = Demands(self.view, raylet.leases.scheduler.held)
         self._said: dict[Key, LeaseDemand] = {}
         """What clients have said of each class, with all that they say only once."""
+        self._own_changed = False
+        """The view is told when it is next needed: with many placement groups there is much to tell."""
+        self._given_up: dict[bytes, list[tuple[bytes, int]]] = {}
+        """By node out of reach, client and lease. It is still told of them as held, so that it kills their workers when
+        it is asked to, and does not take them for idle."""
         self._due = False
 
     # --- what clients here say ---------------------------------------------------------------------------------------
@@ -98,18 +104,29 @@ class Dividing:
         """A node can be reached (again): it hears all that is wanted of it."""
         for level in self._demands.linked(node_id):
             self._say(level)
+        self._given_up.pop(node_id, None)
 
     def leases_at(self, node_id: bytes) -> dict[bytes, tuple[int, ...]]:
         """The leases there that each client of this node has."""
         leases: dict[bytes, list[int]] = {worker_id: [] for worker_id in self.raylet.clients.by_id}
-        for worker_id, lease_id in self._demands.leases_at(node_id):
-            leases[worker_id].append(lease_id)
+        for worker_id, lease_id in (*self._demands.leases_at(node_id), *self._given_up.get(node_id, ())):
+            leases.get(worker_id, []).append(lease_id)
         return {worker_id: tuple(ids) for worker_id, ids in leases.items()}
 
     def lost(self, node_id: bytes, dead: bool) -> None:
         """The link to a node has ended, or the node has."""
         self._demands.forget_node(node_id, dead=dead)
+        if dead:
+            self._given_up.pop(node_id, None)
         self.soon()
+
+    def give_up(self, node_id: bytes) -> None:
+        """A node has been out of reach for long."""
+        for key, lease_id in self._demands.replaceable_at(node_id):
+            if self._said[key].retriable:
+                self._given_up.setdefault(node_id, []).append((key[0], lease_id))
+                self.raylet.clients.by_id[key[0]].link.send(LeaseCutOff(lease_id))
+                self.ended((lease_id,))
 
     def granted(self, node_id: bytes, client: Client, message: LeaseGranted) -> bool:
         """Whether the lease is wanted."""
@@ -139,18 +156,22 @@ class Dividing:
     def settled(self) -> None:
         """The leases of this node have been looked at: what is free may have changed."""
         if self.cluster.others:
-            self.report_own()
+            self._own_changed = True
             if self._demands.unmet:
                 self.soon()
 
     def report_own(self) -> None:
+        self._own_changed = False
         scheduler = self.raylet.leases.scheduler
         self.view.label(self.raylet.node_id, self.raylet.info.labels)
         self.view.report(self.raylet.node_id, scheduler.total, scheduler.available, self.raylet.store.used_share)
 
     def missing(self, resources: Mapping[str, float]) -> str:
         """Why no node of the cluster could ever run this, or ''."""
-        return self.view.missing(ResourceSet.of(resources)) if self.cluster.others else ""
+        if not self.cluster.others:
+            return ""
+        self.report_own()
+        return self.view.missing(ResourceSet.of(resources))
 
     # --- dividing ----------------------------------------------------------------------------------------------------
 
@@ -168,6 +189,8 @@ class Dividing:
     def _divide(self, arguments: Mapping[bytes, Whereabouts] = NOTHING) -> None:
         """Tells the nodes what is wanted of them. `arguments` are for the one that is to run the next task; if several
         may, the one that does fetches them itself."""
+        if self._own_changed:
+            self.report_own()
         levels = self._demands.divide()
         for level in levels:
             self._say(level, arguments if len(levels) == 1 else NOTHING)

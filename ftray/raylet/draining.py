@@ -87,8 +87,13 @@ class Draining:
 
     @property
     def on(self) -> bool:
-        """Nothing new begins here."""
+        """Nothing new begins here, but for what workers here submit that no other node can run: they wait for it."""
         return self._drain is not None
+
+    @property
+    def late(self) -> bool:
+        """The time for tasks is over: nothing at all begins here."""
+        return self._drain is not None and self.raylet.reactor.now_ms() >= self._drain.tasks_ms
 
     def is_needed(self) -> bool:
         """Whether anybody would lose anything with this node who does not end with it."""
@@ -122,6 +127,7 @@ class Draining:
                 self.reason, self._programs = reason, programs
                 self._drain = d.Drain(now_ms, now_ms + tasks_ms, now_ms + limit_ms)
                 self.raylet.cluster.dividing.leaves(self.raylet.node_id)
+                self.raylet.leases.serve_own_workers_only()
                 self._look()
                 told("")
             else:
@@ -155,7 +161,7 @@ class Draining:
         """Jobs that end with this node."""
         tasks = [lease.lease_id for lease in raylet.leases.given.values() if lease.job_id not in ending]
         actors: dict[Hashable, bool] = {
-            actor.token: actor.restartable or not actor.owner
+            actor.token: actor.restartable or not actor.owner or not actor.worker_id
             for actor in raylet.actors.hosted.values()
             if actor.job_id not in ending or not actor.owner
         }
@@ -190,10 +196,15 @@ class Draining:
             case d.Send(node_id, object_ids):
                 self._send(node_id, object_ids, here)
             case d.HandOver(worker_id):
-                if worker_id in raylet.clients.by_id:
-                    raylet.clients.by_id[worker_id].link.send(ExitWorker(why, moves=True))
+                self.hand_over(worker_id)
             case d.Finish(lost):
                 self._finish(lost)
+
+    def hand_over(self, worker_id: bytes) -> None:
+        """A worker is to leave what it owns to an heir elsewhere."""
+        client = self.raylet.clients.by_id.get(worker_id)
+        if client is not None:
+            client.link.send(ExitWorker(f"its node is drained ({self.reason})", moves=True))
 
     def _ask_back(self, lease_id: int, why: str) -> None:
         lease = self.raylet.leases.given[lease_id]

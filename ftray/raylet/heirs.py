@@ -76,7 +76,8 @@ class Heirs:
     # --- a process of this node ends ---------------------------------------------------------------------------------
 
     def left(self, client: Client, message: Bequeath, payload: bytes) -> None:
-        """A driver or worker is about to end."""
+        """A driver or worker is about to end. It may be an heir itself."""
+        self._here.discard(client.worker_id)
         job = self.raylet.clients.jobs.get(client.job_id)
         over = client.driver or (job is not None and job.ended)
         self._wills[client.worker_id] = _Will(
@@ -206,6 +207,8 @@ class Heirs:
                 other.link.send(OwnerHere(worker_id, client.endpoint))
         if will.asker:
             raylet.gcs.command(OwnerMoved(worker_id, raylet.node_id), partial(self._moved, worker_id, will.asker))
+        if raylet.draining.on:  # since it was asked for
+            raylet.draining.hand_over(worker_id)
 
     def _moved(self, worker_id: bytes, asker: bytes, result: Result) -> None:
         def known() -> None:
@@ -230,6 +233,8 @@ class Heirs:
 
     def is_at(self, node_id: bytes, message: OwnerHere) -> None:
         """A node says that an heir is there."""
+        if self._away.get(message.worker_id, node_id) != node_id:  # the one that was asked has handed it on
+            self.hosted(OwnerHosted(message.worker_id))
         self.endpoints[message.worker_id] = message.endpoint
         self.raylet.store.owner_at(message.worker_id, node_id)
         self.raylet.vouching.goes_on(message.worker_id, message.endpoint)

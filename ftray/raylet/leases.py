@@ -119,8 +119,9 @@ class Leases:
             client.once.discard(class_id)
         if (message.environment or client.environments) and not self.raylet.setups.admit(client, message):
             return
+        want = 0 if self.raylet.draining.on and not self._works_here(client.worker_id) else message.want
         try:
-            self.scheduler.set_demand(client.worker_id, class_id, message.want, message.resources, client.job_id)
+            self.scheduler.set_demand(client.worker_id, class_id, want, message.resources, client.job_id)
         except DemandError as error:
             log.warning("client %s: %s", short(client.worker_id), error)
             client.link.send(LeaseInfeasible(class_id, str(error)))
@@ -130,6 +131,15 @@ class Leases:
             if client.environments:
                 self.raylet.setups.nobody_waits(client, class_id)
         self.settle_soon()
+
+    def serve_own_workers_only(self) -> None:
+        """The node is drained."""
+        for row in self.scheduler.demands():
+            if row.token is None and not self._works_here(row.client):
+                self.scheduler.set_demand(row.client, row.class_id, 0)
+
+    def _works_here(self, client_id: bytes) -> bool:
+        return client_id in self.pool.workers
 
     def returned(self, client: Client, lease_ids: tuple[int, ...]) -> None:
         """A client needs these leases no more."""
@@ -333,7 +343,7 @@ class Leases:
             raylet.groups.settled()
         now_ms = self._now()
         pool, scheduler = self.pool, self.scheduler
-        grants_max = UNSERVED_MAX - pool.requests if not raylet.draining.on else 0
+        grants_max = UNSERVED_MAX - pool.requests if not raylet.draining.late else 0
         for grant in scheduler.dispatch(now_ms, grants_max):
             if isinstance(grant, Grant):
                 owner = raylet.clients.owner(grant.client)
@@ -445,7 +455,7 @@ class Leases:
 
     def _fork(self, now_ms: float) -> None:
         processes = self.raylet.processes
-        if not processes.forker.running or self.raylet.draining.on:
+        if not processes.forker.running or (self.raylet.draining.on and not self.pool.requests):
             return  # the template's end and its return are told
         for _ in range(self.pool.forks(now_ms)):
             worker_id = self.raylet.reactor.draw(WORKER_ID_BYTES)

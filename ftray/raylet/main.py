@@ -131,7 +131,7 @@ def run() -> int:
     try:
         set_descriptor_limit()
         spec = parse_spec(read_spec(0))
-        run_hooks(spec)
+        run_hooks(spec.hooks)
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         say({"ok": False, "error": explained(error) if isinstance(error, OSError) else str(error)})

@@ -338,6 +338,7 @@ class Node:
         it joins as one that has just been started."""
         log.warning("this node is fenced: %s; it begins anew", reason)
         for client in list(self.raylet.clients.by_id.values()):
+            self.raylet.processes.kill(client.worker_id, f"its node was fenced: {reason}")
             self.reactor.drop(client.link, f"the node was fenced: {reason}")
         self.raylet.visitors.fenced("the node was declared dead")
         self.raylet.groups.fenced("the node was declared dead")

@@ -18,12 +18,15 @@ from ftray.gcs.state.commands import BundlesCommitted, BundlesPrepared
 from ftray.gcs.state.tables import Code, Result
 from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Said
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, GroupMessage, PrepareBundles, ReturnBundles
+from ftray.wire.messages import LeaseReclaim
 
 if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
 
 REPEAT_MS = 500.0
 """After it a command is repeated that could not be made durable."""
+RETURN_MS = 200.0
+"""A lease in a bundle that is gone has so long to be given back, before its worker is killed."""
 
 
 class PlacementGroups:
@@ -103,10 +106,20 @@ class PlacementGroups:
     def _end_lease(self, lease_id: int, reason: str) -> None:
         leases = self.raylet.leases
         lease = leases.given.get(lease_id)
-        if lease is not None:
-            leases.end(lease, reason)
-        else:
+        if lease is None:
             self.raylet.actors.end_lease(lease_id, reason)
+            return
+
+        def end() -> None:
+            if leases.given.get(lease_id) is lease:
+                leases.end(lease, reason)
+
+        holder = self.raylet.clients.link_of(lease.client_id)
+        if holder is None or not lease.worker_id:
+            end()
+        else:  # it may run nothing any more, and its worker own what its tasks have returned
+            holder.send(LeaseReclaim(lease_id))
+            self.raylet.reactor.call_later(RETURN_MS, end)
 
     def _tell(self, said: Said) -> None:
         self.raylet.gcs.command(said, partial(self._told, said))

@@ -58,6 +58,7 @@ from ftray.wire.store_messages import (
     IN_FILE,
     ObjectsPrefetched,
     PrefetchObjects,
+    SpareCopies,
     Whereabouts,
 )
 
@@ -213,6 +214,12 @@ class Pulls:
         if not self._wait(_Request(client, done), message.objects, AHEAD):
             done({})
 
+    def spare(self, client: Client, message: SpareCopies) -> None:
+        """An owner here wants copies of its objects, for which nothing is to go to the disk."""
+        share = self.raylet.config.spill_threshold_percent / 100 - self.store.used_share
+        if sum(place.size for place in message.objects.values()) <= share * self.store.arena.size_bytes:
+            self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)
+
     def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
         """Has fetched what is not here. False if all is."""
         request.missing = {object_id for object_id in wanted if not self.store.has(object_id)}
@@ -230,7 +237,7 @@ class Pulls:
         and why it could not be had."""
 
         def taken(object_id: bytes, lost: dict[bytes, str]) -> None:
-            why = lost.get(object_id, "")
+            why = lost.get(object_id, "that node is drained too" if self.raylet.draining.on else "")
             done(object_id, why if why or self.store.promote(object_id) else "it was freed")
 
         for object_id, place in objects.items():
@@ -278,15 +285,15 @@ class Pulls:
         for position, node_id in message.nodes.items():
             for each in others if node_id == EVERYWHERE else (node_id,):
                 by_node.setdefault(each, []).append(message.object_ids[position])
+        self.raylet.cluster.drop_copies([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
         self._tell_freed(client.worker_id, by_node, message.object_ids)
 
     def _free_run(self, owner: bytes, message: FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
-            other = self.raylet.cluster.others.get(message.nodes.get(position, b""))
             if position not in message.nodes:
                 self.store.free(owner, (object_id,), message.attempt)
-            elif other is not None and other.link is not None:
-                other.link.send(CopiesFreed(owner, (object_id,), message.attempt))
+            else:
+                self.raylet.cluster.tell(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
     def freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
         """The same of an owner on another node, as a third one says."""
@@ -309,9 +316,7 @@ class Pulls:
                 for node_id in takers.everybody() if takers is not None else ():
                     by_node.setdefault(node_id, []).append(object_id)
         for node_id, ids in by_node.items():
-            other = self.raylet.cluster.others.get(node_id)
-            if other is not None and other.link is not None:
-                other.link.send(CopiesFreed(owner, tuple(ids)))
+            self.raylet.cluster.tell(node_id, CopiesFreed(owner, tuple(ids)))
 
     def find(self, client: Client, message: FindCopies) -> None:
         """The owner of objects can't read them where they were: any copy will do, and is the primary one from now
@@ -326,9 +331,7 @@ class Pulls:
                 found[left[object_id]] = node_id
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
-                other = self.raylet.cluster.others.get(node_id)
-                if other is not None and other.link is not None:
-                    other.link.send(KeepCopies(tuple(ids)))
+                self.raylet.cluster.tell(node_id, KeepCopies(tuple(ids)))
             client.link.send(CopiesFound(message.request, found))
 
         if left:

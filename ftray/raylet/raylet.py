@@ -57,7 +57,7 @@ from ftray.wire.handover import Handover
 from ftray.wire.messages import Message
 from ftray.wire.places import Place, endpoint_at, place_of
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.store_messages import PrefetchObjects
+from ftray.wire.store_messages import PrefetchObjects, SpareCopies
 
 log = logging.getLogger("ftray.raylet")
 
@@ -145,6 +145,7 @@ class Raylet:
             m.MoveSeen: self._move_seen,
             m.Inherited: lambda client, message: self.heirs.inherited(client),
             PrefetchObjects: lambda client, message: self.prefetches.wanted(client, message),
+            SpareCopies: lambda client, message: self.pulls.spare(client, message),
             m.AskDeathCause: self._ask_death_cause,
             m.AskLife: self.vouching.asked,
             m.TraceEvents: self.traces.from_worker,

@@ -12,7 +12,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -82,9 +82,9 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     the chaos harness puts faults into connections and disks. Workers inherit what they do."""
 
 
-def run_hooks(spec: NodeSpec) -> None:
-    """Calls them. Raises SpecError for what is no function."""
-    for name, text in spec.hooks:
+def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
+    """Calls those of `NodeSpec.hooks`. Raises SpecError for what is no function."""
+    for name, text in hooks:
         module, _, function = name.partition(":")
         try:
             hook = getattr(importlib.import_module(module), function)

@@ -145,11 +145,15 @@ class NodeProcess:
             process.send_signal(signum if self._begun else signal.SIGKILL)
         else:
             self._cut_lifeline()
+        self.wait(timeout_s)
+
+    def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Waits for the end of one that has been told to end. What takes too long is killed."""
         try:
-            process.wait(timeout_s)
+            self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+            self.process.kill()
+            self.process.wait()
         self._let_go()
 
     def let_go(self) -> None:

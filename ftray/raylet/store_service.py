@@ -117,6 +117,14 @@ class StoreService:
                 log.warning("client %s: %s", short(owner), error)
         self._settle()
 
+    def drop_copies(self, object_ids: Iterable[bytes]) -> None:
+        """Frees those of these that are copies."""
+        for object_id in object_ids:
+            owner = self._store.table.owner_of_copy(object_id)
+            if owner is not None:
+                self._store.free(object_id, owner)
+        self._settle()
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, str] | None = None) -> None:

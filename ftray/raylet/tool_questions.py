@@ -6,6 +6,7 @@ knows itself. Joining and judging is the tool's: here nothing is decided.
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Callable
@@ -91,7 +92,7 @@ def _memory(raylet: Raylet, said: list[Said]) -> dict[str, Any]:
 def _timeline(raylet: Raylet, said: list[Said]) -> dict[str, Any]:
     return {
         **_processes(raylet, said),
-        "left": list(raylet.asking.left_events),
+        "left": list(map(json.loads, raylet.asking.left_events)),
         "ended": [
             {"time_us": int(when * 1e6), "pid": pid, "what": what} for when, pid, _, what in raylet.asking.lives
         ],

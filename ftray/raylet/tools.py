@@ -12,7 +12,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import ProtocolError
-from ftray.gcs.state.tables import ActorRecord, GroupRecord, GroupState, JobRecord, NodeRecord, Record, Table
+from ftray.gcs.state.groups import reason_of
+from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Record, Table
 from ftray.raylet.asking import Said
 from ftray.raylet.gcs_tables import Tables, read_tables
 from ftray.raylet.listing import actor_rows, job_rows
@@ -291,9 +292,6 @@ def _of_node(amounts: dict[str, float]) -> dict[str, float]:
 
 
 def _group(group: GroupRecord) -> dict[str, Any]:
-    waits = group.missing or (group.cause.reason if group.cause is not None else "")
-    if not waits and group.state is GroupState.PENDING:
-        waits = "waits until there is room: actors or other placement groups hold the resources"
     return {
         "group_id": group.group_id.hex(),
         "name": group.name,
@@ -308,7 +306,7 @@ def _group(group: GroupRecord) -> dict[str, Any]:
             for each in group.bundles
         ],
         "nodes": len({each.node_id for each in group.bundles if each.node_id}),
-        "reason": "" if group.state is GroupState.CREATED else waits,
+        "reason": reason_of(group),
     }
 
 

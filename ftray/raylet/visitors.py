@@ -5,7 +5,7 @@ other, with a `FarLink` in place of its connection: the parts of the raylet need
 
 Rules
 - A node that connects anew says who lives there, and which leases they know of. What is held here for anybody else has
-  been left over by a lost message, and ends.
+  been left over by a lost message, and ends. It is told which of its leases have ended meanwhile.
 - A link that breaks ends nothing: the node may come back. What it had ends when the control service says that it is
   dead.
 - What a client says wrong is logged, and costs its node nothing.
@@ -41,12 +41,14 @@ from ftray.wire.node_messages import (
     ClientSays,
     ClientTold,
     CopiesFreed,
+    DropCopies,
     FindObjects,
     HostOwner,
     KeepCopies,
     LeasesOver,
     NodeHello,
     NodeLoad,
+    Numbered,
     ObjectsFound,
     ObjectsTaken,
     OwnerHere,
@@ -66,6 +68,8 @@ LOAD_SOON_MS = 3.0
 """A change of what is free is told after this time, so that several make one message."""
 NODES_AT_ONCE = 8
 """In a larger cluster it takes in proportion, so that each node hears of all others at the same rate."""
+NAMES_AT_ONCE = 50
+"""The same with more resources than this: each placement group has its own."""
 
 
 class FarLink:
@@ -111,6 +115,8 @@ class Visitors:
             PrefetchObjects: lambda client, message: raylet.pulls.ahead(client, message),
             Unregister: self._goodbye,
         }
+        self._heard: dict[bytes, int] = {}
+        """Of each node, the newest `Numbered`."""
         self._telling = self._ticking = False
         self._said: NodeLoad | None = None
 
@@ -122,6 +128,12 @@ class Visitors:
             self._hello(link, message)
         elif isinstance(message, ClientSays):
             self._said_by(node_id, message)
+        elif isinstance(message, Numbered):
+            if message.number > self._heard.get(node_id, 0):
+                self._heard[node_id] = message.number
+                self.on_message(link, decode(message.header), payload)
+        elif isinstance(message, DropCopies):
+            self.raylet.store.drop_copies(message.object_ids)
         elif isinstance(message, KeepCopies):
             for object_id in message.object_ids:
                 self.raylet.store.promote(object_id)
@@ -151,6 +163,8 @@ class Visitors:
         if not isinstance(message, NodeHello) or len(message.node_id) != NODE_ID_BYTES:
             raise ProtocolError("a node must say first which one it is")
         why = self.raylet.cluster.dead.get(message.node_id)
+        if message.to_node not in (b"", self.raylet.node_id):
+            why = "it means the node that had this address before"
         if why is not None or message.node_id == self.raylet.node_id:
             self.raylet.reactor.drop(link, why or "it says that it is this node")
             return
@@ -159,6 +173,9 @@ class Visitors:
         if former is not None:
             former.close("the node has connected anew")
         self._clients_are(message.node_id, message.leases)
+        over = tuple(x for ids in message.leases.values() for x in ids if x not in self.raylet.leases.given)
+        if over:
+            link.send(LeasesOver(over))
         link.send(self._load())
         if not self._ticking:
             self._ticking = True
@@ -194,7 +211,9 @@ class Visitors:
         """Something may have been taken, or given back."""
         if self.links and not self._telling:
             self._telling = True
-            self.raylet.reactor.call_later(LOAD_SOON_MS * max(1.0, len(self.links) / NODES_AT_ONCE), self._tell)
+            names = len(self._said.total) if self._said is not None else 0
+            slower = max(1.0, len(self.links) / NODES_AT_ONCE) * max(1.0, names / NAMES_AT_ONCE)
+            self.raylet.reactor.call_later(min(LOAD_SOON_MS * slower, LOAD_PERIOD_MS), self._tell)
 
     def _tell(self, again: bool = False) -> None:
         """Tells all nodes; what they know already only if it is said `again`, as a sign of life."""

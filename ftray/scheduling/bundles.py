@@ -30,7 +30,7 @@ from typing import NamedTuple, TypeAlias
 from ftray.gcs.state.commands import BundlesCommitted, BundlesPrepared, BundlesRefused, BundlesReturned
 from ftray.ids import BUNDLE, bundle_resources, group_resource
 from ftray.scheduling.leases import LeaseScheduler
-from ftray.scheduling.resources import ResourceSet
+from ftray.scheduling.resources import GPU, ResourceSet
 
 PREPARE_WAIT_MS = 5_000.0
 
@@ -172,7 +172,7 @@ class NodeBundles:
                     offered[name] = offered.get(name, 0) + units
             reservation.offered = offered
             self._scheduler.change_total(offered, 1)
-            self._scheduler.open_group(group_id, reservation.lease_id)
+            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation))
         return [BundlesCommitted(*token, self._node_id)]
 
     def give_back(self, group_id: bytes, attempt: int, reason: str) -> list[BundleEffect]:
@@ -272,7 +272,7 @@ class NodeBundles:
         lease_id = self._scheduler.cancel_dedicated(reservation.token)
         if lease_id is not None:
             if reservation.offered:
-                self._scheduler.open_group(reservation.token.group_id, lease_id, -1)
+                self._scheduler.open_group(reservation.token.group_id, lease_id, _gpus(reservation), -1)
             self._scheduler.end_lease(lease_id)
         self._forget(reservation)
         return [BundlesReturned(*reservation.token, self._node_id, reservation.reason)]
@@ -300,6 +300,12 @@ def _in_certain_bundles(reservation: Reservation) -> set[str]:
         for index, resources in reservation.bundles.items()
         for name in (*resources, BUNDLE)
     }
+
+
+def _gpus(reservation: Reservation) -> dict[str, int]:
+    """What each bundle offers of GPUs."""
+    names = (group_resource(GPU, reservation.token.group_id, index) for index in sorted(reservation.bundles))
+    return {name: reservation.offered[name] for name in names if name in reservation.offered}
 
 
 def _sum(bundles: Mapping[int, Mapping[str, float]]) -> dict[str, float]:

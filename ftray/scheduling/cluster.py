@@ -12,8 +12,8 @@ Rules:
 - What was asked of a node and not granted yet is not free there, whatever its last report says.
 - A `Where` leaves out nodes that it does not allow. Of the others those that it likes are the only ones, as long as any
   of them could do it.
-- A node that is silent gets nothing new; what it has stays. So does one that is being drained, and only what no other
-  node could ever run waits for it.
+- A node that is silent gets nothing new; what it has stays. So does one that is being drained, or to which no link
+  leads, and only what no other node could ever run waits for it.
 
 Rejected: a request that is passed from node to node until one takes it (each hop trusts an older picture than the one
 before); waiting on one node (long tasks there would hold up what others could run now).
@@ -34,7 +34,7 @@ STORE_FULL = 0.8
 
 
 class _Node:
-    __slots__ = ("free", "promised", "silent", "store_used", "total")
+    __slots__ = ("free", "linked", "promised", "silent", "store_used", "total")
 
     def __init__(self) -> None:
         self.total: Mapping[str, int] = {}
@@ -43,6 +43,7 @@ class _Node:
         """Asked for and not granted yet."""
         self.store_used = 0.0
         self.silent = False
+        self.linked = True
 
     def could(self, request: ResourceSet) -> bool:
         total = self.total
@@ -91,7 +92,7 @@ class ClusterView:
         node.total = {name: round(amount * UNITS_PER_ONE) for name, amount in total.items()}
         node.free = {name: round(amount * UNITS_PER_ONE) for name, amount in available.items()}
         node.store_used = store_used
-        node.silent = False
+        node.silent, node.linked = False, True
 
     def silence(self, node_id: bytes) -> bool:
         """Nothing is heard of the node. Returns whether that is news."""
@@ -115,8 +116,20 @@ class ClusterView:
             if node_id != self.own and not node.silent and node_id not in self._leaving
         }  # fmt: skip
 
+    def unlink(self, node_id: bytes) -> None:
+        """No link leads to the node, until it reports again."""
+        node = self._nodes.get(node_id)
+        if node is not None:
+            node.silent, node.linked, node.free = True, False, {}
+
+    def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
+        """Whether a link leads to a node that could run it."""
+        return any(node.linked for node in self._able(request, where).values())
+
     def drop(self, node_id: bytes) -> None:
-        """The node is dead, or no link leads there."""
+        """The node is dead."""
+        self._labels.pop(node_id, None)
+        self._leaving.discard(node_id)
         self._nodes.pop(node_id, None)
         for who in [who for who, made in self._promises.items() if any(each[0] == node_id for each in made)]:
             self._promises[who] = [each for each in self._promises[who] if each[0] != node_id]
@@ -202,6 +215,7 @@ class ClusterView:
             able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
         if leaving:
             able = {node_id: node for node_id, node in able.items() if node_id not in leaving} or able
+        able = {node_id: node for node_id, node in able.items() if node.linked} or able
         if where is None:
             return able
         return {node_id: node for node_id, node in able.items() if where.likes(node_id, labels[node_id])} or able

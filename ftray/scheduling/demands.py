@@ -135,20 +135,23 @@ class Demands:
 
     def forget_node(self, node_id: bytes, dead: bool) -> None:
         """Its link is gone: nothing can be asked of it. If it is `dead`, its leases have ended."""
-        self.view.drop(node_id)
+        self.view.unlink(node_id)
         if dead:
+            self.view.drop(node_id)
             for lease_id in [lease_id for lease_id, (_, at) in self.leases.items() if at == node_id]:
                 self.ended(lease_id)
         for key, demand in self._demands.items():
             if demand.said.pop(node_id, None) is not None:
                 self._unmet[key] = None
             if dead and demand.where is not None and demand.where.node == node_id:
-                demand.hopeless = False  # it may have heard only that the node can't be reached: that is said anew
+                demand.hopeless = False  # it may have heard only that the node is not known: now it hears why
 
     def linked(self, node_id: bytes) -> list[Level]:
         """There is a new link to a node: what it has to know at once, so that it keeps the leases that it has given."""
         levels = []
         for key, demand in self._demands.items():
+            if demand.said.pop(node_id, None) is not None:  # while there was no link
+                self._unmet[key] = None
             count = demand.held.get(node_id, 0)
             if count:
                 demand.said[node_id] = count
@@ -158,6 +161,13 @@ class Demands:
     def leases_at(self, node_id: bytes) -> Iterable[tuple[bytes, int]]:
         """(client, lease) of all leases there."""
         return [(key[0], lease_id) for lease_id, (key, at) in self.leases.items() if at == node_id]
+
+    def replaceable_at(self, node_id: bytes) -> list[tuple[Key, int]]:
+        """The leases on a node without a link, the like of which others could grant."""
+        return [
+            (key, lease_id) for lease_id, (key, at) in self.leases.items()
+            if at == node_id and self.view.within_reach(self._demands[key].request, self._demands[key].where)
+        ]  # fmt: skip
 
     def divide(self) -> list[Level]:
         """What the nodes are to be told now."""

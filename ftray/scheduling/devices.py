@@ -74,10 +74,10 @@ class Devices:
         lack = sum(ONE - min(room, ONE) for room in rooms[:whole])
         return max(1, lack + (part - min(part, rooms[whole]) if part and len(rooms) > whole else 0))
 
-    def take(self, units: int) -> Share:
-        """Takes so much. Where it does not fit, which the caller has decided to bear, the devices with most room are
-        shared."""
-        share = self._choose(units)
+    def take(self, units: int, rather: Sequence[int] = ()) -> Share:
+        """Takes so much, of the devices `rather` if these have room. Where it does not fit at all, which the caller has
+        decided to bear, the devices with most room are shared."""
+        share = Devices({number: self._free.get(number, 0) for number in rather})._choose(units) or self._choose(units)
         if share is None:
             share = self._overfill(units)
         for number, amount in share:

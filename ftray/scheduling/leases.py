@@ -113,8 +113,8 @@ class LeaseScheduler:
     """The leases of one node. All methods are synchronous and cheap; times are milliseconds of any steady clock."""
 
     __slots__ = (
-        "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node", "_reports",
-        "_shapes", "_turns", "_waiting",
+        "_bundle_gpus", "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node",
+        "_reports", "_shapes", "_turns", "_waiting",
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0) -> None:
@@ -123,6 +123,8 @@ class LeaseScheduler:
         self._node = NodeResources(ResourceSet.of(total))
         self._group_gpus: dict[bytes, Devices] = {}
         """The GPUs that the bundles of each placement group hold here."""
+        self._bundle_gpus: dict[str, tuple[int, ...]] = {}
+        """Which of them are a certain bundle's, by the name under which that offers them."""
         self._clients: dict[bytes, Client] = {}
         self._leases: dict[int, Lease] = {}
         self._next_lease_id = base + 1
@@ -327,14 +329,21 @@ class LeaseScheduler:
                 dedicated.reported = False
                 self._refresh_dedicated(dedicated)
 
-    def open_group(self, group_id: bytes, lease_id: int, sign: int = 1) -> None:
-        """What this lease has of GPUs is for the leases in bundles of the group, from now on or (-1) no more."""
+    def open_group(self, group_id: bytes, lease_id: int, bundles: Mapping[str, int], sign: int = 1) -> None:
+        """What this lease has of GPUs is for the leases in bundles of the group, from now on or (-1) no more.
+        `bundles` has the name and units of the GPUs of each."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.share:
             devices = self._group_gpus.setdefault(group_id, Devices({}))
             devices.add(lease.share, sign)
             if not devices:
                 del self._group_gpus[group_id]
+            left = Devices(dict(lease.share))
+            for name in sorted(bundles, key=lambda name: -bundles[name]):
+                if sign > 0:
+                    self._bundle_gpus[name] = numbers(left.take(bundles[name]))
+                else:
+                    self._bundle_gpus.pop(name, None)
 
     def held(self, client: bytes, class_id: int) -> int:
         """How many leases of a class a client has."""
@@ -484,7 +493,8 @@ class LeaseScheduler:
         if GPU in shape.request.units:
             lease.share = self._node.gpus.take(shape.request.units[GPU])
         elif shape.group_gpus is not None:
-            lease.share = self._devices_of(lease).take(shape.group_gpus[1])
+            own = [number for name in shape.names for number in self._bundle_gpus.get(name, ())]
+            lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)
         return lease
 
     def _devices_of(self, lease: Lease) -> Devices:

@@ -248,6 +248,11 @@ class ObjectTable:
         self._add_pin(entry, client)
         return Place(entry.offset, entry.size)
 
+    def owner_of_copy(self, object_id: bytes) -> bytes | None:
+        """None if the object is not here, or is the primary one."""
+        entry = self._objects.get(object_id)
+        return entry.owner if entry is not None and not entry.primary else None
+
     def pin_file(self, object_id: bytes, client: bytes) -> FilePlace | None:
         """Pins an object that has a file, so that the client may read that. None: it has none."""
         entry = self._objects.get(object_id)

@@ -17,6 +17,8 @@ class NodeHello(Message, tag=100):
 
     node_id: bytes
     leases: dict[bytes, tuple[int, ...]]
+    to_node: bytes = b""
+    """Who is meant: another node may have its address by now."""
 
 
 class NodeLoad(Message, tag=101):
@@ -40,6 +42,20 @@ class CopiesFreed(Message, tag=102):
     object_ids: tuple[bytes, ...]
     attempt: int = -1
     """As in `FreeObjects`."""
+
+
+class DropCopies(Message, tag=141):
+    """These were freed, and the node that knew who has copies died soon after. Primary ones stay: they have been made
+    again since."""
+
+    object_ids: tuple[bytes, ...]
+
+
+class Numbered(Message, tag=142):
+    """A message that must arrive, once: it is said again on a new link (`recent.py`)."""
+
+    number: int
+    header: bytes
 
 
 class ClientGone(Message, tag=103):
@@ -120,6 +136,12 @@ class OwnerHere(Message, tag=127):
     endpoint: str
 
 
+class LeaseCutOff(Message, tag=143):
+    """From a node to a driver or worker of its own: the node of this lease lives, and has long been out of reach."""
+
+    lease_id: int
+
+
 class NodeGone(Message, tag=109):
     """From a node to its own drivers and workers: another node is dead, and with it all processes there, but for those
     whose heirs are elsewhere by now."""
@@ -133,5 +155,5 @@ class NodeGone(Message, tag=109):
 NodeMessage = (
     NodeHello | NodeLoad | AskLoad | CopiesFreed | ClientGone | ClientSays | ClientTold | LeasesOver | FindObjects
     | ObjectsFound | KeepCopies | NodeGone | TakeObjects | ObjectsTaken | HostOwner | OwnerHosted
-    | OwnerHere
+    | OwnerHere | DropCopies | Numbered | LeaseCutOff
 )  # fmt: skip

@@ -168,8 +168,14 @@ class ObjectsPrefetched(Message, tag=131):
     """Why the node is dead, if it is."""
 
 
+class SpareCopies(Message, tag=140):
+    """From their owner: its node is to have copies of these, as far as there is room to spare. Not answered."""
+
+    objects: dict[bytes, Whereabouts]
+
+
 StoreMessage = (
     CreateObject | SealObject | AbortObject | PinObjects | ReleaseObjects | FreeObjects | ObjectCreated
     | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved | MoveSeen
-    | PrefetchObjects | ObjectsPrefetched
+    | PrefetchObjects | ObjectsPrefetched | SpareCopies
 )  # fmt: skip

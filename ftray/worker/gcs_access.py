@@ -121,6 +121,11 @@ class GcsAccess:
             )
         self.client.add_watch_key(self._groups, group_id)
 
+    def unwatch_group(self, group_id: bytes) -> None:
+        """Ends that."""
+        if self._groups is not None:
+            self.client.remove_watch_key(self._groups, group_id)
+
     def watch_actor(self, actor_id: bytes, changed: Callable[[ActorRecord | None, bytes], None]) -> None:
         """`changed(record, actor_id)` now (when it is known) and on each change."""
         self._watchers[actor_id] = changed

@@ -2,16 +2,18 @@
 
 Role: shell, in drivers and workers, under the core's lock. What a group is made of is the control service's business;
 tasks in it ask for resources that only its bundles offer, like any others. This process watches the groups that it
-uses.
+uses, until they are removed.
 
 Rules
 - Tasks of a group that is not there yet (or lacks bundles) wait, however long that takes.
 - Those of a group that was removed fail, and with the error that says so, also where their worker is seen to die first.
+- A group has handles only when the control service has it. So one that is not known there was removed long ago.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.exceptions import TaskPlacementGroupRemoved
@@ -22,8 +24,17 @@ from ftray.ownership.tasks import TaskRecord
 if TYPE_CHECKING:
     from ftray.worker.core import Core
 
-Told = Callable[[GroupRecord | None], bool]
-"""Gets the record of a group whenever it changes, None when it is forgotten; returns whether it has heard enough."""
+Told = Callable[[bool], None]
+"""Hears once: True when all bundles of a group are there, False when it is removed."""
+
+
+class _Watched:
+    __slots__ = ("classes", "there", "told")
+
+    def __init__(self) -> None:
+        self.there = False
+        self.told: list[Told] = []
+        self.classes: list[ClassQueue] = []
 
 
 class Groups:
@@ -31,61 +42,88 @@ class Groups:
 
     def __init__(self, core: Core) -> None:
         self.core = core
-        self._known: dict[bytes, GroupRecord | None] = {}
-        """Those that are watched, as they were last seen; None at first."""
-        self._told: dict[bytes, list[Told]] = {}
+        self._watched: dict[bytes, _Watched] = {}
+        self._removed: dict[bytes, str] = {}
+        """Those in which tasks were to run, and why."""
 
-    def follow(self, group_id: bytes, told: Told | None = None) -> None:
-        """From now on it is known how the group is. `told` hears it too."""
-        if told is not None:
-            record = self._known.get(group_id)
-            if record is not None and told(record):
-                return
-            self._told.setdefault(group_id, []).append(told)
-        if group_id not in self._known:
-            self._known[group_id] = None
+    def when_settled(self, group_id: bytes, told: Told) -> None:
+        """Has `told` called, at once if that is known."""
+        watched = self._watch(group_id)
+        if watched.there:
+            told(True)
+        else:
+            watched.told.append(told)
+
+    def use(self, cls: ClassQueue) -> None:
+        """These tasks are to run in a group."""
+        self._watch(cls.group).classes.append(cls)
+
+    def _watch(self, group_id: bytes) -> _Watched:
+        watched = self._watched.get(group_id)
+        if watched is None:
+            watched = self._watched[group_id] = _Watched()
             self.core.gcs.watch_group(group_id, self._changed)
+        return watched
 
     def _changed(self, record: GroupRecord | None, group_id: bytes) -> None:
-        former, self._known[group_id] = self._known.get(group_id), record
-        told = [each for each in self._told.pop(group_id, ()) if not each(record)]
-        if told:
-            self._told[group_id] = told
-        if record is None and former is None:
-            return  # it may be about to be made
-        submitter = self.core.submitter
-        for cls in list(submitter.dispatcher.by_id.values()):
-            if cls.group == group_id:
-                if self.is_gone(cls):
-                    self.end(cls)
-                elif self.is_there(cls):
-                    submitter.group_is_there(cls)
-        submitter.after()
+        watched = self._watched.get(group_id)
+        if watched is None:
+            return
+        if record is None:  # this head may be behind
+            self.core.gcs.group(group_id, partial(self._if_removed, group_id))
+            return
+        watched.there = record.state is GroupState.CREATED
+        if watched.there:
+            self._tell(watched, self.core.submitter.group_is_there)
+        else:
+            self._if_removed(group_id, record)
+
+    def _if_removed(self, group_id: bytes, record: GroupRecord | None) -> None:
+        if group_id not in self._watched or (record is not None and record.state is not GroupState.REMOVED):
+            return
+        watched = self._watched.pop(group_id)
+        watched.there = False
+        self.core.gcs.unwatch_group(group_id)
+        if watched.classes:
+            self._removed[group_id] = record.cause.reason if record is not None and record.cause is not None else ""
+        self._tell(watched, self.end)
+
+    def _tell(self, watched: _Watched, with_tasks: Callable[[ClassQueue], None]) -> None:
+        while watched.told:
+            watched.told.pop()(watched.there)
+        for cls in watched.classes:
+            with_tasks(cls)
+        self.core.submitter.after()
         self.core.settle()
 
     def is_there(self, cls: ClassQueue) -> bool:
         """Whether all bundles of the group of these tasks are there. True for tasks of no group."""
-        record = self._known.get(cls.group)
-        return not cls.group or (record is not None and record.state is GroupState.CREATED)
+        return not cls.group or (cls.group in self._watched and self._watched[cls.group].there)
 
     def is_gone(self, cls: ClassQueue) -> bool:
         """Whether the group of these tasks was removed."""
-        record = self._known.get(cls.group)
-        return record is not None and record.state is GroupState.REMOVED
+        return cls.group in self._removed
 
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
         """What a task of a removed group ends in."""
-        assert task.cls is not None
-        record = self._known.get(task.cls.group)
-        why = record.cause.reason if record is not None and record.cause is not None else ""
-        group = task.cls.group.hex()
+        group, why = task.cls.group.hex(), self._removed[task.cls.group]
         text = f"{task.function.name} was to run in placement group {group}, which was removed"
         return TaskPlacementGroupRemoved(f"{text}: {why}" if why else text)
 
     def end(self, cls: ClassQueue) -> None:
-        """Fails what is queued of these tasks, whose group was removed."""
-        for task in self.core.submitter.dispatcher.withdraw(cls.class_id):
+        """Fails what is queued of these tasks, whose group was removed; no lease takes another one."""
+        dispatcher = self.core.submitter.dispatcher
+        for lease in list(cls.leases.values()):
+            dispatcher.close(lease)
+        for task in dispatcher.withdraw(cls.class_id):
             self.core.outcomes.fail(task, self.error(task))
+
+    def end_queued(self) -> None:
+        """The same for all that ask for leases: their arguments have come since, say, or they are to be repeated."""
+        if self._removed:
+            for cls in list(self.core.submitter.dispatcher.demands.values()):
+                if cls.queue and self.is_gone(cls):
+                    self.end(cls)
 
     def after_deaths(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
         """Tasks of one class have failed with their worker. If that was ended with the group, they are told so; else
@@ -93,8 +131,7 @@ class Groups:
         cls: ClassQueue = tasks[0].cls
 
         def read(record: GroupRecord | None) -> None:
-            if record is not None:
-                self._known[cls.group] = record
+            self._if_removed(cls.group, record)
             if self.is_gone(cls):
                 for task in tasks:
                     self.core.outcomes.fail(task, self.error(task))

@@ -94,6 +94,8 @@ class Liveness:
         self.core.gcs.forget_death(dial.worker_id)
         if dial.on_open is not None:
             dial.on_open(link)
+        if self.lives.effects:
+            self._act()
 
     def _forget(self, dial: _Dial) -> None:
         dials = self._dials.get(dial.worker_id)
@@ -163,6 +165,8 @@ class Liveness:
         there |= at.keys()
         for worker_id in [x for x in there if at.get(x, node_id) == node_id]:
             self.lives.service_says(worker_id, why)
+        for worker_id, endpoint in heirs.items():
+            self.lives.moved(worker_id, endpoint)
         self._act()
         core.settle()
 

@@ -32,6 +32,7 @@ from ftray.wire.messages import (
     ResolveObjects,
     Value,
 )
+from ftray.wire.store_messages import EVERYWHERE
 from ftray.worker import waiting
 from ftray.worker.arrays import load_array, note_array
 from ftray.worker.call_sites import note_site
@@ -118,6 +119,8 @@ class ObjectPlane(StoreClient):
             self.core.recovery.freed(object_id, place[0])
         elif entry.task is not None:
             self.core.streams.let_go(object_id, entry.task)
+        elif self.core.recovery.moved and object_id in self.core.recovery.moved:  # it was lost, and is not stored again
+            self.core.recovery.freed(object_id, EVERYWHERE)
         if self.core.sites:
             self.core.sites.pop(object_id, None)
         if object_id[16:] == b"\0\0\0\0":
@@ -395,7 +398,7 @@ class ObjectPlane(StoreClient):
             if state == waiting.INLINE:
                 data: Any = entry.value
                 values.append(self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data))
-            elif state == waiting.IN_STORE:
+            elif state != FAILED:  # stored; or lost since it was ready, which reading it waits for
                 stored.append(index)
                 values.append(None)
             else:

@@ -52,6 +52,8 @@ class Outcomes:
         """A generator has yielded: an item of a stream, or one of a fixed number of returns, which stays what it is
         whatever becomes of the task."""
         core = self.core
+        if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
+            core.recovery.yielded_again(item_id(task.task_id, task.num_returns, message.index))
         again = task is not None and task.num_returns < 0 and core.recovery.runs(task)
         if task is None or (task.num_returns < 0 and not again):
             core.streams.item(message, payload, worker_id, endpoint)
@@ -75,13 +77,9 @@ class Outcomes:
             core.streams.read_all(task, message, worker_id, endpoint)
         core.run_effects()
 
-    def is_to_come(self, object_id: bytes) -> bool:
+    def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether a task of ours that yields its values one by one is about to make this one again: it runs anew, since
         it has died with what it had yielded."""
-        found = self.core.canceller.find(object_id[:16])
-        if found is None or found[0].cancelled:
-            return False
-        task = found[0]
         if task.num_returns < 0:
             return self.core.streams.is_to_come(task, object_id)
         attempt, newest = self.partial.get(task.task_id, (-1, -1))
@@ -164,9 +162,10 @@ class Outcomes:
             core.submitter.oom.ended(task.task_id)
         if self.partial:
             self.partial.pop(task.task_id, None)
+        if core.recovery.awaited:
+            core.recovery.unmade(task)
         if task.attempt:
             core.recovery.over(task)
-            core.recovery.unmade(task)
             core.objects.free_leftovers(task.task_id, task.num_returns)
         if task.holds:
             holds, task.holds = task.holds, ()

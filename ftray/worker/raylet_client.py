@@ -48,7 +48,7 @@ from ftray.wire.messages import (
     WorkerAssigned,
     WorkerDoomed,
 )
-from ftray.wire.node_messages import NodeGone
+from ftray.wire.node_messages import LeaseCutOff, NodeGone
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import IN_FILE, ObjectsPrefetched
 from ftray.worker.class_environments import environment_failed
@@ -171,6 +171,8 @@ class RayletClient:
             core.recovery.brought_away(message)
         elif isinstance(message, LifeKnown):
             core.liveness.from_raylet(message)
+        elif isinstance(message, LeaseCutOff):
+            core.submitter.cut_off(message.lease_id, "its node can't be reached")
         elif isinstance(message, NodeGone):
             core.liveness.node_gone(message.node_id, message.why, message.heirs)
         elif isinstance(message, LogLines):

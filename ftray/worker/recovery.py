@@ -10,6 +10,10 @@ Rules
   owner.
 - A task that runs again is another attempt of it, and spends a retry. Its results keep their ids; those that are still
   there stay what they are.
+- What was on a dead node is made again when it is needed: by a `get`, or by a task, before that has a worker.
+- What had to be made again gets a copy on the owner's node, as far as there is room: that one dies only with the owner.
+  Otherwise a job would do the same work over and over where nodes live for less time than it takes.
+- A generator that has got past an item that is lost begins anew; one of an actor is first let run to its end.
 - When it can't be done, the error says why, each reason in a type of its own.
 """
 
@@ -37,7 +41,7 @@ from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import FindCopies, MoveSeen, ObjectsLost, ObjectsMoved
-from ftray.wire.store_messages import EVERYWHERE
+from ftray.wire.store_messages import EVERYWHERE, SpareCopies
 from ftray.worker import waiting
 from ftray.worker.waiting import Waiter, block
 
@@ -60,9 +64,15 @@ class Recovery:
         self.several = False
         """Objects of ours may be on other nodes."""
         self.moved: set[bytes] = set()
-        """Those that could not be read from somewhere: what is left of them may be anywhere."""
+        """Those that are not where they were made any more: copies of them may be anywhere."""
+        self.stranded: dict[bytes, tuple[bytes, str]] = {}
+        """Those that nobody has needed since their node died -> that node, and why."""
+        self._missed: dict[bytes, tuple[tuple[bytes, int], str]] = {}
+        """Those that are pending again, or have been -> where they were, and why they are lost."""
+        self._sought: dict[bytes, None] = {}
+        """Those of which copies are looked for at the end of this turn."""
         self.awaited: dict[bytes, set[bytes]] = {}
-        """Tasks that have died in the middle and run anew -> what they had yielded and is lost: it comes once more."""
+        """Tasks that have not ended -> what they had yielded and is lost: it comes once more."""
 
     # --- what is remembered ------------------------------------------------------------------------------------------
 
@@ -80,13 +90,26 @@ class Recovery:
     def ended(self, task: TaskRecord, yielded: int) -> None:
         """A task has returned: remembers it if some of its results are stored, and lets go of the rest of it.
         `yielded`: so many items, if it is a generator."""
+        passed = self._results(task, yielded, waiting.PENDING) if self._missed and not task.cancelled else []
+        missed = {x: self._missed[x] for x in passed if x in self._missed}
+        for object_id, (place, _) in missed.items():  # lost while it ran: from here on as if it had been a moment later
+            entry = self.core.entries[object_id]
+            entry.state, entry.value = waiting.IN_STORE, place
+        self._remember(task, yielded)
+        for object_id, (place, why) in missed.items():
+            self.lost(object_id, place[0], why)
+
+    def _remember(self, task: TaskRecord, yielded: int) -> None:
         core = self.core
-        if task.attempt:
+        again = task.attempt and self.runs(task)
+        if again:
             self.over(task)
-        results = self._stored(task, yielded) if self.several and not task.cancelled else []
+        results = self._results(task, yielded, waiting.IN_STORE) if self.several and not task.cancelled else []
         if not results:
             core.outcomes.release(task)
             return
+        if again:
+            self._copy_here(results)
         needs: list[bytes] = []
         kept: list[bytes] = []
         for object_id in task.holds:
@@ -101,16 +124,25 @@ class Recovery:
         core.table.remove_submitted(needs)
         self._let_go(gone)
 
-    def _stored(self, task: TaskRecord, yielded: int) -> list[bytes]:
+    def _results(self, task: TaskRecord, yielded: int, state: int) -> list[bytes]:
         count = task.num_returns if task.num_returns >= 0 else yielded
         ids = (item_id(task.task_id, task.num_returns, index) for index in range(count))
         entries = self.core.entries
-        return [x for x in ids if (entry := entries.get(x)) is not None and entry.state == waiting.IN_STORE]
+        return [x for x in ids if (entry := entries.get(x)) is not None and entry.state == state]
+
+    def _copy_here(self, object_ids: Iterable[bytes]) -> None:
+        core = self.core
+        places = {x: core.objects.whereabouts(core.entries[x]) for x in object_ids}
+        away = {x: place for x, place in places.items() if place.node_id != core.node_id}
+        if away:
+            core.raylet.send(SpareCopies(away))
 
     def freed(self, object_id: bytes, node_id: bytes) -> None:
         """Nobody holds an object of ours any more that was stored on that node."""
         if self.moved and object_id in self.moved:
             self.moved.discard(object_id)
+            self.stranded.pop(object_id, None)
+            self._missed.pop(object_id, None)
             node_id = EVERYWHERE
         self.core.objects.free_in_store(object_id, node_id)
         if self.several:
@@ -130,12 +162,27 @@ class Recovery:
             if entry is None or entry.owner is not None:  # it was freed meanwhile
                 core.objects.free_in_store(object_id, message.to_node)
             elif entry.state == waiting.IN_STORE:
+                self.moved.add(object_id)
                 place: Any = entry.value
                 if place[0] == message.from_node:
                     entry.value = (message.to_node, place[1])
         core.raylet.send(MoveSeen(message.from_node, message.object_ids))
 
     # --- what is lost ------------------------------------------------------------------------------------------------
+
+    def node_gone(self, node_id: bytes, why: str) -> None:
+        """A node is dead, and with it what it knew of copies."""
+        for object_id, entry in self.core.entries.items() if self.several else ():
+            place: Any = entry.value
+            if entry.state == waiting.IN_STORE and entry.owner is None and place[0] == node_id:
+                self.stranded[object_id] = node_id, why
+                self.moved.add(object_id)
+
+    def need_arguments(self, task: TaskRecord) -> None:
+        """Those of a task that were on a dead node are pending from now on, and come back."""
+        for _, object_id in task.deps:
+            if object_id in self.stranded:
+                self.lost(object_id, *self.stranded.pop(object_id))
 
     def bring_back(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int) -> None:
         """Waits until these can be read again, or have become an error. Not under the lock.
@@ -181,23 +228,51 @@ class Recovery:
             return
         place: Any = entry.value
         if place[0] == node_id:
-            log.warning("object %s can't be read from node %s: %s", short_object(object_id), node_id.hex()[:12], why)
-            entry.state, entry.value = waiting.PENDING, None
-            self.moved.add(object_id)
-            self.core.raylet.request(
-                lambda request: FindCopies(request, (object_id,)), partial(self._searched, object_id, place, why)
-            )
+            self._pending_again(object_id, entry, why)
+            if not self._sought:
+                self.core.reactor.call_later(0, self._search)
+            self._sought[object_id] = None
 
-    def _searched(self, object_id: bytes, place: tuple[bytes, int], why: str, message: Any, payload: Any) -> None:
+    def yielded_again(self, object_id: bytes) -> None:
+        """A task that runs anew has made what it had made before: if that was on a dead node, it is pending now, and
+        takes the new value. Else both are to go with the object."""
         entry = self.core.entries.get(object_id)
-        if entry is None or entry.state != waiting.PENDING or message is None:
+        if entry is not None and entry.state == waiting.IN_STORE:
+            self.moved.add(object_id)
+            if object_id in self.stranded:
+                self._pending_again(object_id, entry, self.stranded[object_id][1])
+
+    def _pending_again(self, object_id: bytes, entry: Entry, why: str) -> None:
+        place: Any = entry.value
+        self._missed[object_id] = place, why
+        entry.state, entry.value = waiting.PENDING, None
+        self.moved.add(object_id)
+        self.stranded.pop(object_id, None)
+
+    def _search(self) -> None:
+        sought, self._sought = {x: self._missed[x] for x in self._sought if x in self._missed}, {}
+        if not sought:
             return
-        node_id = message.nodes.get(0)
-        if node_id is not None:
-            self.core.objects.resolve(object_id, entry, waiting.IN_STORE, (node_id, place[1]))
-        else:
-            self._make_again(object_id, place[0], why)
+        first, (place, why) = next(iter(sought.items()))
+        what = short_object(first) + (f" (and {len(sought) - 1} more)" if len(sought) > 1 else "")
+        log.warning("object %s can't be read from node %s: %s", what, place[0].hex()[:12], why)
+        self.core.raylet.request(lambda request: FindCopies(request, tuple(sought)), partial(self._searched, sought))
         self.core.settle()
+
+    def _searched(self, sought: Mapping[bytes, tuple[tuple[bytes, int], str]], message: Any, payload: Any) -> None:
+        core = self.core
+        for position, (object_id, (place, why)) in enumerate(sought.items()):
+            entry = core.entries.get(object_id)
+            if entry is None or entry.state != waiting.PENDING or message is None:
+                continue
+            node_id = message.nodes.get(position)
+            if node_id is None:
+                self._make_again(object_id, place[0], why)
+                continue
+            core.objects.resolve(object_id, entry, waiting.IN_STORE, (node_id, place[1]))
+            if node_id == place[0] and core.entries.get(object_id) is entry and entry.state == waiting.IN_STORE:
+                self._copy_here((object_id,))  # somebody has no way there, and may have one here
+        core.settle()
 
     # --- running tasks again -----------------------------------------------------------------------------------------
 
@@ -206,10 +281,7 @@ class Recovery:
         entries = core.entries
         found = self.lineage.of(object_id)
         if found is None:
-            if core.outcomes.is_to_come(object_id):
-                self.awaited.setdefault(object_id[:16], set()).add(object_id)
-            else:
-                self._fail([object_id], self._unknown(object_id, node_id, why))
+            self._yield_again(object_id, node_id, why)
             return
         if found.runs:
             return  # with which it comes back
@@ -224,10 +296,28 @@ class Recovery:
                 entry = entries.get(result)
                 place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
                 if entry is not None and place is not None and place[0] == node_id:
-                    entry.state, entry.value = waiting.PENDING, None
+                    self._pending_again(result, entry, why)
         for each in tasks:
             self._run(each)
         core.submitter.after()
+
+    def _yield_again(self, object_id: bytes, node_id: bytes, why: str) -> None:
+        """For what nothing is remembered of: its task may be a generator that has not ended."""
+        core = self.core
+        task, lease = core.canceller.find(object_id[:16]) or (None, None)
+        if task is None or task.cancelled:
+            self._fail([object_id], self._unknown(object_id, node_id, why))
+            return
+        if not core.outcomes.is_to_come(task, object_id):
+            error = self._not_again(object_id, task, node_id, why)
+            if error is not None:
+                self._fail([object_id], error)
+                return
+            if lease is not None and next(iter(lease.inflight)) == task.task_id:
+                core.submitter.cut_off(lease.lease_id, "what its task had yielded is lost")
+            else:
+                core.streams.lift(task)
+        self.awaited.setdefault(task.task_id, set()).add(object_id)
 
     def _run(self, found: Remembered) -> None:
         core, task = self.core, found.task
@@ -278,7 +368,6 @@ class Recovery:
     def _fail(self, object_ids: Iterable[bytes], error: FtrayError) -> None:
         for object_id in object_ids:
             if object_id in self.moved:
-                self.moved.discard(object_id)
                 self.core.objects.free_in_store(object_id, EVERYWHERE)
             entry = self.core.entries.get(object_id)
             if entry is not None and entry.state == waiting.PENDING:

@@ -197,6 +197,13 @@ class Streams:
         newest = record.newest if record.state.attempt == task.attempt else -1
         return int.from_bytes(object_id[16:], "little") - record.offset > newest
 
+    def lift(self, task: TaskRecord) -> None:
+        """Its reader waits for something that comes only after its end."""
+        record = self.records.get(task.task_id)
+        if record is not None:
+            record.state.lift()
+            self.tell(record, False)
+
     def _refuse(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         """Lets go of an item that is not wanted, and of the references in it."""
         core = self.core

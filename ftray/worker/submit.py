@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import DeathCause, FtrayError, TaskUnschedulableError, WorkerCrashedError
-from ftray.ids import RETURN_INDEX, return_ids
+from ftray.ids import RETURN_INDEX, group_of_resource, return_ids
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
@@ -63,6 +63,12 @@ INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
 NEAR_BYTES = 1 << 20
 """With less than this on another node, it does not matter where a task runs."""
+
+
+def _fits_its_group(cls: ClassQueue) -> bool:
+    """Whether all that these tasks need is of a placement group, which was seen to have it when they were called. If no
+    node seems to, that is because it has not been heard since."""
+    return bool(cls.group) and all(map(group_of_resource, cls.resources))
 
 
 class DependencyWaiter:
@@ -150,9 +156,7 @@ class Submitter:
             if dispatcher.pushes:
                 self.push()
             if dispatcher.demands:
-                if task.cls is not None and task.cls.group and core.groups.is_gone(task.cls):
-                    core.groups.end(task.cls)
-                elif task.cls is not None and task.cls.class_id in self.infeasible_classes:
+                if task.cls is not None and task.cls.class_id in self.infeasible_classes:
                     self._infeasible_again(task.cls, core.config.infeasible_timeout_ms)
                 self.say_demands()
 
@@ -160,6 +164,8 @@ class Submitter:
         """Hangs a task on its pending dependencies; True when there are any (or one has failed)."""
         core = self.core
         task.args = payload
+        if core.recovery.stranded:
+            core.recovery.need_arguments(task)
         waiter = DependencyWaiter(core, task)
         task.deps_left, failed = core.objects.hang_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:
@@ -187,6 +193,8 @@ class Submitter:
             self.core.actors.pump(task.actor)
             return
         if self.core.recovery.several:
+            if self.lacks(task) and self.waits(task, task.args):
+                return
             self._move_near(task)
         self.dispatcher.enqueue(task)
         self.push()
@@ -289,7 +297,9 @@ class Submitter:
                     dirty.append(link)
 
     def lacks(self, task: TaskRecord) -> bool:
-        """Whether an argument was lost after the task had been queued."""
+        """Whether an argument was lost after it had been there."""
+        if self.core.recovery.stranded:
+            self.core.recovery.need_arguments(task)
         entries = self.core.entries
         return any(entries[object_id].state == waiting.PENDING for _, object_id in task.deps)
 
@@ -319,6 +329,7 @@ class Submitter:
             dispatcher.demands.update(dispatcher.lagging)
             dispatcher.lagging.clear()
         if dispatcher.demands:
+            self.core.groups.end_queued()
             for cls in dispatcher.demands.values():
                 cls.said = cls.want
                 raylet.send(
@@ -391,7 +402,7 @@ class Submitter:
         if not message.missing:
             self.infeasible_classes.pop(message.class_id, None)
             return
-        if not self.core.groups.is_there(cls):
+        if _fits_its_group(cls) or not self.core.groups.is_there(cls):
             self.infeasible_classes[message.class_id] = "its placement group is not there yet"
             return
         if message.class_id not in self.infeasible_classes and not message.never:
@@ -404,6 +415,8 @@ class Submitter:
 
     def _infeasible_again(self, cls: ClassQueue, after_ms: float) -> None:
         missing = self.infeasible_classes[cls.class_id]
+        if _fits_its_group(cls):
+            return
 
         def fail() -> None:
             if self.infeasible_classes.get(cls.class_id) is not missing or cls.leases:
@@ -419,7 +432,9 @@ class Submitter:
 
     def group_is_there(self, cls: ClassQueue) -> None:
         """All bundles of a placement group are there: what is impossible now will stay so."""
-        if cls.class_id in self.infeasible_classes:
+        if _fits_its_group(cls):
+            self.infeasible_classes.pop(cls.class_id, None)
+        elif cls.class_id in self.infeasible_classes:
             self.infeasible_classes[cls.class_id] = "no bundle of its placement group has what it needs"
             self._infeasible_again(cls, self.core.config.infeasible_timeout_ms)
 
@@ -510,42 +525,34 @@ class Submitter:
         if link.error is not None:
             log.error("a worker refused the task channel: %s", link.error)
 
+    def cut_off(self, lease_id: int, why: str) -> None:
+        """Nothing more is to come from a lease, whatever its channel looks like."""
+        lease = self.dispatcher.leases.get(lease_id)
+        if lease is None:
+            return
+        if lease.link is not None and not lease.link.closed:
+            self.core.reactor.drop(lease.link, why)
+        else:
+            self._lease_lost(lease, why)
+
     def node_gone(self, node_id: bytes, why: str) -> None:
         """All workers of a node are dead, also those whose channels look as if they were not."""
         reactor = self.core.reactor
+        self.core.recovery.node_gone(node_id, why)
         for lease in [lease for lease in self.dispatcher.leases.values() if lease.node_id == node_id]:
-            if lease.link is not None and not lease.link.closed:
-                reactor.drop(lease.link, why)
-            else:
-                self._lease_lost(lease, why)
+            self.cut_off(lease.lease_id, why)
         for link in list(self.channels.values()):
             if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
                 reactor.drop(link, why)
         if self.core.recovery.several:
-            self._wait_for_lost(node_id, why)
+            self._wait_for_lost()
 
-    def _wait_for_lost(self, node_id: bytes, why: str) -> None:
-        """Queued tasks whose arguments were on a dead node wait for these. Each would find out by itself, in a worker
-        that another one could use to make them again."""
-        entries = self.core.entries
-        lost: dict[bytes, None] = {}
-
-        def lacks(task: TaskRecord) -> bool:
-            found = False
-            for _, object_id in task.deps:
-                entry = entries.get(object_id)
-                if entry is None or entry.owner is not None:
-                    continue
-                place: Any = entry.value
-                if entry.state == waiting.IN_STORE and place[0] == node_id:
-                    lost[object_id] = None
-                    found = True
-                found = found or entry.state == waiting.PENDING
-            return found
-
-        tasks = self.dispatcher.take_out(lacks)
-        for object_id in lost:
-            self.core.recovery.lost(object_id, node_id, why)
+    def _wait_for_lost(self) -> None:
+        """Tasks whose arguments were on a dead node wait for these. Each would find out by itself, in a worker that
+        another one could use to make them again."""
+        for task in self.unfinished.values():
+            self.core.recovery.need_arguments(task)
+        tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self.lacks(task))
         for task in tasks:
             if self.twice and not self.stragglers.runs.lost(task):
                 continue  # a second run that has not begun
@@ -578,6 +585,8 @@ class Submitter:
                 task.attempt += 1
                 again.append(task)
         self.dispatcher.requeue(again)
+        if self.core.groups.is_gone(lease.cls):
+            self.core.groups.end(lease.cls)
         if failing and lease.cls.group:
             self.core.groups.after_deaths(failing, lambda left: self._crashed(left, lease.worker_id, reason))
         elif failing:

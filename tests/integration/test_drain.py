@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from integration.harness import wait_for_file, wait_until
+from integration.harness import is_running, wait_for_file, wait_until
 
 import ftray
 from ftray.api.context import ask_raylet
@@ -93,6 +93,12 @@ class Counter:
     def add(self) -> tuple[str, int, int]:
         self.count += 1
         return here(), os.getpid(), self.count
+
+    def keep(self, value: Any) -> list[Any]:
+        return [ftray.put(value)]
+
+    def child(self, options: dict[str, Any]) -> Any:
+        return Counter.options(**options).remote()
 
     def until(self, path: str) -> str:
         Path(f"{path}.begun").touch()
@@ -243,3 +249,33 @@ def test_what_can_not_be_drained_says_why(cluster: Cluster) -> None:
         only = other.heads[0]
         assert only is not None and "no other node" in drain(other, only.node_id)["error"]
     assert last.process.poll() is None
+
+
+def test_what_a_moved_actor_has_made_lives_on_also_when_its_heir_moves(cluster: Cluster, node: NodeProcess) -> None:
+    home = first_on(cluster.nodes[0])
+    moves, ends = (Counter.options(max_restarts=1, **first_on(node)).remote() for _ in range(2))
+    child, kept = ftray.get([moves.child.remote(home), ends.keep.remote(7)], timeout=LIMIT_S)
+    assert ftray.get(child.add.remote(), timeout=LIMIT_S)[2] == 1
+    pid = ftray.get(ends.add.remote(), timeout=LIMIT_S)[1]
+    del ends
+    wait_until(lambda: not is_running(pid), LIMIT_S)  # its heir is on the same node
+    assert drain(cluster, node.node_id)["ok"]
+    assert ftray.get(child.add.remote(), timeout=LIMIT_S)[2] == 2
+    assert ftray.get(kept, timeout=LIMIT_S) == [7]
+
+
+def test_a_task_finishes_with_children_that_only_its_node_can_run(
+    cluster: Cluster, node: NodeProcess, tmp_path: Path
+) -> None:
+    @ftray.remote(resources={"here": 1}, max_retries=0)
+    def parent() -> list[float]:
+        (tmp_path / "begun").touch()
+        wait_for_file(tmp_path / "drained")
+        return [float(ftray.get(numbers.remote(value))[0]) for value in (1.0, 2.0)]
+
+    result = parent.remote()
+    wait_for_file(tmp_path / "begun")
+    drain(cluster, node.node_id, "--no-wait")
+    (tmp_path / "drained").touch()
+    assert ftray.get(result, timeout=LIMIT_S) == [1.0, 2.0]
+    assert node.process.wait(LIMIT_S) == 0

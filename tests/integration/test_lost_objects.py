@@ -13,6 +13,8 @@ from integration.harness import wait_for_file, wait_until
 
 import ftray
 from ftray import exceptions as errors
+from ftray.api.context import ask_raylet
+from ftray.cli.tool import ToolClient
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.worker.core import get_core
 from ftray.worker.submit import Submitter
@@ -295,14 +297,15 @@ def test_a_task_that_may_not_run_twice(doomed: Doomed, tmp_path: Path) -> None:
 
 
 def test_a_task_whose_retries_are_spent(doomed: Doomed, tmp_path: Path) -> None:
-    made = numbers.options(max_retries=1).remote(str(tmp_path / "runs"))
-    ready(made)
-    doomed.die()
-    ready(again := plus.remote(str(tmp_path / "other"), made, 0))
+    @ftray.remote(max_retries=1, retry_exceptions=True, **THERE)
+    def at_the_second_time() -> np.ndarray:
+        assert note(str(tmp_path / "runs"))
+        return np.arange(LARGE)
+
+    ready(made := at_the_second_time.remote())
     doomed.die(successor=False)
     with pytest.raises(errors.ObjectReconstructionFailedMaxAttemptsExceededError, match="has run 2 times"):
         ftray.get(made, timeout=LIMIT_S)
-    del again
 
 
 @pytest.mark.slow
@@ -350,3 +353,69 @@ def test_a_dead_node_leaves_nothing_behind(doomed: Doomed, tmp_path: Path) -> No
         ftray.get(refs[0], timeout=0.5)  # no node has the place
     del refs
     wait_until(lambda: ftray.available_resources()["CPU"] == 2, what="free CPUs")
+
+
+def stored_here(ref_hex: str) -> bool:
+    return any(row["object_id"] == ref_hex and row["state"] == "sealed" for row in ask_raylet("memory")["objects"])
+
+
+def test_a_waiting_task_has_its_argument_made_again_and_that_is_not_lost_twice(doomed: Doomed, tmp_path: Path) -> None:
+    path, gate = tmp_path / "runs", tmp_path / "gate"
+    made = numbers.remote(str(path))
+    ready(made)
+    waits = total.remote(made, ftray.remote(lambda: (wait_for_file(gate), np.zeros(1))[1]).remote())
+    doomed.die()
+    wait_until(lambda: stored_here(made.hex()), LIMIT_S, "a copy on the owner's node")
+    doomed.die(successor=False)
+    gate.touch()
+    assert ftray.get(waits, timeout=LIMIT_S) == SUM and runs(path) == 2
+
+
+def test_copies_go_with_their_object_though_the_node_that_knew_of_them_is_dead(doomed: Doomed, tmp_path: Path) -> None:
+    reader = doomed.cluster.add_node(1)
+    made = numbers.remote(str(tmp_path / "runs"))
+    ftray.util.prefetch(made, [reader.node_id]).result(LIMIT_S)
+    doomed.die(successor=False)
+    del made
+    with ToolClient(reader.ready["raylet_endpoint"], bytes.fromhex(doomed.cluster.token)) as tool:
+        wait_until(lambda: not tool.query("memory")["objects"], LIMIT_S, "an empty store")
+    doomed.cluster.remove_node(reader)
+
+
+def test_get_waits_for_what_is_lost_while_it_waits_for_others(doomed: Doomed, tmp_path: Path) -> None:
+    made, gate = numbers.remote(str(tmp_path / "runs")), tmp_path / "gate"
+    ready(made)
+    other = ftray.remote(lambda: wait_for_file(gate)).remote()
+    waits = ftray.remote(lambda *both: None).remote(made, other)
+    with ThreadPoolExecutor(1) as thread:
+        both = thread.submit(ftray.get, [made, other], timeout=LIMIT_S)
+        wait_until(lambda: get_core().objects.waits, LIMIT_S)
+        doomed.die(successor=False)
+        wait_until(lambda: not ftray.wait([made], timeout=0, fetch_local=False)[0], LIMIT_S)
+        gate.touch()
+        ready(other)
+        doomed.node = doomed._start()
+        assert float(both.result()[0].sum()) == SUM
+    ready(waits)
+
+
+@pytest.mark.parametrize("of_actor", [False, True])
+def test_an_item_that_a_running_generator_has_got_past_comes_back(doomed: Doomed, of_actor: bool) -> None:
+    def items(*_: Any) -> Iterator[np.ndarray]:
+        for number in range(6):
+            yield np.full(LARGE, number)
+
+    source = ftray.remote(**THERE)(items)
+    if of_actor:
+        source = ftray.remote(max_task_retries=1, **THERE)(type("Source", (), {"items": items})).remote().items
+    stream = source.options(_generator_backpressure_num_objects=2).remote()
+    first, core = next(stream), get_core()
+    name = first.hex()
+    with core.lock:  # as if its file were damaged
+        core.objects.free_in_store(first.binary())
+    with ToolClient(doomed.node.ready["raylet_endpoint"], bytes.fromhex(doomed.cluster.token)) as tool:
+        wait_until(lambda: all(row["object_id"] != name for row in tool.query("memory")["objects"]), LIMIT_S)
+        assert ftray.get(first, timeout=LIMIT_S)[0] == 0
+        assert [ftray.get(each, timeout=LIMIT_S)[0] for each in stream] == [1, 2, 3, 4, 5]
+        del first, stream
+        wait_until(lambda: not tool.query("memory")["objects"], LIMIT_S, "an empty store")

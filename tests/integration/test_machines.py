@@ -288,6 +288,29 @@ print("host", ftray.get(where.options(**at(1)).remote(), timeout=20), flush=True
 
 
 @pytest.mark.slow
+def test_a_placement_group_and_what_was_broadcast_outlive_a_machine(machines: list[Machine], begin: Begin) -> None:
+    start(machines)
+    program = begin("""
+from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+made = numbers.options(max_retries=0, **at(1)).remote(2_000_000)
+ftray.util.prefetch(made).result(20)
+others = [ftray.util.placement_group([{"CPU": 1, f"machine{number}": 1}]) for number in (0, 2)]
+ftray.get([each.ready() for each in others], timeout=20)
+inside = {"scheduling_strategy": PlacementGroupSchedulingStrategy(ftray.util.placement_group([{"CPU": 1}]))}
+print("first", ftray.get(where.options(**inside).remote(), timeout=20), flush=True)
+ftray.util.remove_placement_group(others[1])
+sys.stdin.readline()
+print("then", *ftray.get([each.options(**inside).remote(made) for each in (where, total)], timeout=20), flush=True)
+""")
+    assert program.read("first") == "machine-2"
+    machines[1].power_off()
+    program.go_on()
+    assert program.read("then") == "machine-3 2000000.0"
+    program.end()
+
+
+@pytest.mark.slow
 def test_a_machine_that_was_drained_is_not_missed(machines: list[Machine], begin: Begin) -> None:
     start(machines)
     program = begin("""

@@ -148,6 +148,62 @@ def test_a_removed_group_ends_what_runs_in_it(cluster: Cluster, tmp_path: Path) 
     assert placement_group_table(group)["state"] == "REMOVED"
 
 
+def test_a_bundle_is_not_given_to_who_names_it_and_to_who_takes_any(cluster: Cluster) -> None:
+    group = placement_group([{"CPU": 1}] * 2, strategy="STRICT_SPREAD")
+    keeper = Keeper.options(**inside(group, 0)).remote()
+    value(keeper.where.remote())
+    found = value([where.options(**inside(group)).remote() for _ in range(20)])
+    assert {node for node, _ in found} == {nodes_of(group)[1]}
+    remove_placement_group(group)
+
+
+def test_the_context_knows_the_group(cluster: Cluster) -> None:
+    @ftray.remote
+    def told() -> tuple[Any, ...]:
+        context = ftray.get_runtime_context()
+        captures = context.should_capture_child_tasks_in_placement_group
+        return context.get_placement_group_id(), captures, context.get_assigned_resources()
+
+    group = placement_group([{"CPU": 1}])
+    assert value(told.options(**inside(group, 0, True)).remote()) == (group.id.hex(), True, {"CPU": 1})
+    assert value(told.remote()) == (None, False, {"CPU": 1})
+    remove_placement_group(group)
+
+
+def test_what_tasks_have_returned_outlives_their_group(cluster: Cluster) -> None:
+    group = placement_group([{"CPU": 1}])
+    (kept,) = value(ftray.remote(lambda: [ftray.put(bytes(200_000))]).options(**inside(group)).remote())
+    remove_placement_group(group)
+    wait_until(lambda: ftray.available_resources()["CPU"] == 6)
+    assert len(value(kept)) == 200_000
+
+
+def test_nobody_waits_for_a_group_that_is_gone(cluster: Cluster, tmp_path: Path) -> None:
+    group = placement_group([{"CPU": 1}])
+    late = ftray.remote(lambda each: each).options(**inside(group)).remote(until.remote(str(tmp_path / "go")))
+    remove_placement_group(group)
+    (tmp_path / "go").touch()  # its argument comes after the end
+    forgotten = PlacementGroup(bytes(range(16)), [{"CPU": 1}])
+    for ref in (late, forgotten.ready(), where.options(**inside(forgotten)).remote()):
+        with pytest.raises(exceptions.TaskPlacementGroupRemoved):
+            value(ref)
+
+
+def test_who_shares_a_bundle_shares_its_gpu(cluster: Cluster) -> None:
+    @ftray.remote(num_cpus=0, num_gpus=0.5)
+    class Half:
+        def devices(self) -> list[Any]:
+            return ftray.get_gpu_ids()
+
+    node = cluster.add_node(0, num_gpus=2)
+    group = placement_group([{"GPU": 1}] * 2)
+    halves = [Half.options(**inside(group, index)).remote() for index in (1, 0, 1, 0)]
+    assert value([each.devices.remote() for each in halves]) == [[1], [0], [1], [0]]
+    remove_placement_group(group)
+    cluster.remove_node(node, True)  # as Ray has it: in good order
+    assert node.process.returncode == 0
+
+
 def test_a_group_that_loses_a_node_gets_its_bundles_back(cluster: Cluster, tmp_path: Path) -> None:
     group = placement_group([{"CPU": 1}, {"CPU": 1}], strategy="STRICT_SPREAD")
     assert group.wait(LIMIT_S)
@@ -169,9 +225,9 @@ def test_a_group_that_has_no_room_says_why_and_comes_when_there_is(cluster: Clus
     group = placement_group([{"CPU": 1, "tape": 1}])
     task = where.options(**inside(group)).remote()
     keeper = Keeper.options(**inside(group)).remote()
-    assert not group.wait(0.5)
-    row = wait_until(lambda: (found := placement_group_table(group))["reason"] and found)
-    assert row["state"] == "PENDING" and "tape" in row["reason"]
+    assert placement_group_table(group)["reason"] and not group.wait(0.5)
+    row = wait_until(lambda: "tape" in (found := placement_group_table(group))["reason"] and found)
+    assert row["state"] == "PENDING"
     with pytest.raises(exceptions.GetTimeoutError, match="its placement group is not there yet"):
         ftray.get(task, timeout=0.5)  # longer than what can never be may take
     node = cluster.add_node(2, resources={"tape": 1}).node_id

@@ -10,8 +10,7 @@ from ftray.wire.where import Where
 OWN, OTHER = b"own" + bytes(13), b"other" + bytes(11)
 
 
-def test_who_waits_for_a_node_hears_twice_when_first_its_link_ends_and_then_it_is_dead() -> None:
-    """The reason is another one then, and the client gives up only for that."""
+def test_who_needs_a_node_waits_while_its_link_is_broken_and_hears_when_it_is_dead() -> None:
     view = ClusterView(OWN)
     for node_id in (OWN, OTHER):
         view.label(node_id, {})
@@ -21,9 +20,24 @@ def test_who_waits_for_a_node_hears_twice_when_first_its_link_ends_and_then_it_i
     demands.declare(key, ResourceSet.of({"CPU": 1.0}), where=Where(OTHER))
     demands.want(key, 1)
     assert [level.node_id for level in demands.divide()] == [OTHER] and not demands.impossible
-    for dead in (False, True):
-        demands.forget_node(OTHER, dead)
-        demands.divide()
-        assert demands.impossible.pop(key)
-        demands.divide()
-        assert not demands.impossible
+    demands.forget_node(OTHER, dead=False)
+    demands.divide()  # what is said now is lost
+    demands.linked(OTHER)
+    assert [level.node_id for level in demands.divide()] == [OTHER] and not demands.impossible
+    demands.forget_node(OTHER, dead=True)
+    demands.divide()
+    assert demands.impossible.pop(key)
+    demands.divide()
+    assert not demands.impossible
+
+
+def test_only_leases_that_others_could_grant_are_given_up_on_a_node_out_of_reach() -> None:
+    view = ClusterView(OWN)
+    view.report(OWN, {"CPU": 1.0}, {})
+    view.report(OTHER, {"CPU": 1.0, "tape": 1.0}, {})
+    demands = Demands(view, lambda client, class_id: 0)
+    for number, name in enumerate(("CPU", "tape")):
+        demands.declare((b"client", number), ResourceSet.of({name: 1.0}))
+        demands.granted((b"client", number), OTHER, 10 + number)
+    demands.forget_node(OTHER, dead=False)
+    assert demands.replaceable_at(OTHER) == [((b"client", 0), 10)]

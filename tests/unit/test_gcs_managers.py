@@ -420,6 +420,13 @@ def test_a_silent_node_gets_no_work_first_and_is_declared_dead_later() -> None:
     assert len(deaths(tick(monitor, 5_100, 5_300, N1))) == 1
 
 
+@pytest.mark.parametrize(("host", "dead"), [("host", [N2]), ("another", [])])
+def test_a_node_that_was_started_again_at_its_address_is_dead_though_probes_are_answered(host: str, dead: Any) -> None:
+    leader = Leader(1, 1)
+    leader.do(c.RegisterNode(N3, "unix:/" + N2.decode(), {}, {}, 1, host, 2))
+    assert [node_id for node_id, _ in deaths(tick(health(leader), 100, 300, N1, N3))] == dead
+
+
 def test_a_node_that_stalls_again_and_again_is_never_dead() -> None:
     monitor = health(Leader(1, 1))
     for second in range(0, 60_000, 3_000):

@@ -31,6 +31,22 @@ def test_a_lost_connection_is_no_death() -> None:
     assert set(lives.take_effects()) == {TryAgain(A)} and not lives.dead
 
 
+def test_who_has_lost_a_connection_tries_again_though_another_one_opens_before_the_node_has_answered() -> None:
+    lives = Lives()
+    lives.lost(A, AT, "closed by the peer")
+    lives.found(A)
+    lives.node_says(A, Word.HERE)
+    assert lives.take_effects() == [AskNode(A, AT), TryAgain(A)]
+
+
+def test_the_node_of_an_heir_is_asked_in_place_of_one_that_has_ended() -> None:
+    lives = Lives()
+    lives.lost(A, AT, "closed by the peer")
+    for _ in range(2):
+        lives.moved(A, "unix:/heir")
+    assert lives.take_effects() == [AskNode(A, AT), AskNode(A, "unix:/heir")]
+
+
 def test_the_node_knows_who_is_dead() -> None:
     lives = Lives()
     lives.lost(A, AT, "closed by the peer")
@@ -79,7 +95,7 @@ def test_a_connection_ends_all_doubt() -> None:
     lives.lost(A, AT, "refused", refused=True)
     lives.found(A)
     lives.node_says(A, Word.UNKNOWN)  # an answer that comes late
-    assert lives.take_effects() == [AskNode(A, AT)] and not lives.dead
+    assert lives.take_effects() == [AskNode(A, AT), TryAgain(A)] and not lives.dead
 
 
 def test_not_all_deaths_are_remembered_for_ever() -> None:

@@ -30,7 +30,7 @@ class Node:
         self.scheduler = LeaseScheduler({"CPU": 2.0})
         leases = SimpleNamespace(
             scheduler=self.scheduler, settle_soon=lambda: None, given={},
-            end=lambda lease, reason: self.ended.append(("task", lease, reason)),
+            end=lambda lease, reason: self.ended.append(("task", lease.lease_id, reason)),
         )  # fmt: skip
         reactor = SimpleNamespace(
             now_ms=lambda: self.now_ms, call_later=lambda ms, fn: self.timers.append((ms, fn)),
@@ -112,13 +112,17 @@ def test_tasks_and_actors_in_it_are_ended_before_a_bundle_is_returned() -> None:
     name = group_resource("CPU", GROUP)
     node.scheduler.set_demand(b"owner", 1, 1, {name: 0.5})
     (task,) = node.settle()
-    node.raylet.leases.given[task] = task
+    node.raylet.leases.given[task] = SimpleNamespace(lease_id=task, client_id=b"owner", worker_id=b"worker")
+    asked: list[Any] = []
+    node.raylet.clients = SimpleNamespace(link_of=lambda client_id: SimpleNamespace(send=asked.append))
     node.scheduler.allocate_dedicated(("actor", 0), {name: 0.5}, 0.0)
     (actor,) = node.settle()
     said = len(node.said)
     node.groups.from_gcs(ReturnBundles(GROUP, 0, "enough"))
     reason = "the placement group in which it ran is gone: enough"
-    assert node.ended == [("task", task, reason), ("actor", actor, reason)]
+    assert node.ended == [("actor", actor, reason)] and [each.lease_id for each in asked] == [task]
+    node.timers.pop()[1]()  # its owner has not given it back
+    assert node.ended[1:] == [("task", task, reason)]
     node.scheduler.set_demand(b"owner", 1, 0)
     for lease_id in (task, actor):
         assert len(node.said) == said and node.scheduler.available["CPU"] == 1.0

@@ -89,10 +89,16 @@ def fail_actor(
 
 
 def move_actor(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
-    """Nothing runs any more of the actor's present life, since its node is drained."""
+    """Nothing runs any more of the actor's present life, since its node is drained.
+
+    Actors that it owns live on with its heir; without one, its node says that the worker is dead. Those with names end
+    now: its constructor is about to make them again. So do those that have outlived their job as an actor's.
+    """
     _put(store, lifecycle.moved(actor, cause), cause)
-    if actor.state is ActorState.ALIVE:
-        _doom(store, actor.worker_id, cause)
+    for owned in store.actors_owned_by(actor.worker_id) if actor.state is ActorState.ALIVE else ():
+        job = store.jobs.get(owned.job_id)
+        if owned.name or job is None or job.state is JobState.FINISHED:
+            end_actor(store, owned, DeathKind.OWNER_DIED, cause, reason=f"its owner begins again: {cause.reason}")
 
 
 def end_life(store: Store, actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord) -> None:

@@ -217,3 +217,15 @@ def _with_leftovers(
             held.setdefault((bundle.node_id, bundle.attempt), []).append(index)
     leftovers = [Reservation(node_id, attempt, indices) for (node_id, attempt), indices in held.items()]
     return replace(group, leftovers=[*group.leftovers, *leftovers])
+
+
+def reason_of(group: GroupRecord) -> str:
+    """For people: what a group waits for, or why it was removed; empty while it is there."""
+    if group.state is GroupState.CREATED:
+        return ""
+    cause = group.cause.reason if group.cause is not None else ""
+    if group.state is GroupState.REMOVED:
+        return cause
+    if group.state not in WAITING_GROUP:
+        return "its nodes reserve its resources, as soon as tasks that run there have ended"
+    return group.missing or cause or "waits until there is room: the nodes do not have its resources free"

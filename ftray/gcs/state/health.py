@@ -9,6 +9,7 @@ processor, has a kernel that answers for it; a machine that is gone, or cut off,
 | no heartbeat for half of that, and nothing answers a probe | its machine is gone: dead |
 | its connection closed, and a probe is refused | its process is gone: dead, within milliseconds |
 | it has not come to a new leader within a fifth of `late_ms`, and a probe is refused | the same |
+| it has not come for so long, and another node of its host is heard at its address | it was started again: dead |
 | no heartbeat for `timeout_ms`, whatever answers | dead, and fenced: it learns so when it wakes up |
 
 A closed connection alone proves nothing: the network may have cut it, or the node was slow to read. Nor do
@@ -159,12 +160,16 @@ class NodeHealth:
         late_ms = now_ms - self._planned_ms - self.late_ms / 4
         self._planned_ms = now_ms
         effects: list[Effect] = []
+        taken = {(each.record.hostname, each.record.endpoint) for each in self._nodes.values() if each.connected}
         for watched in self._nodes.values():
             if late_ms > 0:
                 watched.heard_ms = min(now_ms, watched.heard_ms + late_ms)
             if watched.declared:
                 continue
             silent_ms = now_ms - watched.heard_ms
+            absent = not watched.connected and silent_ms >= self.late_ms / 5
+            if absent and not watched.hidden and (watched.record.hostname, watched.record.endpoint) in taken:
+                watched.cause = "another node has its address: the node process is gone"  # that one answers probes
             if watched.cause or silent_ms >= self.timeout_ms:
                 watched.declared = True
                 effects.append(Submit(self._death(watched, silent_ms)))
@@ -175,7 +180,7 @@ class NodeHealth:
             # The first time while it is heard, to learn whether it can be reached at all.
             due = silent_ms >= self.late_ms / 2 or watched.probed_ms == -math.inf < watched.spoke_ms
             # One that has not come to a new leader may have died with the old one.
-            if not due and not watched.connected and silent_ms >= self.late_ms / 5 and watched.early_ms < 0:
+            if not due and absent and watched.early_ms < 0:
                 watched.early_ms = now_ms
                 due = True
             if due and now_ms - watched.probed_ms >= PROBE_AGAIN_MS:

@@ -217,8 +217,7 @@ class Placement:
 
     @staticmethod
     def _count(node: _Node, asked: dict[str, int], sign: int) -> None:
-        for name, amount in asked.items():
-            node.used[name] = node.used.get(name, 0) + sign * amount
+        _add(node.used, asked, sign)
         node.actors += sign
 
     def fulfils(self, node_id: bytes, rule: LabelRule) -> bool:
