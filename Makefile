@@ -10,6 +10,7 @@ SIDE_BY_SIDE := -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reord
 PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 BENCH_ARGS ?= --against ray --write docs/benchmarks.md
+SLOW_TESTS ?=
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
@@ -38,8 +39,8 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 test: $(DEV) ## all tests but the slow ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow')
 
-test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken
-	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m slow
+test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)
+	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m slow $(SLOW_TESTS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .

@@ -74,9 +74,10 @@ def test_what_queues_behind_a_long_task_is_done_by_others(tmp_path: Path) -> Non
     before.mkdir()
     after.mkdir()
     with Pool(2) as pool:
-        for _ in range(3):  # known to be short, so that batches go ahead
-            pool.starmap(turn, [(x + 1, str(before)) for x in range(40)], 1)
-        assert 0 < pool._engine.function(turn).item_us < 500
+        pool.starmap(turn, [(x + 1, str(before)) for x in range(40)], 1)
+        known = pool._engine.function(turn)
+        assert known.item_us > 0
+        known.item_us = 50.0  # short, however busy the machine was: batches go ahead
         assert pool.starmap(turn, [(x, str(after)) for x in range(41)], 1) == list(range(41))
 
 

@@ -36,6 +36,7 @@ def search(planted: Planted, patch: pytest.MonkeyPatch) -> Outcome | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("planted", PLANTED, ids=lambda planted: planted.name)
 def test_a_planted_defect_is_found(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = search(planted, monkeypatch)
