@@ -87,6 +87,37 @@ def a_helper_outlives_its_node(_: str) -> None:
 
 def what_running_generators_lose_is_lost(_: str) -> None:
     """Nobody waits for the items that an interrupted generator makes once more."""
-    from ftray.worker.outcomes import Outcomes
+    from ftray.worker.recovery import Recovery
 
-    _patch(Outcomes, "is_to_come", lambda outcomes, object_id: False)
+    _patch(Recovery, "yielded_again", lambda own, object_id: None)
+    _patch(Recovery, "_yield_again", lambda own, lost, *more: own._fail([lost], own._unknown(lost, *more)))
+
+
+def frees_are_not_passed_on(_: str) -> None:
+    """Objects on other nodes stay until their owner ends."""
+    from ftray.raylet.pulls import Pulls
+
+    _patch(Pulls, "_tell_freed", lambda *arguments: None)
+
+
+def buffers_of_dead_workers_are_kept(_: str) -> None:
+    """A node keeps some megabytes for each process that it has lost."""
+    from ftray.raylet.deaths import Deaths
+
+    reaped, kept = Deaths.reaped, []
+    _patch(Deaths, "reaped", lambda *arguments: (kept.append(b"x" * 20_000_000), reaped(*arguments)))
+
+
+def a_handler_raises(_: str) -> None:
+    """What a node does a moment after a worker's death fails, and nobody misses it."""
+    from ftray.raylet.raylet import Raylet
+
+    _patch(Raylet, "_linger", lambda *arguments: {}["planted"])
+
+
+def deaths_are_acted_on_late(_: str) -> None:
+    """An owner takes a second until it repeats the task of a dead worker."""
+    from ftray.worker.submit import Submitter
+
+    closed = Submitter.on_closed
+    _patch(Submitter, "on_closed", lambda own, *more: own.core.reactor.call_later(1000, lambda: closed(own, *more)))

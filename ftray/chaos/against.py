@@ -32,7 +32,7 @@ STORE_BYTES = 128 << 20
 """How large the object store of its nodes is taken to be."""
 POSSIBLE = frozenset((
     ("kill", "worker"), ("kill", "actor"), ("kill", "driver"), ("freeze", "worker"), ("freeze", "actor"),
-    ("freeze", "node"), ("fill-store", "node"), ("damage", "spilled"),
+    ("kill", "process"), ("freeze", "node"), ("fill-store", "node"), ("damage", "spilled"),
 ))  # fmt: skip
 
 

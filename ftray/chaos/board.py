@@ -41,6 +41,11 @@ class Board:
             self._held[key] = held
             self._write()
 
+    def renew(self) -> None:
+        """Says again what holds."""
+        with self._lock:
+            self._write()
+
     def clear(self) -> None:
         """Nothing is wrong any more."""
         with self._lock:
@@ -56,7 +61,6 @@ class Board:
         self._edition += 1
         with open(_path(self.folder, "edition"), "r+b") as file:
             file.write(self._edition.to_bytes(_BYTES, "little"))
-
 
     def left(self, held: list[Condition]) -> list[Condition]:
         """What the processes are to do of all that holds; for who does some of it by other means."""

@@ -18,7 +18,7 @@ import random
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from ftray.chaos.control import Beat
 from ftray.chaos.kinds import HITS, KINDS, targets_of
@@ -60,10 +60,14 @@ class Chaos:
         `wait` until then. Raises NotHitError."""
         return self.hit("kill", target, within_s)
 
-    @contextmanager
-    def frozen(self, target: str, within_s: float = WITHIN_S) -> Iterator[Made]:
+    def frozen(self, target: str, within_s: float = WITHIN_S) -> AbstractContextManager[Made]:
         """For a `with` block, somebody stands still. Raises as `kill`."""
-        made = self.hit("freeze", target, within_s)
+        return self.during("freeze", target, within_s)
+
+    @contextmanager
+    def during(self, kind: str, target: str, within_s: float = WITHIN_S) -> Iterator[Made]:
+        """For a `with` block, any fault that lasts. Raises as `kill`."""
+        made = self.hit(kind, target, within_s)
         try:
             yield made
         finally:
@@ -72,12 +76,7 @@ class Chaos:
 
     def hit(self, kind: str, target: str, within_s: float = WITHIN_S) -> Made:
         """A fault of `ftray chaos list`. One that lasts ends with `end()` of the answer. Raises as `kill`."""
-        if (kind, target) not in HITS:
-            if kind not in KINDS:
-                raise ValueError(f"there is no fault {kind!r}{known_are(kind, KINDS)}")
-            raise ValueError(f"{kind!r} has no target {target!r}{known_are(target, targets_of(kind))}")
-        if HITS[kind, target].layered:
-            raise ValueError(f"'{kind} {target}' is for suites (ftray chaos run): this program would not feel it")
+        self._check(kind, target)
         deadline = time.monotonic() + within_s
         while True:
             with self._lock:
@@ -89,16 +88,25 @@ class Chaos:
                 raise NotHitError(f"{kind} {target}: {made}, for {within_s:g} s")
             time.sleep(POLL_S)
 
+    def _check(self, kind: str, target: str) -> None:
+        if kind not in KINDS:
+            raise ValueError(f"there is no fault {kind!r}{known_are(kind, KINDS)}")
+        if (kind, target) not in HITS:
+            raise ValueError(f"{kind!r} has no target {target!r}{known_are(target, targets_of(kind))}")
+        if HITS[kind, target].layered and self._scene.board is None:
+            raise ValueError(f"'{kind} {target}' needs @pytest.mark.ftray_cluster(all_faults=True)")
+
     @contextmanager
     def repeatedly(self, *faults: str, every_s: float = 1.0) -> Iterator[None]:
         """For a `with` block, makes these faults by turns, as "kill worker". Raises NotHitError at its end if there was
         none."""
-        pairs = [each.split() for each in faults]
+        pairs = [each.split() for each in faults or [""]]
         for pair in pairs:
             if len(pair) != 2 or (pair[0], pair[1]) not in HITS or HITS[pair[0], pair[1]].lasts:
                 raise ValueError(
                     f"{' '.join(pair)!r} is no fault that can be repeated: write for instance 'kill worker'"
                 )
+            self._check(*pair)
         before, stop = len(self.made), threading.Event()
 
         def run() -> None:

@@ -4,12 +4,14 @@ Role: shell. `step` is called every few milliseconds, after the trace has been r
 
 Rules
 - A fault that can't be made when it is due, since nobody is in a task just then, say, is tried again until it can be.
+  Those that are late keep half of their distance: all at once they would use up the retries of one task.
 - What hits heads waits until the last such fault is over, and the same goes for nodes and workers: so a recovery
   belongs to one fault, and a majority of heads is there again. Heads and nodes are hit side by side.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -23,6 +25,7 @@ from ftray.chaos.trace import clock_ms
 
 FELT_MS_MAX = 10_000.0
 """The next fault waits no longer for what the last one interrupted: it may never go on."""
+AGAIN_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
 
 
@@ -46,6 +49,10 @@ class Campaign:
         self._lasting = [each.for_ms for each in schedule]
         self._active: dict[int, Made] = {}
         """Those that are not over."""
+        self._again_ms: dict[int, float] = {}
+        """By `[[fault]]`, when the next one may be tried."""
+        self.made_ms = begin_ms
+        """When the last one was made."""
         self.faults = [
             Fault(
                 number, each.line, each.kind, each.target, each.at_ms, budget_ms=HITS[each.kind, each.target].budget_ms
@@ -65,15 +72,25 @@ class Campaign:
             made.end is not None and self.faults[number].until_ms is None for number, made in self._active.items()
         )
 
+    @property
+    def finds_nobody(self) -> bool:
+        """Whether none is under way, and all kinds that are left have been tried in vain."""
+        waiting = [self.faults[number] for number in self._waiting]
+        return not self._active and {each.line for each in waiting} == {each.line for each in waiting if each.why_not}
+
     def step(self) -> None:
         """Does what is due."""
         self._look()
         now = clock_ms()
-        for number in list(self._waiting):
-            if self._due[number] > now:
-                break
-            if not self._blocked(number):
+        for number in list(itertools.takewhile(lambda number: self._due[number] <= now, self._waiting)):
+            if self._again_ms.get(self.faults[number].line, 0.0) <= now and not self._blocked(number):
                 self._make(number)
+
+    def shorten(self) -> None:
+        """The faults' phase ends early, as the suite has said: those that are not due yet were never planned."""
+        now = clock_ms()
+        while self._waiting and self._due[self._waiting[-1]] > now:
+            del self.faults[self._waiting.pop()]
 
     def stop(self) -> None:
         """No more faults; those that last end now."""
@@ -91,9 +108,12 @@ class Campaign:
         made = NEMESES[fault.kind, fault.target](self._scene)
         if isinstance(made, str):
             fault.why_not = made
+            self._again_ms[fault.line] = clock_ms() + AGAIN_MS
             return
         self._waiting.remove(number)
-        self._active[number] = made
+        self._active[number], self.made_ms = made, made.at_ms
+        following = next((each for each in self._waiting if self.faults[each].line == fault.line), number)
+        self._again_ms[fault.line] = made.at_ms + (self._due[following] - self._due[number]) / 2
         fault.at_ms = made.at_ms - self._zero_ms
         fault.victim, fault.pids, fault.why_not = made.victim, made.pids, ""
         self._tell("fault", number)

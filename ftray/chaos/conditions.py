@@ -31,8 +31,6 @@ class Condition(msgspec.Struct, frozen=True):
     """It holds for what is sent to it."""
     amount: float = 0.0
     """`late`: milliseconds. `lossy`: the share of what is written."""
-    period_ms: float = 0.0
-    """It holds for so long, then not for so long, and so on; 0: all the time."""
 
 
 class Way(NamedTuple):
@@ -47,7 +45,7 @@ CLEAR = Way()
 
 
 class Conditions:
-    """See the module. Times are of the machine's monotonic clock, so that all processes agree."""
+    """See the module."""
 
     def __init__(self, held: Sequence[Condition] = ()) -> None:
         self._held = held
@@ -55,13 +53,13 @@ class Conditions:
     def __bool__(self) -> bool:
         return bool(self._held)
 
-    def way(self, sender: str, receiver: str, now_ms: float) -> Way:
+    def way(self, sender: str, receiver: str) -> Way:
         """From a member to another."""
         if sender == receiver:
             return CLEAR
         found = CLEAR
         for each in self._held:
-            if not _meets(each, sender, receiver) or not _is_on(each, now_ms):
+            if not _meets(each, sender, receiver):
                 continue
             if each.what == "cut":
                 found = found._replace(cut=True)
@@ -71,16 +69,12 @@ class Conditions:
                 found = found._replace(lost=max(found.lost, each.amount))
         return found
 
-    def holds(self, what: What, member: str, now_ms: float) -> bool:
+    def holds(self, what: What, member: str) -> bool:
         """Whether this is wrong with a member itself."""
-        return any(each.what == what and each.member == member and _is_on(each, now_ms) for each in self._held)
+        return any(each.what == what and each.member == member for each in self._held)
 
 
 def _meets(condition: Condition, sender: str, receiver: str) -> bool:
     if condition.leaving and condition.member == sender and condition.other in (ANYBODY, receiver):
         return True
     return condition.arriving and condition.member == receiver and condition.other in (ANYBODY, sender)
-
-
-def _is_on(condition: Condition, now_ms: float) -> bool:
-    return not condition.period_ms or int(now_ms / condition.period_ms) % 2 == 0

@@ -4,7 +4,7 @@ Role: shell. A `Client` does one thing at a time in the thread that asks, over a
 
 `Beat` writes a number that only grows. So it is known how long a fault of a head was felt, by a write that was begun
 after it; and at the end, that nothing acknowledged was lost. It also hears which nodes are declared dead: one that only
-stood still is alive again later, and nothing would be left to see. The same goes for workers that die.
+stood still is alive again later, and nothing would be left to see. The same goes for workers that die, and actors.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ import os
 import signal
 import threading
 import time
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from ftray.chaos.record import Death
@@ -24,6 +26,7 @@ from ftray.exceptions import DeathCause
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KvPut
 from ftray.gcs.state.tables import (
+    ActorRecord,
     Change,
     KvRecord,
     NodeRecord,
@@ -38,11 +41,13 @@ from ftray.raylet.leases import OWNER_GONE
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import Reactor
 
-PAUSE_S = 0.02
+PERIOD_S = 0.02
 POLL_S = 0.1
 NAMESPACE = "ftray.chaos"
 KEY = b"beat"
 REMEMBERED = 10_000
+UNWANTED = (OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over")
+"""Words in the reasons for which the cluster itself ends workers that are well."""
 
 
 class NoAnswerError(Exception):
@@ -59,7 +64,7 @@ def how_it_died(cause: DeathCauseRecord) -> str:
 def ended_in_order(cause: DeathCauseRecord) -> bool:
     """Whether a worker left by itself, or was asked to by its node, which says why; or had nobody to work for."""
     asked = cause.signal == signal.SIGTERM and bool(cause.reason)
-    return asked or cause.reason == OWNER_GONE or not (cause.signal or cause.exit_code)
+    return asked or any(each in cause.reason for each in UNWANTED) or not (cause.signal or cause.exit_code)
 
 
 class Client:
@@ -86,15 +91,20 @@ class Client:
         record = answers[0]
         return record.value if isinstance(record, KvRecord) else None
 
-    def watch_lives(self, after: int, told: Callable[[NodeRecord | WorkerFailureRecord], None]) -> None:
-        """`told` hears of each change of a node, and of each worker that has ended, after that revision; while this
-        client waits for answers."""
+    def watch_lives(self, after: int, told: Callable[[Record], None]) -> None:
+        """`told` hears of each change of a node or actor, and of each worker that has ended, after that revision;
+        while this client waits."""
 
         def changed(change: Change) -> None:
-            if change.revision > after and isinstance(change.record, NodeRecord | WorkerFailureRecord):
+            if change.revision > after and change.record is not None:
                 told(change.record)
 
-        self._gcs.watch([Table.NODES, Table.WORKER_FAILURES], None, changed)
+        self._gcs.watch([Table.NODES, Table.WORKER_FAILURES, Table.ACTORS], None, changed)
+
+    def pause(self, length_s: float) -> None:
+        """Lets so much time pass, and hears what is watched."""
+        with suppress(NoAnswerError):
+            self._until([], length_s)
 
     def _until(self, answers: list[Any], timeout_s: float, errors: Sequence[str] = ()) -> None:
         deadline = time.monotonic() + timeout_s
@@ -104,7 +114,7 @@ class Client:
             while not answers:
                 if errors or time.monotonic() > deadline:
                     raise NoAnswerError(errors[0] if errors else f"no answer within {timeout_s:g} s")
-                self._reactor.poll(min(POLL_S, self._reactor.next_timer_s()))
+                self._reactor.poll(min(POLL_S, max(0.0, deadline - time.monotonic()), self._reactor.next_timer_s()))
 
     def close(self) -> None:
         self._gcs.close()
@@ -127,11 +137,21 @@ class Beat:
         """Nodes that were declared dead, and when that was heard."""
         self._died: deque[tuple[float, DeathCauseRecord]] = deque()
         self._dead: set[bytes] = set()
+        self.actors: dict[str, tuple[float, ActorRecord]] = {}
+        """By their ids in hex, the newest ones: what was heard last of each, and when."""
 
-    def _heard(self, record: NodeRecord | WorkerFailureRecord) -> None:
+    def _heard(self, record: Record) -> None:
         if isinstance(record, NodeRecord):
             self._heard_of_node(record)
-        elif record.worker_id not in self._dead and not ended_in_order(record.cause):
+        elif isinstance(record, ActorRecord):
+            self.actors[record.actor_id.hex()] = self._clock(), record
+            if len(self.actors) > REMEMBERED:
+                del self.actors[next(iter(self.actors))]
+        elif isinstance(record, WorkerFailureRecord):
+            self._heard_of_worker(record)
+
+    def _heard_of_worker(self, record: WorkerFailureRecord) -> None:
+        if record.worker_id not in self._dead and not ended_in_order(record.cause):
             self._dead.add(record.worker_id)
             self._died.append((self._clock(), record.cause))
 
@@ -144,7 +164,7 @@ class Beat:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._stop.wait(PAUSE_S):
+        while not self._stop.is_set():
             begun = self._clock()
             self.tried += 1
             while not self._stop.is_set():
@@ -159,17 +179,20 @@ class Beat:
                     self.acknowledged = self.tried
                     self._answered.append((begun, self._clock()))
                     break
+            self._client.pause(PERIOD_S - (self._clock() - begun) / 1000)
 
     def answered_after(self, at_ms: float) -> float | None:
         """When the first write was answered that was begun after that time."""
-        return next((end for begun, end in list(self._answered) if begun >= at_ms), None)
+        answered = list(self._answered)
+        index = bisect_left(answered, (at_ms,))
+        return answered[index][1] if index < len(answered) else None
 
-    def lost_workers(self, zero_ms: float) -> Iterator[Death]:
-        """Those that have not ended in order, each once. Times are since `zero_ms`."""
+    def lost_workers(self, zero_ms: float, nodes: Mapping[str, int]) -> Iterator[Death]:
+        """Those that have not ended in order, each once. Times are since `zero_ms`; `nodes` has their processes."""
         while self._died:
             at_ms, cause = self._died.popleft()
             what = f"worker in {cause.what}" if cause.what else "worker"
-            yield Death(at_ms - zero_ms, what, cause.pid, how_it_died(cause))
+            yield Death(at_ms - zero_ms, what, cause.pid, how_it_died(cause), nodes.get(cause.node_id, 0))
 
     def stop(self) -> None:
         """Ends it; `lost` can be asked then."""

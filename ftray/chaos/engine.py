@@ -19,14 +19,15 @@ import platform
 import random
 import secrets
 import time
+import traceback
 from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import judging, leftovers, machines, signals
+from ftray.chaos import examining, judging, leftovers, machines, signals
 from ftray.chaos.against import Target
 from ftray.chaos.campaign import Campaign
-from ftray.chaos.control import Beat, NoAnswerError
+from ftray.chaos.control import Beat
 from ftray.chaos.kinds import HITS
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
@@ -39,22 +40,32 @@ from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.chaos.workloads import SCRIPT
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
+from ftray.raylet import claims
 from ftray.raylet.machine import usable_cpus
 
 STEP_S = 0.005
 SAMPLE_MS = 100.0
 SAMPLES_MAX = 20_000
 """Beyond that every other one goes, and they are taken half as often: a week fits into a report, too."""
-CALIBRATE_S = 60.0
-CONVERGE_S = 60.0
+CONVERGE_S, CONVERGE_ROUNDS = 60.0, 4
+"""After the last fault the workload has this time, and that of so many rounds."""
 S_PER_MB = 0.1
-"""How much longer both may take for each megabyte of a round: a small machine sorts 2 GB in minutes."""
+"""How much longer a round may take for each megabyte: a small machine sorts 2 GB in minutes."""
 GRACE_S = 30.0
-"""How long after their time faults are still tried."""
-LEFT_S = 10.0
+"""How long faults are still tried after their time, and after the last one that could be made."""
 GONE_S = 5.0
-DESCRIPTORS_MORE = 50
-"""How many more open files a node may have at the end than before the first fault: workers have some."""
+USAGES = 200
+"""So often during the faults it is looked at how much memory and how many open files the processes have."""
+USAGE_MS_MIN = 250.0
+FORGET_MS = 30_000.0
+"""What is older in the trace is of no use to any fault."""
+PRETENDED = {
+    "delay": "connections are delayed by the processes themselves, not by a network",
+    "lose": "no packet is really lost: the processes hold back what they send, for as long as TCP would take",
+    "fill-disk": "no disk is really full: writes of the node that is hit fail as if it were",
+    "fill-memory": "memory is not really short: the node that is hit reads that it is",
+}
+"""What a run says of faults that are made inside of the processes."""
 
 
 class BrokenError(Exception):
@@ -80,12 +91,13 @@ class Engine:
             command=command,
             began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"),
             machine=about_machine(),
-            workload=suite.workload.script or suite.workload.name,
+            workload=suite.workload.described(),
             cluster=f"one that ran already, at {against}" if against else suite.cluster.described(),
             duration_s=suite.duration_s,
             counted="rounds" if suite.workload.script else "tasks",
         )
         self._more_s = suite.workload.size_mb * S_PER_MB
+        self._converge_s = CONVERGE_S
         self._watchers = watchers
         self._hooks = list(hooks)
         self._against = against
@@ -94,11 +106,16 @@ class Engine:
         self._sample_ms = SAMPLE_MS
         self._mark = secrets.token_hex(8)
         self._drivers: list[Program] = []
+        self._killed: list[Program] = []
+        """Drivers that others have taken the place of."""
+        self._node_pids: dict[str, int] = {}
+        self._used: dict[str, list[judging.Usage]] = {}
+        self._used_ms = self._forgotten_ms = self._zero_ms
         self._history = History()
         self._campaign: Campaign | None = None
 
     def go(self) -> Run:
-        """Does all of it. Raises nothing but what a watcher raises."""
+        """Does all of it."""
         run = self.run
         former = os.environ.get(leftovers.MARK)
         os.environ[leftovers.MARK] = self._mark
@@ -120,6 +137,8 @@ class Engine:
             run.outcome = "interrupted"
         except (BrokenError, FtrayError, OSError) as error:
             run.outcome, run.error = "broken", str(error)
+        except Exception:  # it must not look like a check that has failed
+            run.outcome, run.error = "broken", f"the harness has a defect\n{traceback.format_exc()}"
         if run.phases:
             run.phases[-1].end_ms = self._now()
         self._tell("end")
@@ -138,11 +157,10 @@ class Engine:
                 for number in range(self.suite.workload.drivers):
                     self._drivers.append(self._driver(scene, number))
                 self._calibrate(scene)
-                before = leftovers.descriptors([node.pid for node in cluster.nodes])
                 self._break(scene)
                 self._converge(scene)
                 self._phase("check")
-                self._check(scene, before)
+                self._check(scene)
             finally:
                 scene.let_all_go_on()
                 for driver in self._drivers:
@@ -153,6 +171,8 @@ class Engine:
         if self._against:
             self._note("the cluster is in use by others: what they leave there is not looked for")
             return Target(self._against, self.suite)
+        for kind in sorted(PRETENDED.keys() & {fault.kind for fault in self.suite.fault}):
+            self._note(PRETENDED[kind])
         spec = self.suite.cluster
         more: dict[str, Any] = {
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
@@ -178,14 +198,15 @@ class Engine:
             scene.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
             scene.cluster.hooks_of(scene.home.name),
         )  # fmt: skip
-        environ = {**scene.cluster.environ, "FTRAY_ADDRESS": scene.home.session_dir}
+        home = scene.home.session_dir
+        environ = {**scene.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
         log = os.path.join(scene.folder, f"driver-{number}.log")
         return Program(orders, environ, log, scene.cluster.inside(scene.home.name))
 
     def _calibrate(self, scene: Scene) -> None:
         """Each driver does a round, undisturbed."""
         self._phase("calibrate")
-        deadline = time.monotonic() + CALIBRATE_S + self._more_s
+        begun, limit_s = time.monotonic(), self.suite.workload.round_s + self._more_s
         while not all(driver.rounds for driver in self._drivers):
             self._step(scene)
             for driver in self._drivers:
@@ -193,10 +214,11 @@ class Engine:
                     raise BrokenError(
                         f"the workload fails without any fault: {driver.problem.text}", driver.problem.details
                     )
-            if time.monotonic() > deadline:
-                words = self._drivers[0].last_words()
-                text = f"the workload has not done a round within {CALIBRATE_S + self._more_s:g} s, without any fault"
-                raise BrokenError(text, words)
+            if time.monotonic() > begun + limit_s:
+                text = f"the workload has not done a round within {limit_s:g} s, without any fault"
+                advice = "If it takes longer, say so in a suite file: round_s in [workload]."
+                raise BrokenError(text, [*self._drivers[0].last_words(), advice])
+        self._converge_s += CONVERGE_ROUNDS * (time.monotonic() - begun)
 
     def _break(self, scene: Scene) -> None:
         self._phase("faults")
@@ -209,8 +231,13 @@ class Engine:
         while clock_ms() < end_ms or not campaign.done:
             self._step(scene)
             if least and all(driver.rounds >= enough for driver, enough in zip(self._drivers, rounds, strict=True)):
+                campaign.shorten()
                 break
-            if clock_ms() > end_ms + GRACE_S * 1000 or any(driver.problem for driver in self._drivers):
+            if any(driver.problem for driver in self._drivers):
+                break
+            if clock_ms() > end_ms and campaign.finds_nobody and judging.hits(self.suite, self.run).verdict == "held":
+                break
+            if clock_ms() > max(end_ms, campaign.made_ms) + GRACE_S * 1000:
                 break
         for fault in campaign.faults:
             if fault.at_ms is None and any(driver.problem for driver in self._drivers):
@@ -218,98 +245,48 @@ class Engine:
         campaign.stop()
 
     def _converge(self, scene: Scene) -> None:
-        """The faults have ended: the drivers get on, finish their rounds and leave."""
+        """The faults have ended: the drivers get on, and do one more round, which shows that the cluster works."""
         self._phase("converge")
-        deadline = time.monotonic() + CONVERGE_S + self._more_s
+        deadline = time.monotonic() + self._converge_s
         assert self._campaign is not None
-        rounds = [driver.rounds for driver in self._drivers]
-        finishing: set[int] = set()
-        while not all(driver.over for driver in self._drivers) or not self._campaign.over:
+        while not self._campaign.over and time.monotonic() < deadline:
             self._step(scene)
-            for index, driver in enumerate(self._drivers):
-                # One more round shows that the cluster works, not only what was under way.
-                if index not in finishing and self._campaign.over and driver.rounds > rounds[index]:
-                    finishing.add(index)
-                    driver.finish()
-            if time.monotonic() > deadline:
-                break
+        self._step(scene)
+        last_ms = max((fault.until_ms or 0.0 for fault in self.run.faults), default=0.0)
+        for driver in self._drivers:
+            driver.finish(self._zero_ms + last_ms)
+        while not all(driver.rests for driver in self._drivers) and time.monotonic() < deadline:
+            self._step(scene)
 
-    def _check(self, scene: Scene, descriptors: dict[int, int]) -> None:
-        self._add(judging.hits(self.suite, self.run))
-        self._add(self._results())
-        self._add(self._acknowledged(scene))
-        self._add(self._declared_dead(scene))
+    def _check(self, scene: Scene) -> None:
+        suite, run, drivers = self.suite, self.run, [*self._drivers, *self._killed]
+        self._add(judging.hits(suite, run))
+        for check in examining.results(drivers, self._converge_s):
+            self._add(check)
+        self._add(examining.writes(scene))
+        self._hear_of_deaths(scene)
+        self._add(judging.deaths(suite, run))
         if scene.failed:
             self._add(Check("successors", "failed", "what was killed did not come back", scene.failed))
-        self._add(judging.recoveries(self.suite, self.run))
-        faults = next(phase for phase in self.run.phases if phase.name == "faults")
+        self._add(judging.recoveries(suite, run))
+        faults = next(phase for phase in run.phases if phase.name == "faults")
         rounds_ms = [
             (begin - self._zero_ms, end - self._zero_ms)
-            for driver in self._drivers for begin, end in itertools.pairwise(driver.ends_ms)
+            for driver in drivers for begin, end in itertools.pairwise(driver.ends_ms)
         ]  # fmt: skip
         assert faults.end_ms is not None
-        pace = judging.pace(self.suite, rounds_ms, faults.begin_ms, faults.end_ms)
+        pace = judging.pace(suite, rounds_ms, faults.begin_ms, faults.end_ms)
         if pace is not None:
             self._add(pace)
-        if all(driver.over for driver in self._drivers):
-            held = [f"driver {driver.orders.driver}: {line}" for driver in self._drivers for line in driver.left or ()]
-            if not self._against:
-                held += leftovers.waited(lambda: leftovers.in_nodes(scene), LEFT_S)
-            self._add(judging.checked("leaks", "references, leases and objects are gone", "something is left", held))
-        after = leftovers.descriptors(list(descriptors))
-        more = [
-            f"process {pid} had {descriptors[pid]} open files before the faults, and has {count}"
-            for pid, count in after.items() if count > descriptors[pid] + DESCRIPTORS_MORE
-        ]  # fmt: skip
-        self._add(judging.checked("descriptors", "no node has many more open files", "open files pile up", more))
-
-    def _results(self) -> Check:
-        problems = []
+        self._add(examining.leaks(scene, in_nodes=not self._against))
+        self._measure(scene)
+        self._add(judging.memory(suite, self._used))
+        self._add(judging.descriptors(self._used))
+        if not self._against:
+            found = scene.logs.exceptions()
+            self._add(judging.checked("logs", "no head or node has logged an exception", "ftray has a defect", found))
         for driver in self._drivers:
-            name = f"driver {driver.orders.driver}"
-            if driver.problem is not None:
-                problems += [f"{name}, round {driver.problem.number}: {driver.problem.text}", *driver.problem.details]
-            elif not driver.over:
-                limit_s = CONVERGE_S + self._more_s
-                problems += [f"{name} has not come to its end within {limit_s:g} s after the last fault"]
-                problems += driver.last_words()
-        rounds = sum(driver.rounds for driver in self._drivers)
-        if problems:
-            return Check("results", "failed", "the workload did not get what it should", problems)
-        return Check("results", "held", f"{rounds} rounds, all with the right result")
-
-    def _acknowledged(self, scene: Scene) -> Check:
-        scene.beat.stop()
-        try:
-            lost = scene.beat.lost(CONVERGE_S)
-        except NoAnswerError as error:
-            lost = f"the control service does not answer: {error}"
-        good = f"all {scene.beat.acknowledged} acknowledged writes are there"
-        return judging.checked("writes", good, "the control service has lost writes", [lost] if lost else [])
-
-    def _declared_dead(self, scene: Scene) -> Check:
-        """Who was given up, though no fault had hit it."""
-        hit = {pid for fault in self.run.faults for pid in fault.pids}
-        wrong = []
-        for at_ms, node in scene.beat.given_up:
-            name = f"{'head' if node.endpoint in scene.cluster.endpoints else 'node'} {node.node_id.hex()[:6]}"
-            cause = node.cause.reason if node.cause is not None else ""
-            self.run.deaths.append(Death(at_ms - self._zero_ms, name, node.pid, cause))
-            self._tell("death", len(self.run.deaths) - 1)
-            if node.pid not in hit:
-                wrong.append(f"{name} (process {node.pid}): {cause}")
-        least = self.suite.checks.given_up_min
-        if len(self.run.deaths) < least:
-            text = f"{len(self.run.deaths)} nodes were declared dead, and {least} should have been"
-            return Check("deaths", "failed", text)
-        most = self.suite.checks.given_up_max
-        if most is not None and len(self.run.deaths) > most:
-            details = [f"{death.what} (process {death.pid}): {death.cause}" for death in self.run.deaths]
-            text = f"{len(self.run.deaths)} nodes were declared dead, and {most} should have been at most"
-            return Check("deaths", "failed", text, details)
-        good = f"{len(self.run.deaths)} nodes were declared dead, all hit by faults"
-        good = good if self.run.deaths else "no node was declared dead"
-        return judging.checked("deaths", good, "nodes were given up that were well", wrong)
+            driver.leave(GONE_S)
 
     def _clean(self) -> None:
         """After the cluster's end."""
@@ -326,20 +303,45 @@ class Engine:
             driver.hear()
             if driver.killed and driver.over:
                 driver.close()
-                self._drivers[index] = self._driver(scene, driver.orders.driver)
+                self._killed.append(driver)
+                self._drivers[index] = self._driver(scene, driver.orders.driver + len(self._drivers))
+        now_ms = clock_ms()
         if self._campaign is not None:
+            if now_ms - self._used_ms > max(USAGE_MS_MIN, self.suite.duration_s * 1000 / USAGES) or not self._used:
+                self._measure(scene)
+                scene.logs.exceptions()
             self._campaign.step()
-        for death in scene.beat.lost_workers(self._zero_ms):
-            self.run.lost.append(death)
-            self._tell("lost", len(self.run.lost) - 1)
+        if now_ms - self._forgotten_ms > FORGET_MS:
+            self._history.forget(self._forgotten_ms, lambda pid: bool(claims.start_ticks(pid)))
+            self._forgotten_ms = now_ms
+        self._hear_of_deaths(scene)
         samples = self.run.samples
         if not samples or self._now() - samples[-1].at_ms >= self._sample_ms:
             if len(samples) >= SAMPLES_MAX:
                 del samples[1::2]
                 self._sample_ms *= 2
-            samples.append(Sample(self._now(), len(self._history.ended), scene.beat.acknowledged))
+            samples.append(Sample(self._now(), self._history.ended_count, scene.beat.acknowledged))
             self._tell("sample", len(samples) - 1)
         time.sleep(STEP_S)
+
+    def _measure(self, scene: Scene) -> None:
+        """Of those that were there before the first fault: who comes later begins with nothing, and may well grow."""
+        first, self._used_ms = not self._used, clock_ms()
+        for pid, name in scene.roots().items():
+            key = f"{name} (process {pid})"
+            if (first or key in self._used) and (usage := leftovers.usage(pid)) is not None:
+                self._used.setdefault(key, []).append(usage)
+
+    def _hear_of_deaths(self, scene: Scene) -> None:
+        for at_ms, node in scene.beat.given_up[len(self.run.deaths) :]:
+            name = f"{'head' if node.endpoint in scene.cluster.endpoints else 'node'} {node.node_id.hex()[:6]}"
+            cause = node.cause.reason if node.cause is not None else ""
+            self.run.deaths.append(Death(at_ms - self._zero_ms, name, node.pid, cause))
+            self._tell("death", len(self.run.deaths) - 1)
+        self._node_pids.update((node.node_id, node.pid) for node in scene.cluster.list_all_nodes())
+        for death in scene.beat.lost_workers(self._zero_ms, self._node_pids):
+            self.run.lost.append(death)
+            self._tell("lost", len(self.run.lost) - 1)
 
     def _now(self) -> float:
         return clock_ms() - self._zero_ms

@@ -1,4 +1,4 @@
-"""The checks of a run that need nothing but its record.
+"""The checks of a run that need nothing but what was written down during it.
 
 Role: pure.
 """
@@ -6,14 +6,25 @@ Role: pure.
 from __future__ import annotations
 
 import statistics
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from ftray.chaos.record import OVER, Check, Fault, Run
+from ftray.chaos.record import OVER, Check, Run
 from ftray.chaos.suite import Suite
 
 SHOWN_MAX = 10
 BEGUN_MS = 1_000.0
 """A round that began so shortly before the faults counts as one under them: the first one begins when the last one has
 ended, and the faults when the harness has heard of that."""
+DESCRIPTORS_MORE = 50
+"""How many more open files a process may have at the end: connections to workers come and go."""
+
+
+class Usage(NamedTuple):
+    """What a process had at some time."""
+
+    memory_bytes: int
+    descriptors: int
 
 
 def hits(suite: Suite, run: Run) -> Check:
@@ -36,44 +47,90 @@ def hits(suite: Suite, run: Run) -> Check:
 
 def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, end_ms: float) -> Check | None:
     """How much longer rounds take under faults, which have lasted from `begin_ms` to `end_ms`. `rounds_ms` are the
-    beginning and end of each; those before the faults are the measure. None if no round was under faults throughout."""
+    beginning and end of each. The measure are those before the faults or those after, whichever are faster: the first
+    round of a cluster is a slow one. None if no round was under faults throughout, and the suite does not ask."""
     before = [end - begin for begin, end in rounds_ms if end <= begin_ms]
-    under = [end - begin for begin, end in rounds_ms if begin >= begin_ms - BEGUN_MS and end <= end_ms]
-    if not before or not under:
-        return None
-    alone, hit = statistics.median(before) / 1000, statistics.median(under) / 1000
-    text = f"a round took {hit:.1f} s under faults and {alone:.1f} s before, {hit / alone:.1f} times as long"
+    after = [end - begin for begin, end in rounds_ms if begin >= end_ms - BEGUN_MS and end > end_ms]
+    under = [end - begin for begin, end in rounds_ms if begin >= begin_ms - BEGUN_MS and begin_ms < end <= end_ms]
     limit = suite.checks.slower_max
+    if not before or not under:
+        text = "no round was done while the faults lasted: it makes no headway, or needs a longer duration"
+        return None if limit is None else Check("pace", "failed", text)
+    alone = min(statistics.median(each) for each in (before, after) if each) / 1000
+    hit = statistics.median(under) / 1000
+    text = f"a round took {hit:.1f} s under faults and {alone:.1f} s without, {hit / alone:.2f} times as long"
     if limit is not None and hit > alone * limit:
         return Check("pace", "failed", f"{text}: it should be at most {limit:g} times")
     return Check("pace", "held", text)
 
 
 def recoveries(suite: Suite, run: Run) -> Check:
-    """How long faults were felt. It fails by what the suite says; the budgets are for a machine that is not busy."""
-    times = sorted(fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None)
-    details = [_kind(run.faults, *each) for each in dict.fromkeys((fault.kind, fault.target) for fault in run.faults)]
-    details = [line for line in details if line]
-    if not times:
+    """How long faults were felt, beside their budgets. These are for a machine that is not busy: what is over one fails
+    only by what the suite says."""
+    felt: dict[tuple[str, float | None], list[float]] = {}
+    for fault in run.faults:
+        if fault.recovery_ms is not None:
+            felt.setdefault((f"{fault.kind} {fault.target}", fault.budget_ms), []).append(fault.recovery_ms)
+    if not felt:
         if suite.workload.script:
-            return Check("recovery", "held", "not measured: a program does not tell when its tasks begin again")
+            return Check("recovery", "undecided", "not measured: a program does not tell when its tasks begin again")
         return Check("recovery", "held", "no fault was felt")
+    details, factors = [], {}
+    for (name, budget), each in felt.items():
+        should = f" (budget {budget:g} ms)" if budget else ""
+        details.append(f"{name}: {statistics.median(each):.0f} ms in the median of {len(each)}{should}")
+        factors[name] = statistics.median(each) / budget if budget else 0.0
+    times = [time for each in felt.values() for time in each]
     median = statistics.median(times)
-    text = f"{median:.0f} ms in the median of {len(times)}, {times[-1]:.0f} ms at most"
-    limit = suite.checks.recovery_ms
+    text = f"{median:.0f} ms in the median of {len(times)}, {max(times):.0f} ms at most"
+    limit, factor = suite.checks.recovery_ms, suite.checks.budget_factor
     if limit is not None and median > limit:
         return Check("recovery", "failed", f"{text}: the median should be at most {limit:g} ms", details)
+    if factor is not None and (late := [name for name in factors if factors[name] > factor]):
+        return Check("recovery", "failed", f"{text}; over {factor:g} times the budget: {', '.join(late)}", details)
+    if late := [name for name in factors if factors[name] > 1]:
+        why = f"over the budget, which is for idle processors: {', '.join(late)}"
+        return Check("recovery", "undecided", f"{text}; {why}", details)
     return Check("recovery", "held", text, details)
 
 
-def _kind(faults: list[Fault], kind: str, target: str) -> str:
-    alike = [fault for fault in faults if (fault.kind, fault.target) == (kind, target)]
-    times = [fault.recovery_ms for fault in alike if fault.recovery_ms is not None]
-    if not times:
-        return ""
-    budget = alike[0].budget_ms
-    should = f" (budget {budget:g} ms)" if budget is not None else ""
-    return f"{kind} {target}: {statistics.median(times):.0f} ms in the median of {len(times)}{should}"
+def deaths(suite: Suite, run: Run) -> Check:
+    """Who was given up, though no fault had hit it; and whether as many were as the suite says."""
+    least, most, count = suite.checks.given_up_min, suite.checks.given_up_max, len(run.deaths)
+    lines = [f"{death.what} (process {death.pid}): {death.cause}" for death in run.deaths]
+    if count < least:
+        return Check("deaths", "failed", f"{count} nodes were declared dead, and {least} should have been")
+    if most is not None and count > most:
+        text = f"{count} nodes were declared dead, and {most} should have been at most"
+        return checked("deaths", "", text, lines)
+    wrong = [line for death, line in zip(run.deaths, lines, strict=True) if not run.explains(death)]
+    good = f"{count} nodes were declared dead, all hit by faults" if count else "no node was declared dead"
+    return checked("deaths", good, "nodes were declared dead that no fault had hit", wrong)
+
+
+def memory(suite: Suite, used: Mapping[str, Sequence[Usage]]) -> Check:
+    """Whether it piles up in a process. `used` has what each had from time to time, since before the first fault."""
+    grown = {name: _growth([each.memory_bytes for each in series]) / (1 << 20) for name, series in used.items()}
+    return _piled_up("memory", "MB", grown, suite.checks.memory_growth_mb)
+
+
+def descriptors(used: Mapping[str, Sequence[Usage]]) -> Check:
+    """The same for open files."""
+    grown = {name: _growth([each.descriptors for each in series]) for name, series in used.items()}
+    return _piled_up("descriptors", "open files", grown, DESCRIPTORS_MORE)
+
+
+def _piled_up(check: str, unit: str, grown: Mapping[str, float], limit: float) -> Check:
+    lines = {name: f"{name} has grown by {max(0, amount):.0f} {unit}" for name, amount in grown.items()}
+    most = f": {lines[max(grown, key=grown.__getitem__)]}, and none by more" if grown else ""
+    over = [line for name, line in lines.items() if grown[name] > limit]
+    return checked(check, f"nothing piles up{most}", f"more than {limit:g} {unit} have piled up", over)
+
+
+def _growth(series: Sequence[int]) -> int:
+    """From the most in the first quarter to the least in the last one: neither warming up counts, nor a peak."""
+    quarter = max(1, len(series) // 4)
+    return min(series[-quarter:]) - max(series[:quarter])
 
 
 def checked(name: str, good: str, bad: str, problems: list[str]) -> Check:

@@ -29,6 +29,7 @@ def _layered(about: str, budget_ms: float | None = None) -> Hit:
 HITS: dict[tuple[str, str], Hit] = {
     ("kill", "worker"): Hit("SIGKILL to a worker in the middle of a task", 30),
     ("kill", "actor"): Hit("SIGKILL to the process of an actor", 50),
+    ("kill", "process"): Hit("either of these two, as the program has them"),
     ("kill", "node"): Hit("SIGKILL to a node, and so to all of its workers; a new one joins", 200),
     ("kill", "leader"): Hit("SIGKILL to the head that leads, which is started again", 50),
     ("kill", "follower"): Hit("SIGKILL to a head that does not lead, which is started again"),
@@ -40,6 +41,7 @@ HITS: dict[tuple[str, str], Hit] = {
     ("freeze", "follower"): Hit("SIGSTOP to a head that does not lead", lasts=True),
     ("restart", "heads"): Hit("each head is stopped and started again, one after the other"),
     ("restart", "nodes"): Hit("each node but the workload's own is stopped, and a new one joins"),
+    ("drain", "node"): Hit("a new node joins, and one that is at work is drained"),
     ("power", "heads"): Hit("SIGKILL to all heads at once, which are started again"),
     ("cut", "node"): _layered("nothing leaves or reaches a node"),
     ("cut", "leader"): _layered("nothing leaves or reaches the head that leads", 600),

@@ -20,12 +20,13 @@ import os
 import socket
 from typing import TYPE_CHECKING, Any
 
-from ftray.chaos.trace import clock_ms
 from ftray.chaos.wires import LOOK_S, Layer, Wire
 from ftray.wire.reactor import Link, Reactor, parse_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+
+_undo: list[Callable[[], None]] = []
 
 
 def argument(folder: str, member: str) -> str:
@@ -34,8 +35,9 @@ def argument(folder: str, member: str) -> str:
 
 
 def install(text: str) -> None:
-    """See the module. Once in a process."""
+    """See the module. Once in a process, until `uninstall`."""
     layer = Layer(*json.loads(text))
+    _undo.append(layer.close)
     _patch_reactor(layer)
     _patch_ways(layer)
     _patch_transfers(layer)
@@ -43,8 +45,15 @@ def install(text: str) -> None:
     _patch_memory(layer)
 
 
+def uninstall() -> None:
+    """For a process that outlives its cluster, after its session there has ended: that of a test."""
+    while _undo:
+        _undo.pop()()
+
+
 def _patch(owner: object, **names: Any) -> None:
     for name, patched in names.items():
+        _undo.append(functools.partial(setattr, owner, name, vars(owner)[name]))
         setattr(owner, name, patched)
 
 
@@ -68,8 +77,8 @@ def _patch_reactor(layer: Layer) -> None:
             connect(reactor, link, endpoint)
             return
         there = layer.board.member_at(address)
-        conditions, now = layer.board.conditions(), clock_ms()
-        ways = (conditions.way(layer.member, there, now), conditions.way(there, layer.member, now))
+        conditions = layer.board.conditions()
+        ways = (conditions.way(layer.member, there), conditions.way(there, layer.member))
         stillborn = any(way.cut for way in ways)
         connect(reactor, link, "tcp:{}:{}".format(*layer.nowhere()) if stillborn else endpoint)
         layer.board.enter(link.sock.getsockname()[:2], layer.member)
@@ -101,15 +110,12 @@ def _patch_reactor(layer: Layer) -> None:
 
 def _patch_ways(layer: Layer) -> None:
     """Processes of other nodes are reached as on other machines."""
-    from ftray.wire.places import place_of
     from ftray.worker.liveness import Liveness
 
     route = Liveness._route
 
     def by_node(liveness: Liveness, dial: Any) -> tuple[str, bytes]:
-        place = place_of(dial.endpoint)
-        if place.address and place.node_id != liveness.core.node_id:
-            return place.address, dial.worker_id
+        dial.by_node = True
         return route(liveness, dial)
 
     _patch(Liveness, _route=by_node)
@@ -138,12 +144,12 @@ def _patch_transfers(layer: Layer) -> None:
         except OSError:
             return  # the call itself will say why
         deadline = trio.current_time() + streams.SILENCE_S
-        while any(conditions.way(*ends, clock_ms()).cut for ends in ((layer.member, there), (there, layer.member))):
+        while any(conditions.way(*ends).cut for ends in ((layer.member, there), (there, layer.member))):
             if trio.current_time() > deadline:
                 raise OSError(f"nothing arrived for {streams.SILENCE_S:g} s")
             await trio.sleep(LOOK_S)
             conditions = layer.board.conditions()
-        late_ms = conditions.way(layer.member, there, clock_ms()).late_ms
+        late_ms = conditions.way(layer.member, there).late_ms
         if late_ms:
             await trio.sleep(late_ms / 1000)
 

@@ -9,6 +9,7 @@ those; all else is the layer's. The same conditions are held either way, and com
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
@@ -17,7 +18,7 @@ from ftray.chaos import layer
 from ftray.chaos.board import Board
 from ftray.chaos.conditions import Condition, Conditions
 from ftray.chaos.machines import Machines
-from ftray.cluster_utils import Cluster
+from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.raylet import scratch
 
 
@@ -29,11 +30,9 @@ class CuttingBoard(Board):
         super().__init__(folder)
 
     def left(self, held: list[Condition]) -> list[Condition]:
-        cuts = [each for each in held if each.what == "cut" and not each.period_ms]
-        conditions, names = Conditions(cuts), self._machines.names()
-        self._machines.cut(
-            (sender, receiver) for sender in names for receiver in names if conditions.way(sender, receiver, 0).cut
-        )
+        cuts = [each for each in held if each.what == "cut"]
+        conditions = Conditions(cuts)
+        self._machines.cut(lambda sender, receiver: conditions.way(sender, receiver).cut)
         return [each for each in held if each not in cuts]
 
 
@@ -59,11 +58,29 @@ class LayeredCluster(Cluster):
         return self._machines.address(name) if self._machines is not None else super().host_of(name)
 
     def inside(self, name: str) -> AbstractContextManager[None]:
-        return self._machines.inside(name) if self._machines is not None else super().inside(name)
+        if self._machines is None:
+            return super().inside(name)
+        self._machines.address(name)
+        self.board.renew()  # what is cut off from all is so from a new machine, too
+        return self._machines.inside(name)
+
+    def remove_node(self, node: NodeProcess, signum: int = signal.SIGTERM, allow_graceful: bool = True) -> None:
+        leaves = node in self.nodes  # a head comes back under its name
+        super().remove_node(node, signum, allow_graceful)
+        if leaves and self._machines is not None:
+            self._machines.vacate(node.name)
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
         """Those of a member's processes; programs that run on its node need them, too."""
         return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._more]
+
+    def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
+        """As of `Cluster`, without machines. This process is one of the first node, and has its faults."""
+        if self._machines is not None or not self.nodes:
+            raise ValueError("a program can only connect to such a cluster if that has a node, and no machines")
+        layer.uninstall()
+        layer.install(layer.argument(self.board.folder, self.nodes[0].name))
+        return self._join(self.nodes[0].session_dir, namespace, arguments)
 
     def shutdown(self) -> None:
         """As of `Cluster`."""
@@ -71,6 +88,7 @@ class LayeredCluster(Cluster):
         self._tidy()
 
     def _tidy(self) -> None:
+        layer.uninstall()
         scratch.remove(self.board.folder)
         if self._machines is not None:
             self._machines.close()

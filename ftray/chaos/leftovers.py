@@ -5,12 +5,14 @@ Role: shell.
 
 from __future__ import annotations
 
+import mmap
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from ftray.chaos import signals
+from ftray.chaos.judging import Usage
 from ftray.chaos.scene import Scene
 from ftray.raylet import claims
 
@@ -28,7 +30,7 @@ def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
 
 
 def in_nodes(scene: Scene) -> list[str]:
-    """Leases, allotted resources and objects, when all drivers have left."""
+    """Leases, allotted resources, actors and objects, when no driver holds anything."""
     found = []
     for node in list(scene.cluster.nodes):
         name = f"node {node.node_id[:6]}"
@@ -42,20 +44,21 @@ def in_nodes(scene: Scene) -> list[str]:
         taken = [name for name, total in amounts["total"].items() if amounts["available"].get(name, 0) != total]
         if taken:
             found.append(f"{name}: {', '.join(taken)} not all free")
+        if actors := [row for row in said["workers"] if row["actor_id"]]:
+            found.append(f"{name}: {len(actors)} actors, {actors[0]['running']} among them")
         if memory["objects"]:
-            found.append(f"{name}: {len(memory['objects'])} objects in the store")
+            found.append(f"{name}: {len(memory['objects'])} objects in the store, among them {memory['objects'][0]}")
     return found
 
 
-def descriptors(pids: list[int]) -> dict[int, int]:
-    """How many open files each process has."""
-    found = {}
-    for pid in pids:
-        try:
-            found[pid] = len(os.listdir(f"/proc/{pid}/fd"))
-        except OSError:
-            continue
-    return found
+def usage(pid: int) -> Usage | None:
+    """What a process has now; None if it is gone. Shared memory is the store's, and not counted."""
+    try:
+        _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()
+        descriptors = len(os.listdir(f"/proc/{pid}/fd"))
+    except OSError:
+        return None
+    return Usage((int(resident) - int(shared)) * mmap.PAGESIZE, descriptors) if descriptors else None
 
 
 def processes(mark: str) -> dict[int, str]:

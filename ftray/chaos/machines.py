@@ -21,7 +21,8 @@ import os
 import shutil
 import subprocess
 import threading
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from ftray.exceptions import FtrayError
@@ -32,6 +33,10 @@ OWN = 254
 """The switch's own address, at which the harness is."""
 NOBODY = "02:00:00:00:00:01"
 """A hardware address that no machine has."""
+SWITCH = "02:00:00:00:00:02"
+"""Without one of its own it would take that of a port, and another one when a machine is added."""
+VACANT = 3
+"""So many machines stay without a member before one is used again: whoever looks for a dead node finds its machine."""
 
 
 class MachinesError(FtrayError):
@@ -56,6 +61,7 @@ class Machines:
         self._home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._spaces: dict[str, int] = {}
         self._numbers: dict[str, int] = {}
+        self._vacant: deque[str] = deque()
         self._cut: set[tuple[str, str]] = set()
         self._lock = threading.Lock()
         self._closed = False
@@ -63,8 +69,8 @@ class Machines:
             _call("unshare", CLONE_NEWNET)
             self._switch = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
             _ip(
-                "link set lo up", "link add switch type bridge", f"address add {SUBNET}.{OWN}/24 dev switch",
-                "link set switch up",
+                "link set lo up", f"link add switch address {SWITCH} type bridge",
+                f"address add {SUBNET}.{OWN}/24 dev switch", "link set switch up",
             )  # fmt: skip
         except BaseException:
             self.close()
@@ -75,13 +81,19 @@ class Machines:
         if not name:
             return f"{SUBNET}.{OWN}"
         with self._lock:
-            if name not in self._numbers:
+            if name not in self._numbers and len(self._vacant) > VACANT:
+                self._rename(self._vacant.popleft(), name)
+            elif name not in self._numbers:
                 self._make(name, len(self._numbers) + 1)
             return f"{SUBNET}.{self._numbers[name]}"
 
-    def names(self) -> list[str]:
-        """Of all machines, and the switch."""
-        return ["", *self._numbers]
+    def vacate(self, name: str) -> None:
+        """Its member is gone for good: later another one gets the machine."""
+        self._vacant.append(name)
+
+    def _rename(self, former: str, name: str) -> None:
+        self._spaces[name], self._numbers[name] = self._spaces.pop(former), self._numbers.pop(former)
+        self._cut = {(name if a == former else a, name if b == former else b) for a, b in self._cut}
 
     def _make(self, name: str, number: int) -> None:
         if number >= OWN:
@@ -119,29 +131,31 @@ class Machines:
         finally:
             _call("setns", self._switch, CLONE_NEWNET)
 
-    def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """From now on, what the first of each pair sends does not reach the second. All others have a way."""
-        wanted = set(pairs)
+    def cut(self, is_cut: Callable[[str, str], bool]) -> None:
+        """From now on, what a machine sends does not reach another one if `is_cut(sender, receiver)`."""
         orders: dict[str, list[str]] = {}
         with self._lock:
+            if self._closed:
+                return
+            names = ["", *self._numbers]
+            wanted = {(sender, receiver) for sender in names for receiver in names if is_cut(sender, receiver)}
             for sender, receiver in wanted ^ self._cut:
-                number = self._numbers[receiver] if receiver else OWN
-                device = "eth0" if sender else "switch"
-                order = f"neighbour del {SUBNET}.{number} dev {device}"
-                if (sender, receiver) in wanted:
-                    order = f"neighbour replace {SUBNET}.{number} lladdr {NOBODY} nud permanent dev {device}"
-                orders.setdefault(sender, []).append(order)
+                entry = f"{SUBNET}.{self._numbers.get(receiver, OWN)} dev {'eth0' if sender else 'switch'}"
+                # Also before it is removed: the kernel may have dropped it, and `ip` gives up at the first failure.
+                orders.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {NOBODY} nud permanent")
+                if (sender, receiver) not in wanted:
+                    orders[sender].append(f"neighbour del {entry}")
             self._cut = wanted
-            for sender, lines in orders.items():
-                with self._in(self._spaces[sender] if sender else self._switch):
-                    for line in lines:  # one by one: ip gives up at the first that fails
-                        _ip(line, may_be_gone=" del " in line)
+            for sender, lines in sorted(orders.items(), key=lambda each: -len(each[1])):  # the victim first
+                with self._in(self._spaces.get(sender, self._switch)):
+                    _ip(*lines)
 
     def close(self) -> None:
         """This thread is where it came from. May be repeated."""
-        if self._closed:
-            return
-        self._closed = True
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = True
         _call("setns", self._home, CLONE_NEWNET)
         for space in (self._home, getattr(self, "_switch", -1), *self._spaces.values()):
             if space >= 0:
@@ -154,10 +168,7 @@ def _call(name: str, *arguments: int) -> None:
         raise MachinesError(f"{name}: {os.strerror(ctypes.get_errno())}")
 
 
-GONE = "RTNETLINK answers: No such file or directory"
-
-
-def _ip(*lines: str, may_be_gone: bool = False) -> None:
+def _ip(*lines: str) -> None:
     done = subprocess.run(["ip", "-batch", "-"], input="\n".join(lines), capture_output=True, text=True, check=False)
-    if done.returncode and not (may_be_gone and done.stderr.strip() == GONE):
+    if done.returncode:
         raise MachinesError(f"ip: {done.stderr.strip()}")

@@ -36,24 +36,22 @@ class Made:
     workers: list[int] = field(default_factory=list)
     """Processes that died of it: if none was in a task, it interrupted nothing."""
     is_moot: Callable[[], bool] = lambda: False
-    """Whether what it hit was over, it turns out: an actor of the last round, when the next one has made its own."""
+    """Whether what it hit was over, it turns out: an actor that is not started again."""
 
 
 Nemesis = Callable[[Scene], "Made | str"]
 
 
-def begun_again(scene: Scene, pids: list[int], at_ms: float) -> Recovered:
+def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = False) -> Recovered:
     """When the first of the tasks begins again in which these processes were. What that was is seen in the trace, which
-    is read anew after the kill: the task that was seen before it may have ended."""
+    is read anew after the kill: the task that was seen before it may have ended. `unheard`: they were cut
+    off first, so that counts as well."""
     history = scene.history
 
     def look() -> tuple[float, str] | None:
-        for pid in pids:
-            task = history.running().get(pid, "")
-            again_ms = history.began_again(task, at_ms, pid)
-            if again_ms is not None:
-                return again_ms, f"{task} began again"
-        return None
+        running = {pid: history.interrupted(pid) for pid in pids} if unheard else history.running()
+        again = [(history.began_again(running[pid], at_ms, pid), running[pid]) for pid in pids if pid in running]
+        return min(((when, f"{task} began again") for when, task in again if when is not None), default=None)
 
     return look
 

@@ -27,10 +27,13 @@ from ftray.chaos.network import NETWORK
 from ftray.chaos.scene import Scene, name_of
 from ftray.chaos.spoiling import SPOILING
 from ftray.chaos.trace import clock_ms
-from ftray.cluster_utils import NodeProcess
+from ftray.cluster_utils import ClusterError, NodeProcess
+from ftray.gcs.state.tables import ActorState
 
 CLEANED_MS = 20_000.0
 POLL_S = 0.005
+DRAIN_S, DRAINED_S = 2.0, 30.0
+"""How long tasks on a node that is drained may take, and how long all of it."""
 
 
 def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | str:
@@ -46,16 +49,26 @@ def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | s
     return scene.rng.choice(sorted(found, key=lambda each: each[1]["pid"]))
 
 
-def _constructed_again(scene: Scene, pid: int, at_ms: float) -> Recovered:
-    """When the actor of a process is constructed in another one."""
+def _alive_again(scene: Scene, actor_id: str, pid: int, at_ms: float) -> Recovered:
+    """When the actor of a process is constructed in another one; of one that is not in the trace, when that is over."""
     history = scene.history
-    constructor = history.constructor_in(pid)
 
     def look() -> tuple[float, str] | None:
+        constructor = history.constructor_in(pid)
         again_ms = history.began_again(constructor, at_ms, pid)
-        return None if again_ms is None else (again_ms, f"{constructor} began again")
+        if again_ms is not None:
+            return again_ms, f"{constructor} began again"
+        heard_ms, actor = scene.beat.actors.get(actor_id, (0.0, None))
+        if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and heard_ms > at_ms:
+            return heard_ms, f"{actor.class_name} lived again"
+        return None
 
     return look
+
+
+def _is_dead(scene: Scene, actor_id: str) -> bool:
+    heard = scene.beat.actors.get(actor_id)
+    return heard is not None and heard[1].state is ActorState.DEAD
 
 
 def _kill_worker(scene: Scene, actor: bool) -> Made | str:
@@ -67,13 +80,21 @@ def _kill_worker(scene: Scene, actor: bool) -> Made | str:
     at_ms = clock_ms()
     if not scene.kill(pid):
         return "it had just ended"
+    if actor:
+        made = Made(name_of(pid, row, node), [pid], at_ms, recovered=_alive_again(scene, row["actor_id"], pid, at_ms))
+        made.is_moot = lambda: _is_dead(scene, row["actor_id"])
+        return made
     if not scene.traced:  # nothing tells when its work goes on
         return Made(name_of(pid, row, node), [pid], at_ms)
-    if actor:
-        made = Made(name_of(pid, row, node), [pid], at_ms, recovered=_constructed_again(scene, pid, at_ms))
-        made.is_moot = lambda: scene.history.newest_constructor_ms > at_ms
-        return made
     return Made(name_of(pid, row, node), [pid], at_ms, recovered=begun_again(scene, [pid], at_ms), workers=[pid])
+
+
+def _kill_process(scene: Scene) -> Made | str:
+    for actor in scene.rng.sample((False, True), 2):
+        made = _kill_worker(scene, actor)
+        if not isinstance(made, str):
+            return made
+    return "no worker was in a task, and no actor was there"
 
 
 def _stop_worker(scene: Scene, actor: bool) -> Made | str:
@@ -101,6 +122,23 @@ def _kill_node(scene: Scene) -> Made | str:
     victim = f"node {node.node_id[:6]} (process {pid})"
     recovered = begun_again(scene, workers, at_ms)
     return Made(victim, [pid], at_ms, comes_back=back, recovered=recovered, workers=workers)
+
+
+def _drain_node(scene: Scene) -> Made | str:
+    found = busy_node(scene)
+    if isinstance(found, str):
+        return found
+    node = found[0]
+
+    def drain() -> None:
+        scene.cluster.add_node()  # first: what runs there may need all the room that it had
+        scene.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
+        node.wait(DRAINED_S)
+        scene.cluster.remove_node(node)
+        if node.process.returncode:
+            raise ClusterError(f"node {node.node_id[:6]} was drained, and has not ended in order in {DRAINED_S:g} s")
+
+    return Made(f"node {node.node_id[:6]} (process {node.pid})", [node.pid], clock_ms(), comes_back=scene.again(drain))
 
 
 def _stop_node(scene: Scene) -> Made | str:
@@ -207,6 +245,7 @@ def _kill_driver(scene: Scene) -> Made | str:
 NEMESES: dict[tuple[str, str], Nemesis] = {
     ("kill", "worker"): lambda scene: _kill_worker(scene, actor=False),
     ("kill", "actor"): lambda scene: _kill_worker(scene, actor=True),
+    ("kill", "process"): _kill_process,
     ("kill", "node"): _kill_node,
     ("kill", "leader"): lambda scene: _kill_head(scene, leads=True),
     ("kill", "follower"): lambda scene: _kill_head(scene, leads=False),
@@ -218,6 +257,7 @@ NEMESES: dict[tuple[str, str], Nemesis] = {
     ("freeze", "follower"): lambda scene: _stop_head(scene, leads=False),
     ("restart", "heads"): _restart_heads,
     ("restart", "nodes"): _restart_nodes,
+    ("drain", "node"): _drain_node,
     ("power", "heads"): _power_heads,
     **NETWORK,
     **SPOILING,

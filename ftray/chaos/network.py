@@ -7,8 +7,11 @@ machine's own network is touched.
 
 from __future__ import annotations
 
+import itertools
+import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 from ftray.chaos.conditions import Condition
 from ftray.chaos.making import Made, Nemesis, begun_again, busy_node, head_of, other_nodes, written_again
@@ -31,11 +34,11 @@ FAULTS: dict[str, Conditions] = {
     "mute": lambda name, other: [Condition("cut", name, arriving=False)],
     "deafen": lambda name, other: [Condition("cut", name, leaving=False)],
     "part": lambda name, other: [Condition("cut", name, other)],
-    "flap": lambda name, other: [Condition("cut", name, period_ms=FLAP_MS)],
+    "flap": lambda name, other: [Condition("cut", name)],
     "delay": lambda name, other: [Condition("late", name, amount=LATE_MS)],
     "lose": lambda name, other: [Condition("lossy", name, amount=LOST)],
 }
-CUTS = ("cut", "mute", "deafen", "part", "vanish")
+CUTS = ("cut", "mute", "deafen", "part", "flap", "vanish")
 """What can be done between machines, too."""
 NO_BOARD = "the processes of this cluster were started without a layer for faults (layer.py)"
 
@@ -45,7 +48,7 @@ def _node(scene: Scene, conditions: Conditions) -> Made | str:
     if not others:
         return "no node was there but the workload's own"
     node = scene.rng.choice(others)
-    nearest = next(other for other in (*others, scene.home) if other is not node)
+    nearest = scene.rng.choice([other for other in (*others, scene.home) if other is not node])
     return _held(scene, node, nearest, conditions, f"node {node.node_id[:6]}")
 
 
@@ -70,7 +73,29 @@ def _held(scene: Scene, process: NodeProcess, nearest: NodeProcess, conditions: 
     hit = [process.pid, *(nearest.pid for each in held if each.other)]  # either may be given up for that
     at_ms = clock_ms()
     board.hold(process.name, held)
-    return Made(f"{victim} (process {process.pid})", hit, at_ms, lambda: board.hold(process.name, []))
+    hold = partial(board.hold, process.name)
+    end = _flapping(scene, hold, held) if conditions is FAULTS["flap"] else partial(hold, [])
+    return Made(f"{victim} (process {process.pid})", hit, at_ms, end)
+
+
+def _flapping(scene: Scene, hold: Callable[[list[Condition]], None], held: list[Condition]) -> Callable[[], None]:
+    """Ends what is held, and holds it again, by turns. Returns what ends that."""
+    over = threading.Event()
+
+    def flap() -> None:
+        for now in itertools.cycle(([], held)):
+            if over.wait(FLAP_MS / 1000) or scene.over:
+                break
+            hold(now)
+        hold([])
+
+    thread = scene.again(flap)
+
+    def end() -> None:
+        over.set()
+        thread.join()
+
+    return end
 
 
 def _vanish_node(scene: Scene) -> Made | str:
@@ -92,7 +117,7 @@ def _vanish_node(scene: Scene) -> Made | str:
         board.hold(node.name, [])
 
     victim = f"node {node.node_id[:6]} (process {node.pid})"
-    recovered = begun_again(scene, workers, at_ms)
+    recovered = begun_again(scene, workers, at_ms, unheard=True)
     return Made(victim, [node.pid], at_ms, comes_back=scene.again(come_back), recovered=recovered, workers=workers)
 
 

@@ -1,27 +1,32 @@
 """The process in which a workload runs, and how it and the engine talk.
 
 Role: shell. `python -m ftray.chaos.program` is started by `Program`, with its `Orders`. It does rounds until it is told
-to stop, and tells of each. What it prints goes to a file.
+to stop, and tells of each. Then it stays a driver that holds nothing, until it is told to leave: with its end the
+cluster would clear away all that has leaked. What it prints goes to a file.
 
 Rules: it ends when its stdin is closed, so it never outlives the engine. A round that went wrong is its last one.
 """
 
 from __future__ import annotations
 
+import math
 import os
+import queue
 import random
 import subprocess
 import sys
 import threading
 import traceback
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib import import_module
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
+from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
+from ftray.raylet.spec import run_hooks
 
 HELD_S = 10.0
 """How long references and tasks may take to go after the last round."""
@@ -58,6 +63,10 @@ class Told(msgspec.Struct, frozen=True):
     """Of the round."""
     text: str = ""
     details: list[str] = []
+    check: str = RESULTS
+    """Which one fails by it."""
+    judged: dict[str, int] = {}
+    """As of `Place`, since its beginning."""
 
 
 class Program:
@@ -90,6 +99,8 @@ class Program:
         self._rest = b""
         self.ends_ms: list[float] = []
         """When it had joined, and when each round had ended well."""
+        self.judged: dict[str, int] = {}
+        """As of `Place`."""
         self.ready = False
         self.killed = False
         """By a fault: then it is no problem that it ended."""
@@ -104,6 +115,11 @@ class Program:
     def rounds(self) -> int:
         """That have ended well."""
         return max(0, len(self.ends_ms) - 1)
+
+    @property
+    def rests(self) -> bool:
+        """Whether it has done its last round."""
+        return self.over or self.left is not None
 
     def hear(self) -> None:
         """Takes in what it has said since."""
@@ -130,6 +146,7 @@ class Program:
             self.ends_ms.append(told.at_ms)
         elif told.kind == "round":
             self.ends_ms.append(told.at_ms)
+            self.judged = told.judged
         elif told.kind in ("wrong", "error"):
             self.problem = told
         elif told.kind == "left":
@@ -142,11 +159,21 @@ class Program:
         with open(self.log, encoding="utf-8", errors="replace") as file:
             return file.read()[-8192:].splitlines()[-LINES:]
 
-    def finish(self) -> None:
-        """Tells it to end after this round."""
+    def finish(self, after_ms: float) -> None:
+        """Tells it to rest when it has done a round that began after that time."""
+        self._say(after_ms)
+
+    def leave(self, timeout_s: float) -> None:
+        """Has one that rests end in order."""
+        if self.rests:
+            self._say(0)
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(timeout_s)
+
+    def _say(self, at_ms: float) -> None:
         assert self.process.stdin is not None
         try:
-            self.process.stdin.write(b"stop\n")
+            self.process.stdin.write(b"%f\n" % at_ms)
             self.process.stdin.flush()
         except OSError:
             pass  # it has ended
@@ -173,16 +200,15 @@ def main() -> None:
     """See the module."""
     out, orders = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=Orders)
     os.set_inheritable(out, False)
-    stop = threading.Event()
+    said: queue.SimpleQueue[float] = queue.SimpleQueue()
 
     def listen() -> None:
-        for _ in sys.stdin.buffer:
-            stop.set()
+        for line in sys.stdin.buffer:
+            said.put(float(line))
         os._exit(3)  # the engine is gone
 
-    def tell(kind: Literal["ready", "round", "wrong", "error", "left", "end"], number: int = 0, text: str = "",
-             details: list[str] | None = None) -> None:  # fmt: skip
-        os.write(out, msgspec.json.encode(Told(kind, clock_ms(), number, text, details or [])) + b"\n")
+    def tell(kind: Any, number: int = 0, text: str = "", details: list[str] | None = None, **more: Any) -> None:
+        os.write(out, msgspec.json.encode(Told(kind, clock_ms(), number, text, details or [], **more)) + b"\n")
 
     threading.Thread(target=listen, name="chaos-orders", daemon=True).start()
     number = 0
@@ -190,32 +216,36 @@ def main() -> None:
         import ftray
         from ftray.chaos.workloads.base import Place, WrongError
 
-        for name, text in orders.hooks:
-            module, _, function = name.partition(":")
-            getattr(import_module(module), function)(text)
+        run_hooks(orders.hooks)
         rng = random.Random(f"{orders.seed} {orders.driver}")
         place = Place(orders.trace, orders.folder, rng, orders.driver, orders.heads, orders.size_mb)
         if orders.workload == SCRIPT:
             from ftray.chaos.workloads import script
 
-            workload = script.make(place, orders.script, orders.check, orders.arguments)
+            workload = script.make(place, orders.script, orders.check, orders.arguments, orders.hooks)
         else:
             ftray.init(log_to_driver=False)
             workload = import_module(WORKLOADS[orders.workload].module).make(place)
         tell("ready")
+        begun_ms, last_ms = 0.0, math.inf
         try:
-            while not stop.is_set():
+            while begun_ms <= last_ms:
+                begun_ms = clock_ms()
                 workload.round(number)
-                tell("round", number)
+                tell("round", number, judged=dict(place.judged))
                 number += 1
+                if last_ms == math.inf and not said.empty():
+                    last_ms = said.get()
         except WrongError as error:
-            tell("wrong", number, str(error), list(error.details))
+            tell("wrong", number, str(error), list(error.details), check=error.check)
+        del workload
         if ftray.is_initialized():
-            del workload
             from ftray.chaos.holding import held
             from ftray.chaos.leftovers import waited
 
             tell("left", details=waited(held, HELD_S))
+            while said.get():
+                pass
             ftray.shutdown()
         else:
             tell("left")

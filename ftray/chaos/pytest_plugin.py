@@ -27,18 +27,21 @@ MARKER = "ftray_cluster"
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        f"{MARKER}(heads=1, nodes=2, **more): the cluster of the fixture; arguments of ftray.cluster_utils.Cluster",
+        f"{MARKER}(heads=1, nodes=2, all_faults=False, **more): the cluster of the fixture. With all_faults its "
+        "network, disks and memory can fail too; the rest are arguments of ftray.cluster_utils.Cluster",
     )
 
 
 @pytest.fixture
 def ftray_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A cluster of one head and two nodes, to which this process is connected; it ends with the test."""
+    from ftray.chaos.layered import LayeredCluster
     from ftray.cluster_utils import Cluster
 
     marker = request.node.get_closest_marker(MARKER)
     arguments = {"heads": 1, "nodes": 2, **(marker.kwargs if marker is not None else {})}
-    with Cluster(**arguments) as cluster:
+    kind = LayeredCluster if arguments.pop("all_faults", False) else Cluster
+    with kind(**arguments) as cluster:
         cluster.connect()
         yield cluster
 

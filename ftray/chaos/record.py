@@ -28,6 +28,12 @@ EXIT_CODES: dict[Outcome, int] = {"held": 0, "failed": 1, "broken": 2, "interrup
 OVER = "the workload had failed by then"
 """Why a fault was not made that was still to come."""
 
+AFTERMATH_MS = 15_000.0
+"""So long after a fault its victim may still be declared dead for it: the heads may have been away meanwhile."""
+
+RESULTS, LINEARIZABLE, EXACTLY_ONCE = "results", "linearizable", "exactly-once"
+"""The checks that workloads make themselves."""
+
 PHASES = ("start", "calibrate", "faults", "converge", "check")
 """In this order: the cluster starts, the workload runs undisturbed, then under faults; the faults have ended and the
 workload comes to its end; what it did is judged, and what is left is looked for."""
@@ -99,6 +105,8 @@ class Death(msgspec.Struct):
     what: str
     pid: int
     cause: str
+    node_pid: int = 0
+    """Of a worker: the process of its node."""
 
 
 class Run(msgspec.Struct, kw_only=True):
@@ -138,6 +146,21 @@ class Run(msgspec.Struct, kw_only=True):
     @property
     def exit_code(self) -> int:
         return EXIT_CODES[self.outcome or "broken"]
+
+    @property
+    def undecided(self) -> str:
+        """For people, in place of "All checks held", if that would say too much; else empty."""
+        names = [check.name for check in self.checks if check.verdict == "undecided"]
+        return f"No check failed (undecided: {', '.join(names)})" if names and self.outcome == "held" else ""
+
+    def explains(self, death: Death) -> bool:
+        """Whether a fault had hit that process or its node then, or shortly before."""
+        return any(
+            (death.pid in fault.pids or death.node_pid in fault.pids)
+            and fault.at_ms is not None and fault.at_ms <= death.at_ms
+            and (fault.until_ms is None or death.at_ms <= fault.until_ms + AFTERMATH_MS)
+            for fault in reversed(self.faults)
+        )  # fmt: skip
 
 
 Kind = Literal["phase", "fault", "recovery", "sample", "check", "death", "lost", "note", "end"]

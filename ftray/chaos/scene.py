@@ -19,6 +19,7 @@ from typing import Any
 from ftray.chaos import signals
 from ftray.chaos.board import Board
 from ftray.chaos.control import Beat
+from ftray.chaos.logs import Logs
 from ftray.chaos.program import Program
 from ftray.chaos.trace import TraceReader
 from ftray.cli.tool import ToolClient, ToolError
@@ -46,6 +47,7 @@ class Scene:
         self.cluster = cluster
         self.trace = trace
         self.history = trace.history
+        self.logs = Logs(cluster.session_root)
         self.beat = beat
         self.drivers = drivers
         self.rng = rng
@@ -59,27 +61,32 @@ class Scene:
         """Processes that stand still now."""
         self.failed: list[str] = []
         """Why successors did not come."""
+        self.over = False
+        """There are to be no more faults."""
 
     @property
     def folder(self) -> str:
         return self.cluster.session_root
 
-    def roots(self) -> list[int]:
-        """The processes of which all others of the run come."""
-        heads = [head.pid for head in self.cluster.heads if head is not None]
-        return [*heads, *(node.pid for node in self.cluster.nodes), *(each.process.pid for each in self.drivers)]
+    def roots(self) -> dict[int, str]:
+        """The processes of which all others of the run come, with their names."""
+        drivers = {each.process.pid: f"driver {each.orders.driver}" for each in self.drivers if not each.over}
+        return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
     def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:
         """What a node says; None if it does not answer."""
         if not node.ready or node.pid in self.stopped:
             return None
         try:
-            token = bytes.fromhex(self.cluster.token)
-            with ToolClient(node.ready["raylet_endpoint"], token, timeout_s=ASK_S) as tool:
-                answer: dict[str, Any] = tool.query(what)
-                return answer
+            return self.query(node, what, ASK_S)
         except (OSError, FtrayError, ToolError):
             return None
+
+    def query(self, node: NodeProcess, what: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+        """Asks a node as the command line does. Raises OSError, FtrayError, ToolError."""
+        with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(self.cluster.token), timeout_s=timeout_s) as tool:
+            answer: dict[str, Any] = tool.query(what, **arguments)
+            return answer
 
     def running(self) -> dict[int, str]:
         """Which process is in which task, by the newest lines of the trace."""
@@ -118,6 +125,7 @@ class Scene:
 
     def let_all_go_on(self) -> None:
         """At the end of all faults, however that came."""
+        self.over = True
         if self.board is not None:
             self.board.clear()
         for helper in list(self.helpers):
@@ -134,7 +142,7 @@ class Scene:
         def run() -> None:
             try:
                 work()
-            except (FtrayError, OSError, ValueError) as error:
+            except (FtrayError, OSError, ToolError, ValueError) as error:
                 self.failed.append(str(error))
 
         thread = threading.Thread(target=run, name="chaos-successor", daemon=True)

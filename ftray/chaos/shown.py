@@ -44,7 +44,7 @@ class Lines:
         """The last words."""
         if run.error:
             self._say(f"The run is worth nothing: {_lines(run.error)}")
-        self._say(f"{ENDS[run.outcome or 'broken']}. The same again: {visible(run.command)}")
+        self._say(f"{run.undecided or ENDS[run.outcome or 'broken']}. The same again: {visible(run.command)}")
 
 
 def line_of(run: Run, event: Event) -> str:
@@ -68,7 +68,7 @@ def _told(run: Run, event: Event) -> str:
         )
     if event.kind in ("death", "lost"):
         death = (run.deaths if event.kind == "death" else run.lost)[event.index]
-        if any(death.pid in fault.pids for fault in run.faults):
+        if run.explains(death):
             return ""  # that was said when it was hit
         return f"the cluster has lost a {death.what} (process {death.pid}), which no fault had hit: {death.cause}"
     if event.kind == "note":
@@ -117,7 +117,7 @@ def _throughput(run: Run, what: str) -> str:
 def _failures(run: Run) -> list[str]:
     hit = {pid for fault in run.faults for pid in fault.pids}
     failed = [check.name for check in run.checks if check.verdict == "failed"]
-    lost = sum(death.pid not in hit for death in (*run.deaths, *run.lost))
+    lost = sum(hit.isdisjoint((death.pid, death.node_pid)) for death in (*run.deaths, *run.lost))
     return failed + ([f"{lost} process{'es' * (lost > 1)} lost that no fault had hit"] if lost else [])
 
 

@@ -1,4 +1,4 @@
-"""SIGKILL, SIGSTOP and SIGCONT: the one place from which the chaos harness, the demo and the benchmarks send them.
+"""Signals that are faults: the one place from which the harness, test clusters, the demo and benchmarks send them.
 
 Role: shell, of the standard library alone, so that benchmarks can use it in interpreters that have nothing else.
 

@@ -49,7 +49,7 @@ def _memory(scene: Scene) -> Made | str:
     node, workers = found
     made = _full(scene, "short-memory", node, f"node {node.node_id[:6]}")
     if not isinstance(made, str):
-        made.recovered = begun_again(scene, workers, made.at_ms)
+        made.recovered, made.workers = begun_again(scene, workers, made.at_ms), workers
     return made
 
 

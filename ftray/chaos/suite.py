@@ -66,6 +66,13 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How much data a round is about; 0: as the workload has it. Only some can be told."""
     rounds: int = 0
     """No more faults when each driver has done so many rounds under them; 0: they go on for `duration_s`."""
+    round_s: float = 300
+    """How long the first round, without faults, may take."""
+
+    def described(self) -> str:
+        """For people."""
+        size = f", {self.size_mb:,} MB" if self.size_mb else ""
+        return f"{self.script or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
 
 
 class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,10 +95,14 @@ class ChecksSpec(msgspec.Struct, frozen=True, kw_only=True):
     """What is asked beyond what is always checked."""
 
     recovery_ms: float | None = None
-    """The median of the recovery times must not be over this. By default they are shown beside their budgets only: a
-    busy machine does not keep those."""
+    """The median of the recovery times must not be over this."""
+    budget_factor: float | None = None
+    """The median for each kind of fault must not be over so many times its budget. By default one that is over its
+    budget leaves the check undecided: a busy machine does not keep them."""
+    memory_growth_mb: float = 64
+    """By so much the memory of a head, node or driver may grow while the faults last."""
     slower_max: float | None = None
-    """How many times as long as before the faults a round may take under them, in the median. By default that is shown
+    """How many times as long as without faults a round may take under them, in the median. By default that is shown
     only."""
     given_up_min: int = 0
     """So many nodes must have been declared dead: a fault that is to last until then has else shown nothing."""
@@ -167,10 +178,23 @@ def checked(suite: Suite) -> Suite:
         _number(("checks", "recovery_ms"), suite.checks.recovery_ms, 0.001, DURATION_S_MAX * 1000)
     if suite.checks.slower_max is not None:
         _number(("checks", "slower_max"), suite.checks.slower_max, 0.001, DURATION_S_MAX)
+    if suite.checks.budget_factor is not None:
+        _number(("checks", "budget_factor"), suite.checks.budget_factor, 0.001, DURATION_S_MAX)
+    _number(("checks", "memory_growth_mb"), suite.checks.memory_growth_mb, 1, 1 << 20)
     _number(("checks", "given_up_min"), suite.checks.given_up_min, 0, FAULTS_MAX)
     if suite.checks.given_up_max is not None:
         _number(("checks", "given_up_max"), suite.checks.given_up_max, suite.checks.given_up_min, FAULTS_MAX)
     return msgspec.structs.replace(suite, fault=faults)
+
+
+def stretched(suite: Suite, duration_s: float) -> Suite:
+    """The same for another duration. What comes every so often keeps its pace; given times keep their places in the
+    whole. Raises ImpossibleError."""
+    faults = [
+        msgspec.structs.replace(spec, at_s=[at_s / suite.duration_s * duration_s for at_s in spec.at_s])
+        for spec in suite.fault
+    ]
+    return checked(msgspec.structs.replace(suite, duration_s=duration_s, fault=faults))
 
 
 def _setting(name: str, value: float) -> None:
@@ -191,7 +215,10 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
         raise ImpossibleError(("workload", "check"), "only a script has a check of its own")
     _number(("workload", "drivers"), spec.drivers, 1, 20)
     _number(("workload", "rounds"), spec.rounds, 0, FAULTS_MAX)
+    _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
     _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
+    if spec.script and spec.size_mb:
+        raise ImpossibleError(("workload", "size_mb"), "a script has no size: give it arguments")
     if spec.script:
         return msgspec.structs.replace(spec, name=SCRIPT)
     name = _known(("workload", "name"), "workload", spec.name or "tree", WORKLOADS)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 CONSTRUCTOR = "constructor"
@@ -65,21 +65,35 @@ class History:
         self.begins: dict[str, list[tuple[int, float]]] = {}
         """Task -> (pid, time) of each attempt, in order."""
         self.ended: set[str] = set()
-        self.newest_constructor_ms = 0.0
-        """When an actor was made last; those that are constructed again do not count."""
+        self.ended_count = 0
+        """How many tasks have, forgotten ones included."""
+        self._constructors: dict[int, str] = {}
         self._last: dict[int, str] = {}
         self._running: dict[int, str] = {}
 
     def add(self, kind: str, task: str, pid: int, at_ms: float) -> None:
         if kind == "begin":
-            if task not in self.begins and task.endswith(CONSTRUCTOR):
-                self.newest_constructor_ms = at_ms
+            if task.endswith(CONSTRUCTOR):
+                self._constructors[pid] = task
             self.begins.setdefault(task, []).append((pid, at_ms))
             self._last[pid] = self._running[pid] = task
         else:
+            self.ended_count += task not in self.ended
             self.ended.add(task)
             if self._running.get(pid) == task:
                 del self._running[pid]
+
+    def forget(self, before_ms: float, lives: Callable[[int], bool]) -> None:
+        """Lets go of tasks that began before that time, unless a process that lives is in them, and of dead processes:
+        a long run would keep millions, and process ids come again."""
+        old = {task for task, each in self.begins.items() if each[-1][1] < before_ms}
+        for pid, task in list(self._last.items()):
+            if (task in old or task not in self.begins) and not lives(pid):
+                for table in (self._last, self._running, self._constructors):
+                    table.pop(pid, None)
+        for task in old.difference(self._running.values()):
+            del self.begins[task]
+            self.ended.discard(task)
 
     def running(self) -> dict[int, str]:
         """Pid -> the task it is in. A killed process stays in its last one."""
@@ -87,8 +101,7 @@ class History:
 
     def constructor_in(self, pid: int) -> str:
         """The constructor that a process has run, the last one; workloads call it so at the end of its name."""
-        found = [task for task, each in self.begins.items() if task.endswith(CONSTRUCTOR) and pid in dict(each)]
-        return found[-1] if found else ""
+        return self._constructors.get(pid, "")
 
     def attempts(self) -> int:
         """Executions begun."""

@@ -21,16 +21,13 @@ import threading
 import time
 import weakref
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray.chaos.board import Reader
 from ftray.chaos.conditions import ANYBODY, CLEAR, Conditions, Way
 from ftray.chaos.trace import clock_ms
 from ftray.wire import reactor as wire_reactor
 from ftray.wire.reactor import Link
-
-if TYPE_CHECKING:
-    pass
 
 LOOK_S = 0.02
 """How often a process looks at the board when all is well."""
@@ -49,6 +46,8 @@ class Layer:
         self.wires: weakref.WeakSet[Wire] = weakref.WeakSet()
         self._lock = threading.Lock()
         self._pid = 0
+        self._thread: threading.Thread | None = None
+        self._closed = False
         self._hole: socket.socket | None = None
 
     def add(self, wire: Wire) -> None:
@@ -57,10 +56,19 @@ class Layer:
             self.wires.add(wire)
             if self._pid != os.getpid():  # a worker has been forked
                 self._pid = os.getpid()
-                threading.Thread(target=self._run, name="chaos-layer", daemon=True).start()
+                self._thread = threading.Thread(target=self._run, name="chaos-layer", daemon=True)
+                self._thread.start()
+
+    def close(self) -> None:
+        """Ends the thread."""
+        self._closed = True
+        if self._thread is not None:
+            self._thread.join()
+        if self._hole is not None:
+            self._hole.close()
 
     def _run(self) -> None:
-        while True:
+        while not self._closed:
             with self._lock:
                 wires = list(self.wires)
             conditions = self.board.conditions()
@@ -81,7 +89,7 @@ class Layer:
 
     def holds(self, what: Any) -> bool:
         """Whether that is wrong with this process's member now."""
-        return self.board.conditions().holds(what, self.member, clock_ms())
+        return self.board.conditions().holds(what, self.member)
 
 
 class Wire:
@@ -164,7 +172,7 @@ class Wire:
         if not self._peer:
             self._peer = self._layer.board.member_at(self._there)
         own, other = self._layer.member, self._peer
-        return conditions.way(own, other, clock_ms()) if leaving else conditions.way(other, own, clock_ms())
+        return conditions.way(own, other) if leaving else conditions.way(other, own)
 
     def step(self, conditions: Conditions) -> bool:
         """Does what is due. Returns whether something will be soon."""

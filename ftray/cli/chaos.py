@@ -15,13 +15,14 @@ import math
 import os
 import secrets
 import shlex
+import signal
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.cli.options import json_option
+from ftray.cli.options import ByteSize, json_option
 
 if TYPE_CHECKING:
     from ftray.chaos.record import Run
@@ -84,6 +85,9 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 @click.option("--seed", type=click.IntRange(0), help="Of the times and victims.  [default: another one each time]")
 @click.option("--duration", type=float, metavar="SECONDS", help="How long faults happen.  [default: as the suite says]")
 @click.option(
+    "--size", type=ByteSize(), metavar="SIZE", help="How much data a round is about, as 8GB: for the suites that sort."
+)
+@click.option(
     "--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE.html",
     help="Write a page of what happened to this file, and the same as JSON beside it.  "
     "[default: ftray-chaos-SUITE-SEED.html, if a check fails]",
@@ -94,8 +98,9 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 )  # fmt: skip
 @json_option
 def run(
-    suite: str, seed: int | None, duration: float | None, report: Path | None, against: str | None, as_json: bool
-) -> None:
+    suite: str, seed: int | None, duration: float | None, size: int | None, report: Path | None, against: str | None,
+    as_json: bool,
+) -> None:  # fmt: skip
     """Start a cluster, run a workload on it, break things, and check what came of it.
 
     SUITE is one of `ftray chaos list`, or a file that says what to break; its format is on the page docs/chaos.md. A
@@ -111,7 +116,7 @@ def run(
       1  a check failed
       2  the run is worth nothing: the command line, the suite or the harness is wrong, or the workload
          fails without any fault
-      3  interrupted by Ctrl-C
+      3  interrupted by Ctrl-C or SIGTERM
     """
     from ftray.chaos.engine import Engine
     from ftray.chaos.record import EXIT_CODES, encode
@@ -120,17 +125,21 @@ def run(
 
     if against is not None and not against.strip():  # as from a variable of the shell that is not set
         raise click.BadParameter("it is empty", param_hint="--against")
-    chosen = _with_duration(_suite(suite, started=against is None), duration)
+    chosen = _with_size(_with_duration(_suite(suite, started=against is None), duration), size)
     number = secrets.randbits(SEED_BITS) if seed is None else seed
     if report is not None:
         _check_writable(report)
     words = ["ftray", "chaos", "run", suite, "--seed", str(number)]
     if duration is not None:
         words += ["--duration", f"{duration:g}"]
+    if size is not None:
+        words += ["--size", f"{chosen.workload.size_mb}MiB"]
     if against is not None:
         words += ["--against", against]
     out = console()
     with contextlib.ExitStack() as shown:
+        # As from `timeout`, or a job that is cancelled: the run cleans up, and its report is written.
+        shown.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
         watchers = []
         if not as_json and out.is_terminal and not out.is_dumb_terminal:
             from ftray.cli.chaos_live import watching
@@ -236,15 +245,28 @@ def _found_from(path: Path, suite: Suite) -> Suite:
 
 
 def _with_duration(suite: Suite, duration: float | None) -> Suite:
-    import msgspec
-
-    from ftray.chaos.suite import ImpossibleError, checked
+    from ftray.chaos.suite import ImpossibleError, stretched
 
     if duration is None:
         return suite
     if not math.isfinite(duration):
         raise click.UsageError(f"--duration {duration} is no number of seconds")
     try:
-        return checked(msgspec.structs.replace(suite, duration_s=duration))
+        return stretched(suite, duration)
     except ImpossibleError as error:
         raise click.UsageError(f"--duration {duration:g}: {error}") from None
+
+
+def _with_size(suite: Suite, size_bytes: int | None) -> Suite:
+    from msgspec.structs import replace
+
+    from ftray.chaos.suite import ImpossibleError, checked
+
+    if size_bytes is None:
+        return suite
+    if size_bytes < 10**6:
+        raise click.UsageError(f"--size is {size_bytes:,} bytes, less than a megabyte: write it with a unit, as 8GB")
+    try:
+        return checked(replace(suite, workload=replace(suite.workload, size_mb=math.ceil(size_bytes / (1 << 20)))))
+    except ImpossibleError as error:
+        raise click.UsageError(f"--size: {error}") from None

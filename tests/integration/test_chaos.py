@@ -83,7 +83,7 @@ def test_a_worker_is_killed_and_all_checks_hold(chaos: Callable[[str], Chaos]) -
     assert fault.at_ms is not None and len(fault.pids) == 1 and "worker" in fault.victim
     assert [phase.name for phase in told.phases] == ["start", "calibrate", "faults", "converge", "check"]
     assert {check.name for check in told.checks} >= {"faults", "results", "writes", "deaths", "leaks", "processes"}
-    assert {check.verdict for check in told.checks} == {"held"}
+    assert {check.verdict for check in told.checks if check.name != "recovery"} == {"held"}
     assert told.samples[-1].tasks > 0 and told.samples[-1].writes > 0
 
 
@@ -109,10 +109,33 @@ def test_a_program_that_fails_by_itself_is_told_from_one_that_faults_have_hurt(
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_it_with_3_and_leaves_nothing(chaos: Callable[[str], Chaos]) -> None:
+def test_a_program_runs_on_the_cluster_as_it_is_written(chaos: Callable[[str], Chaos], tmp_path: Path) -> None:
+    """It asks for a node of its own, has actors alone, and imports what lies beside it."""
+    (tmp_path / "beside.py").write_text("SECONDS = 0.5")
+    (tmp_path / "program.py").write_text("""
+import sys, time, beside, ftray
+ftray.init(num_cpus=7)
+
+@ftray.remote(max_restarts=-1, max_task_retries=-1)
+class Sleeper:
+    def sleep(self):
+        time.sleep(beside.SECONDS)
+
+assert (__name__, sys.argv, ftray.cluster_resources()["CPU"]) == ("__main__", [__file__, "x"], 2)
+ftray.get(Sleeper.remote().sleep.remote())
+""")
+    faults = KILL.replace("worker", "process") + '[[fault]]\nkind = "delay"\ntarget = "leader"\n'
+    run = chaos(SMALL + '[workload]\nscript = "program.py"\narguments = ["x"]\n' + faults)
+    assert run.finish() == 0, run.out.read_text()
+    assert any("not by a network" in note for note in run.told().notes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_ctrl_c_ends_it_with_3_and_leaves_nothing(chaos: Callable[[str], Chaos], signum: int) -> None:
     run = chaos(SMALL.replace("0.5", "60") + '[[fault]]\nkind = "freeze"\ntarget = "worker"\nat_s = [0]\nfor_s = 50\n')
     wait_until(lambda: "freeze worker" in run.out.read_text() or run.process.poll() is not None, 40.0, "the fault")
-    run.process.send_signal(signal.SIGINT)
+    run.process.send_signal(signum)
     assert run.finish() == 3, run.out.read_text()
     assert "Traceback" not in run.out.read_text()
     assert run.told().outcome == "interrupted"
@@ -182,6 +205,8 @@ def test_only_processes_below_the_given_ones_are_hit() -> None:
         (["wrokers"], "did you mean 'workers'?"),
         (["workers", "--duration", "nan"], "no number of seconds"),
         (["workers", "--duration", "0"], "0 is not from"),
+        (["sort", "--size", "8"], "with a unit"),
+        (["workers", "--size", "8GB"], "has one size"),
         (["nowhere.toml"], "No such file"),
         (["workers", "--report", "/nowhere/at/all.json"], "--report"),
         (["workers", "--against", " "], "it is empty"),

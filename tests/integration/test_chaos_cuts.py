@@ -30,3 +30,16 @@ def test_a_head_that_is_cut_off_in_one_direction_answers_nobody_until_that_is_ov
             assert client.read("test", b"second", LIMIT_S) == b"2"  # it was under way all the time
         finally:
             client.close()
+
+
+def test_machines_of_members_that_are_gone_are_used_again() -> None:
+    if why_not := machines.why_not():
+        pytest.skip(why_not)
+    made, addresses = machines.Machines(), set()
+    try:
+        for number in range(300):  # more than there are addresses
+            addresses.add(made.address(f"node {number}"))
+            made.vacate(f"node {number}")
+    finally:
+        made.close()
+    assert len(addresses) == machines.VACANT + 1

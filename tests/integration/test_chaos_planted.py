@@ -14,6 +14,7 @@ from integration.harness import ROOT
 
 from ftray.chaos.engine import Engine
 from ftray.chaos.suite import read
+from ftray.chaos.suites import FOLDER
 
 pytestmark = [
     pytest.mark.skipif(not os.environ.get("FTRAY_CHAOS_PLANTED"), reason="takes minutes: FTRAY_CHAOS_PLANTED=1"),
@@ -31,9 +32,14 @@ class Planted:
     suite: str
 
 
+WORKERS = """
+duration_s = 6
+cluster = {heads = 1, nodes = 1, cpus = 2}
+fault = [{kind = "kill", target = "worker", every_s = 0.2, hits_min = 5}]
+"""
 DEFECTS = [
     Planted(
-        "journals_are_not_written", "results", """
+        "journals_are_not_written", "linearizable", """
         duration_s = 3
         cluster = {heads = 1, nodes = 1}
         workload = {name = "registry"}
@@ -64,13 +70,7 @@ DEFECTS = [
         fault = [{kind = "damage", target = "spilled", every_s = 0.1, hits_min = 1}]
         """,
     ),
-    Planted(
-        "sockets_are_left_open", "descriptors", """
-        duration_s = 6
-        cluster = {heads = 1, nodes = 1, cpus = 2}
-        fault = [{kind = "kill", target = "worker", every_s = 0.2, hits_min = 5}]
-        """,
-    ),
+    Planted("sockets_are_left_open", "descriptors", WORKERS),
     Planted(
         "a_helper_outlives_its_node", "processes", """
         duration_s = 1
@@ -86,6 +86,17 @@ DEFECTS = [
         fault = [{kind = "kill", target = "node", every_s = 1, hits_min = 1}]
         """,
     ),
+    Planted(
+        "frees_are_not_passed_on", "leaks", """
+        duration_s = 1
+        cluster = {heads = 1, nodes = 2}
+        workload = {name = "shuffle"}
+        fault = [{kind = "kill", target = "worker"}]
+        """,
+    ),
+    Planted("buffers_of_dead_workers_are_kept", "memory", WORKERS),
+    Planted("a_handler_raises", "logs", WORKERS),
+    Planted("deaths_are_acted_on_late", "recovery", (FOLDER / "workers.toml").read_text()),
 ]  # fmt: skip
 
 

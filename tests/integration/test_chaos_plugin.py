@@ -20,12 +20,22 @@ import pytest
 
 import ftray
 from ftray.chaos.by_hand import NotHitError
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
 @ftray.remote(max_retries=-1)
 def slowly(value):
     time.sleep(0.3)
     return value
+
+
+@pytest.mark.ftray_cluster(all_faults=True)  # first: it leaves nothing to the next one
+def test_a_cut_is_felt(ftray_cluster, chaos):
+    there = NodeAffinitySchedulingStrategy(ftray_cluster.nodes[1].node_id, soft=True)
+    where = ftray.remote(scheduling_strategy=there)(lambda: ftray.get_runtime_context().get_node_id())
+    assert ftray.get(where.remote()) == ftray_cluster.nodes[1].node_id
+    with chaos.during("cut", "node"):
+        assert ftray.get(where.remote()) == ftray_cluster.nodes[0].node_id
 
 
 @pytest.mark.ftray_cluster(heads=3, nodes=2, num_cpus=2)  # a new worker gets its functions from a head
@@ -39,7 +49,7 @@ def test_tasks_survive(ftray_cluster, chaos):
         assert ftray.get(slowly.remote(1)) == 1
     with pytest.raises(NotHitError, match="kill driver: no driver was there"):
         chaos.kill("driver", within_s=0.1)
-    with pytest.raises(ValueError, match="'cut node' is for suites"):
+    with pytest.raises(ValueError, match="'cut node' needs .*all_faults=True"):
         chaos.hit("cut", "node")
 """
 
@@ -58,7 +68,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 def test_a_test_of_a_user_kills_workers_and_nodes(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(CODE)
     said = run_pytest(tmp_path, "-p", PLUGIN)
-    assert "1 passed" in said, said
+    assert "2 passed" in said, said
 
 
 @pytest.mark.slow

@@ -25,23 +25,21 @@ ONE, TWO, THREE, NOBODY = "node 1", "node 2", "head 0", ""
 def test_who_is_cut_off_from_whom(condition: Condition, cut: set[tuple[str, str]]) -> None:
     members = (ONE, TWO, THREE, NOBODY)
     conditions = Conditions([condition])
-    found = {(a, b) for a in members for b in members if conditions.way(a, b, 0).cut}
+    found = {(a, b) for a in members for b in members if conditions.way(a, b).cut}
     assert found == cut
 
 
-def test_delays_add_up_and_what_comes_and_goes_does() -> None:
+def test_delays_add_up() -> None:
     conditions = Conditions([Condition("late", ONE, amount=20), Condition("late", TWO, amount=5)])
-    assert conditions.way(ONE, TWO, 0).late_ms == 25
-    assert conditions.way(ONE, ONE, 0) is CLEAR is conditions.way(THREE, NOBODY, 0)
-    flapping = Conditions([Condition("cut", ONE, period_ms=100)])
-    assert [flapping.way(ONE, TWO, at).cut for at in (0, 99, 100, 199, 200)] == [True, True, False, False, True]
+    assert conditions.way(ONE, TWO).late_ms == 25
+    assert conditions.way(ONE, ONE) is CLEAR is conditions.way(THREE, NOBODY)
 
 
 def test_what_is_wrong_with_a_member_itself() -> None:
     conditions = Conditions([Condition("full-disk", ONE)])
-    assert conditions.holds("full-disk", ONE, 0)
-    assert not conditions.holds("full-disk", TWO, 0) and not conditions.holds("short-memory", ONE, 0)
-    assert conditions.way(ONE, TWO, 0) is CLEAR
+    assert conditions.holds("full-disk", ONE)
+    assert not conditions.holds("full-disk", TWO) and not conditions.holds("short-memory", ONE)
+    assert conditions.way(ONE, TWO) is CLEAR
 
 
 def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
@@ -49,9 +47,9 @@ def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
     assert not reader.conditions()
     board.hold("a", [Condition("cut", ONE)])
     board.hold("b", [Condition("full-disk", TWO)])
-    assert reader.conditions().way(ONE, TWO, 0).cut and reader.conditions().holds("full-disk", TWO, 0)
+    assert reader.conditions().way(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
     board.hold("a", [])
-    assert not reader.conditions().way(ONE, TWO, 0).cut and reader.conditions().holds("full-disk", TWO, 0)
+    assert not reader.conditions().way(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
     board.clear()
     assert not reader.conditions()
 

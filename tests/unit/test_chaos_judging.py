@@ -32,25 +32,55 @@ def test_a_run_that_never_hit_its_fault_says_so_and_fails() -> None:
     assert judging.hits(SUITE, run_with(made, never, optional)).verdict == "undecided"
 
 
-def test_recoveries_are_held_against_the_limit_of_the_suite_alone() -> None:
+def test_recoveries_are_held_against_their_budgets_and_the_limits_of_the_suite() -> None:
     faults = [Fault(0, 0, "kill", "worker", 0, at_ms=1, recovery_ms=time, budget_ms=30) for time in (10, 90, 200)]
+    assert judging.recoveries(SUITE, run_with(faults[0])).verdict == "held"
+    for factor, verdict in ((2.9, "failed"), (3, "undecided")):
+        assert judging.recoveries(read(b"checks.budget_factor = %f" % factor), run_with(*faults)).verdict == verdict
     check = judging.recoveries(SUITE, run_with(*faults))
-    assert check.verdict == "held" and "90 ms in the median of 3" in check.text
+    assert check.verdict == "undecided" and "90 ms in the median of 3" in check.text
     assert check.details == ["kill worker: 90 ms in the median of 3 (budget 30 ms)"]
     strict = read(b"[checks]\nrecovery_ms = 89\n")
     assert judging.recoveries(strict, run_with(*faults)).verdict == "failed"
     assert judging.recoveries(strict, run_with()).verdict == "held"
 
 
-def test_rounds_under_faults_are_compared_with_those_before() -> None:
+def test_rounds_under_faults_are_compared_with_those_without() -> None:
     rounds = [(0.0, 2000.0), (2000.0, 5000.0), (5000.0, 9000.0), (9000.0, 90_000.0)]
     strict = read(b"[checks]\nslower_max = 1.5\n")
     check = judging.pace(SUITE, rounds, 2500.0, 10_000.0)
     assert check is not None and check.verdict == "held"
-    assert check.text == "a round took 3.5 s under faults and 2.0 s before, 1.8 times as long"
+    assert check.text == "a round took 3.5 s under faults and 2.0 s without, 1.75 times as long"
     check = judging.pace(strict, rounds, 2500.0, 10_000.0)
     assert check is not None and check.verdict == "failed"
-    assert judging.pace(strict, rounds, 3500.0, 8_000.0) is None  # none was under faults throughout
+    assert judging.pace(SUITE, rounds, 3500.0, 8_000.0) is None  # none was under faults throughout
+    assert judging.pace(strict, rounds, 3500.0, 8_000.0).verdict == "failed"
+
+
+def test_a_slow_first_round_does_not_flatter_those_under_faults() -> None:
+    check = judging.pace(SUITE, [(0.0, 9000.0), (9000.0, 18_000.0), (18_000.0, 21_000.0)], 9005.0, 18_005.0)
+    assert check.text.endswith("3.00 times as long")
+
+
+@pytest.mark.parametrize(
+    ("series", "verdict"),
+    [
+        ([50, 70, 90, 110, 130, 150, 170, 190], "failed"),
+        ([20, 200, 200, 200, 200, 200, 200, 200], "held"),  # it warms up
+        ([50, 50, 50, 500, 50, 50, 50, 500], "held"),  # it comes back
+        ([50], "held"),
+    ],
+)
+def test_what_piles_up_is_told_from_what_comes_and_goes(series: list[int], verdict: str) -> None:
+    assert judging.memory(SUITE, {"node 0": [judging.Usage(each << 20, 9) for each in series]}).verdict == verdict
+    assert judging.descriptors({"node 0": [judging.Usage(9, each) for each in series]}).verdict == verdict
+
+
+@pytest.mark.parametrize(("at_ms", "verdict"), [(900, "failed"), (1500, "held"), (3000, "held"), (60_000, "failed")])
+def test_a_fault_explains_a_death_only_around_its_time(at_ms: float, verdict: str) -> None:
+    run = run_with(Fault(0, 0, "cut", "node", 0, at_ms=1000, until_ms=2000, pids=[5]))
+    run.deaths = [Death(at_ms, "node ab", 5, "gone")]
+    assert judging.deaths(SUITE, run).verdict == verdict
 
 
 @pytest.mark.parametrize(
@@ -76,7 +106,7 @@ def full_run() -> Run:
     run.phases = [Phase("start", 0.0, 5.0)]
     run.samples = [Sample(1.0, 2, 3)]
     run.checks = [Check("results", "failed", "wrong", ["one", "two"])]
-    run.deaths = [Death(1.0, "node ab", 5, "gone")]
+    run.deaths = [Death(3.0, "node ab", 5, "gone")]
     run.notes = ["no cuts here"]
     run.outcome, run.error = "failed", ""
     return run

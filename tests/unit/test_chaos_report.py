@@ -73,7 +73,7 @@ def a_run(text: str = "something") -> Run:
 def test_a_page_says_what_happened_in_words() -> None:
     text = Page(render(a_run(), "run.json")).text
     for words in (
-        "Checks failed", "ftray chaos run something --seed 7", "3 faults of 4 planned were made",
+        "Checks failed", "ftray chaos run something --seed 7", "3 faults were made, of 4 planned",
         "2 recoveries: 370 ms in the median, 700 ms at most", "kill worker 2 of 2", "power heads 0 of 1",
         "not made: something", "run.json", "1 head, 2 nodes", "up to 100 each second, 390 in all",
     ):  # fmt: skip

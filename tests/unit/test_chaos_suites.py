@@ -9,7 +9,7 @@ import pytest
 from ftray.chaos import suites
 from ftray.chaos.kinds import HITS
 from ftray.chaos.nemeses import NEMESES
-from ftray.chaos.suite import plan, read
+from ftray.chaos.suite import plan, read, stretched
 from ftray.chaos.workloads import WORKLOADS
 from ftray.wire.user_files import UserFileError
 
@@ -109,3 +109,8 @@ def test_a_script_is_its_own_workload() -> None:
 def test_a_suite_of_the_wrong_kind_is_refused() -> None:
     with pytest.raises(UserFileError, match="line 1"):
         read(b'fault = "kill"')
+
+
+def test_another_duration_moves_given_times_and_keeps_paces() -> None:
+    suite = read(b'fault = [{kind = "power", at_s = [5, 10]}, {kind = "drain", every_s = 1}]')
+    assert [(each.at_s, each.every_s) for each in stretched(suite, 3).fault] == [([1.5, 3], None), ([], 1)]

@@ -54,11 +54,14 @@ def test_half_a_line_waits_for_its_other_half(tmp_path: Path) -> None:
     assert history.ended == {"a"}
 
 
-def test_an_actor_that_is_constructed_again_is_not_a_new_one() -> None:
-    history = history_of(("begin", "a/constructor", 7, 1.0), ("begin", "b", 8, 2.0), ("begin", "a/constructor", 8, 3.0))
-    assert history.newest_constructor_ms == 1.0
-    history.add("begin", "c/constructor", 9, 4.0)
-    assert history.newest_constructor_ms == 4.0
+def test_what_is_old_is_forgotten_unless_it_still_runs() -> None:
+    history = history_of(
+        ("begin", "a/constructor", 7, 1.0), ("end", "a/constructor", 7, 1.5), ("begin", "long", 7, 2.0),
+        ("begin", "killed", 8, 2.0), ("begin", "just-killed", 9, 6.0),
+    )  # fmt: skip
+    history.forget(5.0, lambda pid: pid == 7)
+    assert history.running() == {7: "long", 9: "just-killed"} and history.begins.keys() == {"long", "just-killed"}
+    assert (history.constructor_in(7), history.ended, history.ended_count) == ("a/constructor", set(), 1)
 
 
 def test_a_task_begun_again_elsewhere_counts_as_repeated_and_as_the_recovery() -> None:

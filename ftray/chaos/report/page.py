@@ -11,7 +11,9 @@ Rules
 
 from __future__ import annotations
 
+import re
 import statistics
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 
@@ -30,6 +32,8 @@ NAMED = 0.04
 """Phases that take less of the width have no room for their names."""
 UNITS = ((3 * 3_600_000.0, 3_600_000.0, "h"), (3 * 60_000.0, 60_000.0, "min"), (0.0, 1000.0, "s"))
 """Of the axis: from which length on, in milliseconds, what is written."""
+_PARTICULAR = re.compile(r"\b[0-9a-f]{12,}\b|(?<!exit code )\b\d[\d.,]*")
+"""Ids and numbers, by which the same causes of death differ."""
 
 OUTCOMES: dict[Outcome, tuple[str, str, str]] = {
     "held": ("good", "✓ All checks held", ""),
@@ -60,7 +64,7 @@ def render(run: Run, data_name: str) -> str:
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
         tag("meta", name="color-scheme", content="light dark"),
         tag("link", rel="icon", href="data:,"),
-        tag("title", f"{run.suite}: {OUTCOMES[run.outcome or 'broken'][1][2:].lower()}"),
+        tag("title", f"{run.suite}: {(run.undecided or OUTCOMES[run.outcome or 'broken'][1][2:]).lower()}"),
         tag("style", Markup(SHEET)),
     )  # fmt: skip
     body = tag(
@@ -81,6 +85,7 @@ def render(run: Run, data_name: str) -> str:
 
 def _opening(run: Run) -> Iterable[Markup]:
     kind, words, more = OUTCOMES[run.outcome or "broken"]
+    words = f"✓ {run.undecided}" if run.undecided else words
     yield tag("h1", f"Chaos: {run.suite}")
     if run.about:
         yield tag("p", run.about, class_="quiet")
@@ -97,7 +102,7 @@ def _summary(run: Run) -> str:
         return ""
     made = [fault for fault in run.faults if fault.at_ms is not None]
     times = [fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None]
-    text = f"{_count(len(made), 'fault')} of {len(run.faults)} planned {'was' if len(made) == 1 else 'were'} made."
+    text = f"{_count(len(made), 'fault')} {'was' if len(made) == 1 else 'were'} made, of {len(run.faults):,} planned."
     if times:
         text += (
             f" {_count(len(times), 'recovery', 'recoveries')}: {_time(statistics.median(times))} in the median, "
@@ -179,7 +184,8 @@ def _lanes(faults: Sequence[Fault], length: float) -> Iterable[Markup]:
 
 def _back_at(fault: Fault) -> float | None:
     """When who was hit was there again. Processes that are killed one by one have no successors of their own."""
-    return None if fault.kind == "kill" and fault.target in ("worker", "actor", "driver") else fault.until_ms
+    alone = fault.kind == "kill" and fault.target in ("worker", "actor", "process", "driver")
+    return None if alone else fault.until_ms
 
 
 def _felt_until(fault: Fault) -> float | None:
@@ -192,8 +198,8 @@ def _drawn(faults: Sequence[Fault], length: float, kind: str, end: Callable[[Fau
     for fault in faults:
         at, until = fault.at_ms or 0.0, end(fault)
         place = int(at / length * PLACES)
-        if place in found or (until is None and kind != "fault"):
-            continue
+        if place in found or (kind != "fault" and ((until or at) - at) * PLACES < length):
+            continue  # it would lie under a mark
         width = "" if until is None else f";width:{_percent(max(0.0, until - at), length)}"
         title = _told(fault) if kind == "fault" else None
         found[place] = tag("i", class_=kind, title=title, style=f"left:{_percent(at, length)}{width}")
@@ -320,11 +326,15 @@ def _deaths(deaths: Sequence[Death]) -> Iterable[Markup]:
         return
     yield tag("h2", "Causes of death")
     yield tag("p", "What the cluster itself says of the processes that it has lost.", class_="quiet")
+    alike = Counter((death.what.partition(" ")[0], _PARTICULAR.sub("…", death.cause)) for death in deaths)
+    rows = [[f"{count:,}", who, cause] for (who, cause), count in alike.most_common(ROWS_MAX)]
+    yield _table("causes of death", ["how many", "who", "cause"], rows, len(alike), numbers=(0,))
     rows = [
         [f"{death.at_ms / 1000:.2f} s", f"{death.what} (process {death.pid})", death.cause]
         for death in deaths[:ROWS_MAX]
     ]
-    yield _table("causes of death", ["heard at", "who", "cause"], rows, len(deaths), numbers=(0,))
+    each = _table("deaths", ["heard at", "who", "cause"], rows, len(deaths), numbers=(0,))
+    yield tag("details", tag("summary", f"{_count(len(deaths), 'death')}, one by one"), each)
 
 
 def _notes(run: Run) -> Iterable[Markup]:

@@ -52,4 +52,6 @@ WORKLOADS: dict[str, Offered] = {
         "ftray.chaos.workloads.registry", "clients that read and write keys of the control service; linearizable",
         tasks=False,
     ),
+    "groups": Offered("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
+    "mixed": Offered("ftray.chaos.workloads.mixed", "all of these, one after the other", actors=True, sized=True),
 }  # fmt: skip

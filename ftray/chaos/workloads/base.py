@@ -10,20 +10,25 @@ when their work goes on. Tasks sleep rather than compute, so that a small machin
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
+
+from ftray.chaos.record import RESULTS
 
 if TYPE_CHECKING:
     from random import Random
 
 
 class WrongError(Exception):
-    """The program was told something that can't be true: a wrong sum, an impossible history. `details` are lines."""
+    """The program was told something that can't be true: a wrong sum, an impossible history. `details` are lines,
+    `check` is the one that fails by it."""
 
-    def __init__(self, text: str, *details: str) -> None:
+    def __init__(self, text: str, *details: str, check: str = RESULTS) -> None:
         super().__init__(text)
         self.details = details
+        self.check = check
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +41,17 @@ class Place:
     """For files of its own; all processes of the cluster see it."""
     rng: Random
     driver: int = 0
-    """The number of this driver."""
+    """The number of this driver: no other one of the run has had it."""
     heads: Sequence[str] = ()
     """The endpoints of the cluster's heads."""
     size_mb: int = 0
     """How much data a round is about, if the workload can be told."""
+    judged: Counter[str] = field(default_factory=Counter)
+    """By check, how many operations of histories were found right."""
+
+    def file_of(self, name: str) -> str:
+        """The path of a file for something that has this name in the trace."""
+        return f"{self.folder}/{name.replace('/', '-')}"
 
 
 class Workload(Protocol):

@@ -10,16 +10,15 @@ from __future__ import annotations
 
 import json
 import os
-import threading
 import time
+from random import Random
 
 import ftray
-from ftray.chaos.checkers.exactly_once import check_counter
-from ftray.chaos.checkers.history import Recorder
-from ftray.chaos.checkers.linearizability import check
+from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import ExactlyOnceCounter
-from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.trace import traced
+from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.clients import Clients
 
 CLIENTS = 3
 CALLS = 25
@@ -66,36 +65,21 @@ class Counting:
 
     def round(self, number: int) -> None:
         name = f"counter/{self._place.driver}/{number}"
-        path = os.path.join(self._place.folder, name.replace("/", "-"))
+        path = self._place.file_of(name)
         counter = Counter.remote(self._place.trace, name, path)  # type: ignore[attr-defined]
-        recorder, lock = Recorder(), threading.Lock()
-        errors: list[BaseException] = []
+        clients = Clients(self._place, name)
 
-        def client(who: str) -> None:
-            try:
-                for sequence in range(1, CALLS + 1):
-                    with lock:
-                        ticket = recorder.invoke(who, clock_ms(), "increment", who, sequence, 1)
-                    total = ftray.get(counter.increment.remote(who, sequence, 1))
-                    with lock:
-                        recorder.complete(ticket, clock_ms(), total)
-            except BaseException as error:
-                errors.append(error)
+        def call(action: str, *arguments: Value) -> Value:
+            return int(ftray.get(counter.increment.remote(*arguments)))
 
-        threads = [threading.Thread(target=client, args=(f"client-{index}",)) for index in range(CLIENTS)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]
-        history = recorder.history()
-        counted = check_counter(history, final=ftray.get(counter.read.remote()))
-        if not counted.ok:
-            raise WrongError(f"{name} did not count exactly once", *str(counted).splitlines())
-        report = check(history, ExactlyOnceCounter())
-        if not report.ok:
-            raise WrongError(f"what clients saw of {name} is impossible", *str(report).splitlines())
+        def client(who: str, rng: Random) -> None:
+            for sequence in range(1, CALLS + 1):
+                clients.do(who, call, "increment", who, sequence, 1)
+
+        clients.run(CLIENTS, client)
+        clients.check_counted_once(ftray.get(counter.read.remote()))
+        clients.check_linearizable(ExactlyOnceCounter())
+        os.unlink(path)
 
 
 def make(place: Place) -> Workload:

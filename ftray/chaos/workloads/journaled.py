@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import json
 import os
-import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Any
 
 import ftray
 from ftray.chaos.checkers import models
-from ftray.chaos.checkers.history import Recorder, Value
-from ftray.chaos.checkers.linearizability import check
-from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Place, WrongError
+from ftray.chaos.checkers.history import Value
+from ftray.chaos.trace import traced
+from ftray.chaos.workloads.base import Place
+from ftray.chaos.workloads.clients import Clients
 
 CLIENTS = 3
 CALL_S = 0.005
@@ -32,11 +32,11 @@ Call = tuple[str, tuple[Value, ...]]
 class Journaled:
     """See the module. `model` is the name of a class of `checkers/models.py`."""
 
-    def __init__(self, trace: str, name: str, folder: str, model: str) -> None:
+    def __init__(self, trace: str, name: str, path: str, model: str) -> None:
         with traced(trace, f"{name}/constructor"):
             self.trace = trace
             self.name = name
-            self.path = os.path.join(folder, name.replace("/", "-"))
+            self.path = path
             self.model: models.Model = getattr(models, model)()
             self.state = self.model.initial()
             self.answers: dict[tuple[str, int], Value] = {}
@@ -66,32 +66,19 @@ def use(
 ) -> None:  # fmt: skip
     """A round: clients make calls that `draw` chooses, with their names and the calls' numbers. `find` says before each
     call how the actor is reached. Raises WrongError if what they saw is impossible for one such object."""
-    actor = Journaled.options(**options).remote(place.trace, title, place.folder, model)  # type: ignore[attr-defined]
-    recorder, lock = Recorder(), threading.Lock()
-    errors: list[BaseException] = []
+    path = place.file_of(title)
+    actor = Journaled.options(**options).remote(place.trace, title, path, model)  # type: ignore[attr-defined]
+    clients = Clients(place, title)
+
+    def call(who: str, sequence: int, action: str, *arguments: Value) -> Value:
+        result: Value = ftray.get(find(actor).call.remote(who, sequence, action, arguments))
+        return result
 
     def client(who: str, rng: Random) -> None:
-        try:
-            for sequence in range(calls):
-                action, arguments = draw(rng, who, sequence)
-                with lock:
-                    ticket = recorder.invoke(who, clock_ms(), action, *arguments)
-                result = ftray.get(find(actor).call.remote(who, sequence, action, arguments))
-                with lock:
-                    recorder.complete(ticket, clock_ms(), result)
-        except BaseException as error:
-            errors.append(error)
+        for sequence in range(calls):
+            action, arguments = draw(rng, who, sequence)
+            clients.do(who, partial(call, who, sequence), action, *arguments)
 
-    seeds = [place.rng.randrange(1 << 32) for _ in range(CLIENTS)]
-    threads = [
-        threading.Thread(target=client, args=(f"client-{index}", Random(seed))) for index, seed in enumerate(seeds)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if errors:
-        raise errors[0]
-    report = check(recorder.history(), getattr(models, model)())
-    if not report.ok:
-        raise WrongError(f"what clients saw of {title} is impossible", *str(report).splitlines())
+    clients.run(CLIENTS, client)
+    clients.check_linearizable(getattr(models, model)())
+    os.unlink(path)

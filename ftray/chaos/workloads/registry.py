@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import os
 import random
-import threading
 import time
+from contextlib import closing
+from functools import partial
 
-from ftray.chaos.checkers.history import Recorder, Value
-from ftray.chaos.checkers.linearizability import check
+from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import KeyValue
 from ftray.chaos.control import Client, NoAnswerError
-from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.trace import traced
+from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.clients import Clients
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.tables import Code
 
@@ -35,42 +36,25 @@ class Registry:
 
     def round(self, number: int) -> None:
         name = f"registry/{self._place.driver}/{number}"
-        recorder, lock = Recorder(), threading.Lock()
-        errors: list[BaseException] = []
+        clients, keys = Clients(self._place, name), [f"{name}/{index}" for index in range(KEYS)]
 
         def client(who: str, rng: random.Random) -> None:
-            service = Client(self._place.heads, os.environ["FTRAY_TOKEN"])
-            try:
+            with closing(self._service()) as service:
                 for call in range(CALLS):
                     time.sleep(PAUSE_S)
-                    key = f"{name}/{rng.randrange(KEYS)}"
-                    action = rng.choice(("get", "get", "put", "put", "put_new", "delete"))
+                    key, action = rng.choice(keys), rng.choice(("get", "get", "put", "put", "put_new", "delete"))
                     arguments = (key, f"{who}-{call}") if action.startswith("put") else (key,)
                     with traced(self._place.trace, f"{name}/{who}/{call}"):
-                        with lock:
-                            ticket = recorder.invoke(who, clock_ms(), action, *arguments)
-                        result = ask(service, action, *arguments)
-                        with lock:
-                            recorder.complete(ticket, clock_ms(), result)
-            except BaseException as error:
-                errors.append(error)
-            finally:
-                service.close()
+                        clients.do(who, partial(ask, service), action, *arguments)
 
-        seeds = [self._place.rng.randrange(1 << 32) for _ in range(CLIENTS)]
-        threads = [
-            threading.Thread(target=client, args=(f"client-{index}", random.Random(seed)))
-            for index, seed in enumerate(seeds)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        if errors:
-            raise errors[0]
-        report = check(recorder.history(), KeyValue())
-        if not report.ok:
-            raise WrongError(f"what clients saw of {name} is impossible", *str(report).splitlines())
+        clients.run(CLIENTS, client)
+        with closing(self._service()) as service:
+            for key in keys:
+                clients.do("the last one", partial(ask, service), "delete", key)
+        clients.check_linearizable(KeyValue())
+
+    def _service(self) -> Client:
+        return Client(self._place.heads, os.environ["FTRAY_TOKEN"])
 
 
 def ask(service: Client, action: str, key: str, value: str = "") -> Value:

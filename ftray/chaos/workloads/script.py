@@ -1,6 +1,6 @@
 """A program of the user's: each run of it is a round.
 
-Role: shell. It finds the cluster by `ftray.init()` without an address. It says by its exit code whether all was well;
+Role: shell. Its `ftray.init` joins the cluster, whatever it is given. It says by its exit code whether all was well;
 or another program does, which gets what the first has printed as its input.
 
 Rule: it ends with this process, however that ends.
@@ -8,6 +8,7 @@ Rule: it ends with this process, however that ends.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -17,36 +18,53 @@ from collections.abc import Sequence
 from ftray.chaos import signals
 from ftray.chaos.trace import traced
 from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.raylet.spec import run_hooks
 
 LINES = 15
+LAUNCHER = f"__import__('importlib').import_module({__name__!r}).launch()"
+
+Hooks = Sequence[tuple[str, str]]
 
 
 class Script:
     """See the module."""
 
-    def __init__(self, place: Place, script: str, check: str = "", arguments: Sequence[str] = ()) -> None:
+    def __init__(self, place: Place, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> None:
         self._place = place
-        self._command = [sys.executable, script, *arguments]
-        self._check = [sys.executable, check] if check else []
+        self._command = [script, *arguments]
+        self._launcher = ["-c", LAUNCHER, json.dumps(hooks)] if hooks else []
+        self._check = [check] if check else []
 
     def round(self, number: int) -> None:
         with traced(self._place.trace, f"script/{self._place.driver}/{number}"):
-            printed = self._run(self._command, b"")
+            printed = self._run(self._command, b"", self._launcher)
             if self._check:
                 self._run(self._check, printed)
 
-    def _run(self, command: Sequence[str], given: bytes) -> bytes:
+    def _run(self, command: Sequence[str], given: bytes, launcher: Sequence[str] = ()) -> bytes:
         done = subprocess.run(
-            command, input=given, capture_output=True, preexec_fn=signals.tied(signal.SIGKILL), check=False
-        )
+            [sys.executable, *launcher, *command], input=given, capture_output=True,
+            preexec_fn=signals.tied(signal.SIGKILL), check=False,
+        )  # fmt: skip
         if done.returncode:
             how = f"exit code {done.returncode}"
             if done.returncode < 0:
                 how = signal.Signals(-done.returncode).name
             words = (done.stderr.strip() or done.stdout.strip()).decode("utf-8", "replace").splitlines()
-            raise WrongError(f"{os.path.basename(command[1])} ended with {how}", *words[-LINES:])
+            raise WrongError(f"{os.path.basename(command[0])} ended with {how}", *words[-LINES:])
         return done.stdout
 
 
-def make(place: Place, script: str, check: str, arguments: Sequence[str]) -> Workload:
-    return Script(place, script, check, arguments)
+def launch() -> None:
+    """Is `python SCRIPT ...` after the hooks of its node: without those it would reach workers that are cut off."""
+    run_hooks(json.loads(sys.argv[1]))
+    del sys.argv[:2]
+    path, names = sys.argv[0], vars(sys.modules["__main__"])
+    sys.path[0], names["__file__"] = os.path.dirname(path), path
+    with open(path, "rb") as file:
+        code = compile(file.read(), path, "exec", dont_inherit=True)
+    exec(code, names)
+
+
+def make(place: Place, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> Workload:
+    return Script(place, script, check, arguments, hooks)

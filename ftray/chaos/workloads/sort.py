@@ -15,6 +15,7 @@ from __future__ import annotations
 import importlib.util
 import itertools
 import os
+import shutil
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ftray
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
 
 SIZE_MB = 64
 PART_MB = 32
-PARTS_MIN = 4
+PARTS_MIN, PARTS_MAX = 4, 128
+"""Beyond that parts grow: the pieces are as many as the square of this."""
 KEY_BYTES = 8
 FACTOR = 0x9E3779B97F4A7C15
 """Odd, so the keys are all different; and they are spread evenly, as multiples of the golden ratio are."""
@@ -89,7 +91,10 @@ class Sort:
         self._place = place
         size = place.size_mb or SIZE_MB
         self._count = (size << 20) // KEY_BYTES
-        self._parts = max(PARTS_MIN, size // PART_MB)
+        self._parts = min(max(PARTS_MIN, size // PART_MB), PARTS_MAX)
+        free_mb = shutil.disk_usage(place.folder).free >> 20
+        if free_mb < 2 * size:  # what is spilled, and what is sorted
+            raise OSError(f"sorting {size:,} MB takes twice as much disk, and {place.folder} has {free_mb:,} MB free")
 
     def round(self, number: int) -> None:
         trace, name = self._place.trace, f"sort/{self._place.driver}/{number}"
@@ -99,7 +104,7 @@ class Sort:
             split.options(num_returns=parts).remote(trace, f"{name}/split/{index}", *borders[index : index + 2], parts)
             for index in range(parts)
         ]
-        paths = [os.path.join(self._place.folder, f"{name}/{index}".replace("/", "-")) for index in range(parts)]
+        paths = [self._place.file_of(f"{name}/{index}") for index in range(parts)]
         merged = [
             merge.remote(trace, f"{name}/merge/{index}", path, *(row[index] for row in rows))
             for index, path in enumerate(paths)

@@ -98,7 +98,7 @@ class Training:
         import numpy
 
         trace, name = self._place.trace, f"training/{self._place.driver}/{number}"
-        server = Server.remote(trace, name, os.path.join(self._place.folder, name.replace("/", "-")))  # type: ignore[attr-defined]
+        server = Server.remote(trace, name, self._place.file_of(name))  # type: ignore[attr-defined]
         expected = numpy.zeros(FEATURES)
         for step in range(STEPS):
             weights = server.read.remote()
@@ -110,6 +110,7 @@ class Training:
                 raise WrongError(f"{name} has taken {taken} steps, and should have {step + 1}")
             expected = stepped(expected, [gradient_of(expected, number, index) for index in range(SHARDS)])
         found = ftray.get(server.read.remote())
+        os.unlink(self._place.file_of(name))
         if not numpy.allclose(found, expected, rtol=1e-9):
             away = float(abs(found - expected).max())
             raise WrongError(f"the weights of {name} are not those of {STEPS} steps: one is {away:g} away")

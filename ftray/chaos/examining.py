@@ -1,0 +1,66 @@
+"""The checks at the end of a run that ask its drivers and its cluster.
+
+Role: shell. Those that need nothing but the record are in `judging.py`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from ftray.chaos import judging, leftovers
+from ftray.chaos.control import NoAnswerError
+from ftray.chaos.program import Program
+from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
+from ftray.chaos.scene import Scene
+
+ANSWER_S = 60.0
+LEFT_S = 10.0
+_WORDS = {
+    RESULTS: ("{:,} rounds, all with the right result", "the workload did not get what it should"),
+    LINEARIZABLE: ("{:,} operations, all possible in one order", "clients saw what is impossible"),
+    EXACTLY_ONCE: ("{:,} increments, each counted once", "a counter has missed a call, or counted one twice"),
+}
+"""What a check says when it holds, and when it fails."""
+
+
+def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
+    """What the workload has found: of its results, and of histories if it has any. `drivers` are all that there have
+    been; they have had `limit_s` to come to their ends."""
+    counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
+    problems: dict[str, list[str]] = {}
+    for driver in drivers:
+        name, problem = f"driver {driver.orders.driver}", driver.problem
+        counts.update(driver.judged)
+        if problem is not None:
+            lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
+            problems.setdefault(problem.check, []).extend(lines)
+        elif not driver.rests:
+            lines = [f"{name} has not come to its end within {limit_s:.0f} s after the last fault"]
+            problems.setdefault(RESULTS, []).extend(lines + driver.last_words())
+    for check, (good, bad) in _WORDS.items():
+        if check in problems:
+            yield Check(check, "failed", bad, problems[check])
+        elif check in counts:
+            yield Check(check, "held", good.format(counts[check]))
+
+
+def writes(scene: Scene) -> Check:
+    """Whether the control service has all that it has acknowledged. Nothing is written from now on."""
+    scene.beat.stop()
+    try:
+        lost = scene.beat.lost(ANSWER_S)
+    except NoAnswerError as error:
+        lost = f"the control service does not answer: {error}"
+    good = f"all {scene.beat.acknowledged:,} acknowledged writes are there"
+    return judging.checked("writes", good, "the control service has lost writes", [lost] if lost else [])
+
+
+def leaks(scene: Scene, in_nodes: bool) -> Check:
+    """What is left while the drivers are there, and hold nothing. `in_nodes`: all that those have is the workload's."""
+    if not all(driver.rests and driver.problem is None for driver in scene.drivers):
+        return Check("leaks", "undecided", "not looked for: the workload has not come to its end")
+    held = [f"driver {driver.orders.driver}: {line}" for driver in scene.drivers for line in driver.left or ()]
+    if in_nodes:
+        held += leftovers.waited(lambda: leftovers.in_nodes(scene), LEFT_S)
+    return judging.checked("leaks", "references, pins, leases, actors and objects are gone", "something is left", held)

@@ -1,0 +1,67 @@
+"""A placement group with an actor in one bundle and tasks in all: they go on when it loses a node.
+
+Role: an ordinary program on ftray. Bundles are small, so that the groups of several drivers fit beside other work.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import ftray
+from ftray.chaos.trace import traced
+from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.util.placement_group import get_current_placement_group, placement_group, remove_placement_group
+from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+BUNDLES = 3
+CPUS = 0.05
+"""Of a task or actor; a bundle has room for two."""
+TASKS = 18
+WORK_S = 0.1
+
+
+@ftray.remote(num_cpus=CPUS, max_retries=-1)
+def square(trace: str, name: str, number: int) -> tuple[int, Any]:
+    """And the group in which it was computed."""
+    with traced(trace, name):
+        time.sleep(WORK_S)
+        return number * number, get_current_placement_group()
+
+
+@ftray.remote(num_cpus=CPUS, max_restarts=-1, max_task_retries=-1)
+class Adder:
+    """Keeps nothing, so it can begin anew at any time."""
+
+    def __init__(self, trace: str, name: str) -> None:
+        with traced(trace, f"{name}/constructor"):
+            self.group = get_current_placement_group()
+
+    def add(self, *squares: tuple[int, Any]) -> tuple[int, set[Any]]:
+        """The sum, and the groups of all who had a part in it."""
+        return sum(value for value, _ in squares), {self.group, *(group for _, group in squares)}
+
+
+class Groups:
+    """See the module."""
+
+    def __init__(self, place: Place) -> None:
+        self._place = place
+
+    def round(self, number: int) -> None:
+        trace, name = self._place.trace, f"groups/{self._place.driver}/{number}"
+        group = placement_group([{"CPU": 2 * CPUS}] * BUNDLES, strategy="SPREAD")
+        bundles = [PlacementGroupSchedulingStrategy(group, index) for index in range(-1, BUNDLES)]  # -1: any
+        adder = Adder.options(scheduling_strategy=self._place.rng.choice(bundles)).remote(trace, name)  # type: ignore[attr-defined]
+        squares = [
+            square.options(scheduling_strategy=bundles[index % len(bundles)]).remote(trace, f"{name}/{index}", index)
+            for index in range(TASKS)
+        ]
+        found, expected = ftray.get(adder.add.remote(*squares)), (sum(each * each for each in range(TASKS)), {group})
+        remove_placement_group(group)
+        if found != expected:
+            raise WrongError(f"the sum of {name}, and where it was made, is {found}, and should be {expected}")
+
+
+def make(place: Place) -> Workload:
+    return Groups(place)

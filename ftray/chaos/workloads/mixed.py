@@ -1,0 +1,33 @@
+"""All other workloads, one after the other, in another order in each round.
+
+Role: an ordinary program on ftray, with numpy. With several drivers, different ones run at the same time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from importlib import import_module
+
+from ftray.chaos.workloads import WORKLOADS
+from ftray.chaos.workloads.base import Place, Workload
+
+SIZE_MB = 32
+
+
+class Mixed:
+    """See the module."""
+
+    def __init__(self, place: Place) -> None:
+        self._rng = place.rng
+        sized = replace(place, size_mb=place.size_mb or SIZE_MB)
+        modules = [offered.module for offered in WORKLOADS.values() if offered.module != __name__]
+        self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
+
+    def round(self, number: int) -> None:
+        self._rng.shuffle(self._parts)
+        for part in self._parts:
+            part.round(number)
+
+
+def make(place: Place) -> Workload:
+    return Mixed(place)
