@@ -51,8 +51,8 @@ class Campaign:
         """Those that are not over."""
         self._again_ms: dict[int, float] = {}
         """By `[[fault]]`, when the next one may be tried."""
-        self.made_ms = begin_ms
-        """When the last one was made."""
+        self.busy_ms = begin_ms
+        """Until when those last that were made."""
         self.faults = [
             Fault(
                 number, each.line, each.kind, each.target, each.at_ms, budget_ms=HITS[each.kind, each.target].budget_ms
@@ -111,7 +111,8 @@ class Campaign:
             self._again_ms[fault.line] = clock_ms() + AGAIN_MS
             return
         self._waiting.remove(number)
-        self._active[number], self.made_ms = made, made.at_ms
+        self._active[number] = made
+        self.busy_ms = max(self.busy_ms, made.at_ms + self._lasting[number])
         following = next((each for each in self._waiting if self.faults[each].line == fault.line), number)
         self._again_ms[fault.line] = made.at_ms + (self._due[following] - self._due[number]) / 2
         fault.at_ms = made.at_ms - self._zero_ms

@@ -237,7 +237,7 @@ class Engine:
                 break
             if clock_ms() > end_ms and campaign.finds_nobody and judging.hits(self.suite, self.run).verdict == "held":
                 break
-            if clock_ms() > max(end_ms, campaign.made_ms) + GRACE_S * 1000:
+            if clock_ms() > max(end_ms, campaign.busy_ms) + GRACE_S * 1000:
                 break
         for fault in campaign.faults:
             if fault.at_ms is None and any(driver.problem for driver in self._drivers):

@@ -42,6 +42,8 @@ def hits(suite: Suite, run: Run) -> Check:
         return Check("faults", "undecided", f"{made} of {len(run.faults)} planned faults were made: {OVER}")
     if missing:
         return Check("faults", "failed", "faults were not made", missing)
+    if not made:
+        return Check("faults", "undecided", "none was made, and the suite asks for none: nothing is shown")
     return Check("faults", "held", f"{made} of {len(run.faults)} planned faults were made")
 
 

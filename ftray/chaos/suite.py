@@ -259,6 +259,9 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
             reason = f"{at_s:g} s is not within the {suite.duration_s:g} s in which faults happen"
             raise ImpossibleError((*here, "at_s", index), reason)
     _number((*here, "for_s"), spec.for_s, 0.001, DURATION_S_MAX)
+    if HITS[kind, target].lasts and spec.every_s is not None and spec.for_s > spec.every_s:
+        reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they come one after the other"
+        raise ImpossibleError((*here, "every_s"), reason)
     if spec.hits_min is not None:
         _number((*here, "hits_min"), spec.hits_min, 0, FAULTS_MAX)
         planned = _count(suite, spec)

@@ -114,3 +114,8 @@ def test_a_suite_of_the_wrong_kind_is_refused() -> None:
 def test_another_duration_moves_given_times_and_keeps_paces() -> None:
     suite = read(b'fault = [{kind = "power", at_s = [5, 10]}, {kind = "drain", every_s = 1}]')
     assert [(each.at_s, each.every_s) for each in stretched(suite, 3).fault] == [([1.5, 3], None), ([], 1)]
+
+
+def test_faults_that_last_longer_than_their_distance_are_refused() -> None:
+    with pytest.raises(UserFileError, match=r"line 4.*can't last 5 s"):
+        read(b'[[fault]]\nkind = "freeze"\ntarget = "node"\nevery_s = 1\nfor_s = 5\n')
