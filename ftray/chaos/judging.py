@@ -61,9 +61,11 @@ def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, en
     alone = min(statistics.median(each) for each in (before, after) if each) / 1000
     hit = statistics.median(under) / 1000
     text = f"a round took {hit:.1f} s under faults and {alone:.1f} s without, {hit / alone:.2f} times as long"
+    longest = max(under) / 1000
+    details = [f"the longest of {len(under):,}: {longest:.1f} s, {longest / alone:.2f} times"] if under[1:] else []
     if limit is not None and hit > alone * limit:
-        return Check("pace", "failed", f"{text}: it should be at most {limit:g} times")
-    return Check("pace", "held", text)
+        return Check("pace", "failed", f"{text}: it should be at most {limit:g} times", details)
+    return Check("pace", "held", text, details)
 
 
 def recoveries(suite: Suite, run: Run) -> Check:

@@ -52,6 +52,7 @@ def test_rounds_under_faults_are_compared_with_those_without() -> None:
     check = judging.pace(SUITE, rounds, 2500.0, 10_000.0)
     assert check is not None and check.verdict == "held"
     assert check.text == "a round took 3.5 s under faults and 2.0 s without, 1.75 times as long"
+    assert check.details == ["the longest of 2: 4.0 s, 2.00 times"]
     check = judging.pace(strict, rounds, 2500.0, 10_000.0)
     assert check is not None and check.verdict == "failed"
     assert judging.pace(SUITE, rounds, 3500.0, 8_000.0) is None  # none was under faults throughout
