@@ -12,7 +12,8 @@ Rules
   there stay what they are.
 - What was on a dead node is made again when it is needed: by a `get`, or by a task, before that has a worker.
 - What had to be made again gets a copy on the owner's node, as far as there is room: that one dies only with the owner.
-  Otherwise a job would do the same work over and over where nodes live for less time than it takes.
+  Otherwise a job would do the same work over and over where nodes live for less time than it takes. For `WARY_MS` after
+  a loss so does what is made of several results: in a shuffle, all of the stage before would run again for it.
 - A generator that has got past an item that is lost begins anew; one of an actor is first let run to its end.
 - When it can't be done, the error says why, each reason in a type of its own.
 """
@@ -52,6 +53,7 @@ log = logging.getLogger("ftray.worker")
 
 TASK_BYTES = 600
 """What a remembered task takes up besides its arguments."""
+WARY_MS = 60_000.0
 PAUSE_S, PAUSE_MAX_S = 0.01, 1.0
 
 
@@ -71,6 +73,8 @@ class Recovery:
         """Those that are pending again, or have been -> where they were, and why they are lost."""
         self._sought: dict[bytes, None] = {}
         """Those of which copies are looked for at the end of this turn."""
+        self._wary_ms = 0.0
+        """Until when more nodes are expected to die."""
         self.awaited: dict[bytes, set[bytes]] = {}
         """Tasks that have not ended -> what they had yielded and is lost: it comes once more."""
 
@@ -101,21 +105,21 @@ class Recovery:
 
     def _remember(self, task: TaskRecord, yielded: int) -> None:
         core = self.core
-        again = task.attempt and self.runs(task)
-        if again:
+        ran_again = task.attempt and self.runs(task)
+        if ran_again:
             self.over(task)
         results = self._results(task, yielded, waiting.IN_STORE) if self.several and not task.cancelled else []
         if not results:
             core.outcomes.release(task)
             return
-        if again:
-            self._copy_here(results)
         needs: list[bytes] = []
         kept: list[bytes] = []
         for object_id in task.holds:
             entry = core.entries[object_id]
             again = entry.owner is None and entry.state == waiting.IN_STORE and self.lineage.of(object_id) is not None
             (needs if again else kept).append(object_id)
+        if ran_again or (len(needs) > 1 and core.reactor.now_ms() < self._wary_ms):
+            self._copy_here(results)
         size = TASK_BYTES + len(task.frame) + len(task.args)
         gone = self.lineage.keep(task.task_id, task, size, results, dict.fromkeys(needs))
         task.holds = ()
@@ -177,6 +181,7 @@ class Recovery:
             if entry.state == waiting.IN_STORE and entry.owner is None and place[0] == node_id:
                 self.stranded[object_id] = node_id, why
                 self.moved.add(object_id)
+                self._wary_ms = self.core.reactor.now_ms() + WARY_MS
 
     def need_arguments(self, task: TaskRecord) -> None:
         """Those of a task that were on a dead node are pending from now on, and come back."""

@@ -371,6 +371,16 @@ def test_a_waiting_task_has_its_argument_made_again_and_that_is_not_lost_twice(d
     assert ftray.get(waits, timeout=LIMIT_S) == SUM and runs(path) == 2
 
 
+def test_after_a_loss_what_is_made_of_several_results_is_not_left_to_one_node(doomed: Doomed, tmp_path: Path) -> None:
+    path = tmp_path / "runs"
+    ready(first := numbers.remote(str(path)))
+    doomed.die()
+    joined = plus.remote(str(path), first, numbers.remote(str(path)))
+    wait_until(lambda: stored_here(joined.hex()), LIMIT_S, "a copy on the owner's node")
+    doomed.die(successor=False)
+    assert ftray.get(total.remote(joined), timeout=LIMIT_S) == 2 * SUM and runs(path) == 4
+
+
 def test_copies_go_with_their_object_though_the_node_that_knew_of_them_is_dead(doomed: Doomed, tmp_path: Path) -> None:
     reader = doomed.cluster.add_node(1)
     made = numbers.remote(str(tmp_path / "runs"))
