@@ -50,8 +50,9 @@ from ftray.gcs.state.tables import Change, Code, Result
 
 log = logging.getLogger(__name__)
 
-COMPACT_BYTES = 64 << 20
-"""A journal that has grown by so much, and to twice its last snapshot, is compacted."""
+COMPACT_BYTES = 4 << 20
+"""A journal that has grown to so much, and to twice its last snapshot, is compacted. A head that starts applies all
+entries after the snapshot and answers nobody meanwhile, a new one is sent them: these are some 25,000 small ones."""
 
 JOURNAL_NAME = "gcs.journal"
 NEVER_MS = float("inf")

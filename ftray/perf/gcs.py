@@ -223,7 +223,7 @@ def leader_frozen(system: Any) -> Samples:
 
 
 def head_restarted(system: Any) -> Samples:
-    """Milliseconds from the start of a head that was killed, with `ENTRIES` entries in its journal, until it is a
+    """Milliseconds from the start of a head that was killed, after `ENTRIES` entries were written, until it is a
     member that has them all."""
     with _clients() as clients:
         writers = [clients.client() for _ in range(WRITERS)]

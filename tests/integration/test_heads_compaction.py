@@ -9,7 +9,6 @@ import pytest
 from integration.harness import wait_until
 
 from ftray.cluster_utils import Cluster
-from ftray.gcs.replica import COMPACT_BYTES
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result
 from ftray.worker.core import get_core
@@ -50,10 +49,10 @@ def test_compactions_under_writes_change_no_leader_and_fail_no_request() -> None
         writer.start()
         try:
             written = 0
-            while written < 1.2 * COMPACT_BYTES or not all(status["snapshot_index"] for status in statuses()):
+            while written < 2 * KEYS * VALUE_BYTES or not all(status["snapshot_index"] for status in statuses()):
                 assert put(f"key{written // VALUE_BYTES % KEYS}", bytes(VALUE_BYTES)).code is Code.OK
                 written += VALUE_BYTES
-                assert written < 4 * COMPACT_BYTES
+                assert written < 6 * KEYS * VALUE_BYTES
         finally:
             stop.set()
             writer.join()
