@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ftray.perf import measures as m
-from ftray.perf.definitions import EXECUTOR, MEMCPY, POOL
+from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
 from ftray.perf.figures import Figures, shown
 from ftray.perf.growth import MAY_GROW
 from ftray.perf.plot import Series, log_log
@@ -127,7 +127,7 @@ def _peers(rows: Sequence[Row]) -> list[str]:
     """The systems that are always measured: pools, and the limit of the hardware."""
     lines = []
     for row in rows:
-        for system in (EXECUTOR, POOL, MEMCPY):
+        for system in (EXECUTOR, POOL, MEMCPY, SOCKET, COPIES):
             reached, target = row.ratio_to(system), row.benchmark.targets.get(system)
             if reached is None or target is None:
                 continue
