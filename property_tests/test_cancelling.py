@@ -51,6 +51,10 @@ class Cancelling(RuleBasedStateMachine):
             self.dispatcher.enqueue(task)
         self.push()
 
+    @rule()
+    def forget_idle(self) -> None:
+        assert self.dispatcher.by_id.keys().isdisjoint(self.dispatcher.forget_idle())
+
     @rule(which=st.integers(0, 1))
     def grant(self, which: int) -> None:
         cls = self.classes[which]

@@ -32,6 +32,7 @@ class Node:
         """Tasks that have not run, by client and class."""
         self.leases: dict[int, tuple[tuple[bytes, int], bytes]] = {}
         """What its clients hold, and where."""
+        self.forgotten: set[tuple[bytes, int]] = set()
 
 
 class World(RuleBasedStateMachine):
@@ -67,10 +68,24 @@ class World(RuleBasedStateMachine):
     def submit(self, number: int, client: bytes, kind: int, tasks: int) -> None:
         node = self.pick(number)
         key = (client + node.node_id, kind)
+        while key in node.forgotten:
+            key = (key[0], key[1] + len(CLASSES))
         if key not in node.demands:
             node.demands.declare(key, ResourceSet.of(CLASSES[kind]), spread=client == b"d")
         node.wants[key] = node.wants.get(key, 0) + tasks
         self.declare(node, key)
+
+    @rule(number=picks, which=picks)
+    def forget(self, number: int, which: int) -> None:
+        """The tasks of a class are cancelled, and it is forgotten while grants may be on their way."""
+        node = self.pick(number)
+        idle = sorted(node.wants.keys() - {key for key, _ in node.leases.values()})
+        if idle:
+            key = idle[which % len(idle)]
+            del node.wants[key]
+            node.forgotten.add(key)
+            node.demands.want(key, 0, last=True)
+            self.divide(node)
 
     def declare(self, node: Node, key: tuple[bytes, int]) -> None:
         node.demands.want(key, node.wants[key] + sum(held == key for held, _ in node.leases.values()))
@@ -85,7 +100,10 @@ class World(RuleBasedStateMachine):
 
     def level(self, node: Node, level: Level) -> None:
         client, kind = level.key
-        node.scheduler.set_demand(client, kind, level.leases, CLASSES[kind], b"job")
+        if level.last:
+            node.scheduler.forget_class(client, kind)
+        else:
+            node.scheduler.set_demand(client, kind, level.leases, CLASSES[kind % len(CLASSES)], b"job")
         self.dispatch(node)
 
     def dispatch(self, node: Node) -> None:
@@ -149,6 +167,8 @@ class World(RuleBasedStateMachine):
             if node.demands.granted(key, sender, message.lease_id):
                 self.take(node, key, sender, message.lease_id)
                 self.divide(node)
+            else:
+                self.send(receiver, sender, message.lease_id)
         elif isinstance(message, int):
             node.scheduler.end_lease(message)
             self.dispatch(node)
@@ -196,9 +216,12 @@ class World(RuleBasedStateMachine):
                 self.run(nodes.index(node), 0)
         for node in nodes:
             for (client, kind), left in node.wants.items():
-                request = ResourceSet.of(CLASSES[kind])
-                assert not left or node.demands.view.missing(request), f"{client!r} waits for {CLASSES[kind]}"
+                request = ResourceSet.of(CLASSES[kind % len(CLASSES)])
+                assert not left or node.demands.view.missing(request), f"{client!r} waits for {request}"
             assert node.scheduler.available == node.scheduler.total
+            known = {(name, kind) for name, client in node.scheduler._clients.items() for kind in client.classes}
+            assert all(known.isdisjoint(other.forgotten) for other in nodes)
+            assert not any(key in node.demands for key in node.forgotten)
 
 
 TestDemands = World.TestCase

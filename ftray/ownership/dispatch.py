@@ -20,6 +20,8 @@ Rules:
   and nothing else waits for a lease: it is told once for each tick, and `second_runs.py` knows what was begun already.
 - A cancelled task stays where it is in the queue and is passed over; the front of a queue is never cancelled, so that
   an empty queue is an empty deque. One that comes back from a lease is not queued again but put into `ended`.
+- When there are many classes, those without tasks and leases are forgotten, here and by the nodes: each placement
+  group has its own, and each amount of memory. One that is used again has a new id, so nothing late is taken for its.
 
 Rejected: one lease request per task (a round trip to the raylet each); choosing the least loaded lease by a scan
 (O(leases) per task; round robin over those with room is as even); removing cancelled tasks from the middle of a queue
@@ -28,9 +30,11 @@ Rejected: one lease request per task (a round trip to the raylet each); choosing
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
+from weakref import WeakValueDictionary
 
 from ftray.ownership.finding import QueueIndex
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -38,7 +42,9 @@ from ftray.wire.where import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 
 OVERHEAD_US = 10.0
 """What a task costs beyond its own time."""
-
+CLASSES_KEPT = 64
+"""Up to so many classes none is forgotten."""
+RECLAIMED_EARLY_MAX = 4096
 
 STRAGGLES = 3.0
 """Times of a function may well differ: of ten that are spread evenly from nothing to a maximum, none takes longer than
@@ -89,8 +95,9 @@ class ClassQueue:
     """Tasks with the same needs, and the leases that serve them."""
 
     __slots__ = (
-        "cancelled", "class_id", "declared", "environment", "group", "index", "leases", "name", "prefer", "queue",
-        "resources", "retriable", "room", "said", "second_of", "spread", "want", "want_max", "where",
+        "__weakref__", "cancelled", "class_id", "declared", "environment", "group", "group_removed", "index", "leases",
+        "name", "prefer", "queue", "resources", "retriable", "room", "said", "second_of", "spread", "want", "want_max",
+        "where",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -107,6 +114,8 @@ class ClassQueue:
         """They are to go round the nodes."""
         self.group = b""
         """The placement group of which they ask resources."""
+        self.group_removed: str | None = None
+        """Why that was removed, if it was."""
         self.where: Where | None = None
         """The nodes that may run them, if not all."""
         self.second_of: ClassQueue | None = None
@@ -133,15 +142,20 @@ class TaskDispatcher:
         self.want_max = want_max
         self.depth_max = depth_max
         self.pipeline_work_us = pipeline_work_us
-        self.classes: dict[Any, ClassQueue] = {}
+        self.classes: WeakValueDictionary[Any, ClassQueue] = WeakValueDictionary()
         self.by_id: dict[int, ClassQueue] = {}
+        """Those that are not forgotten."""
+        self.classes_max = CLASSES_KEPT
+        """With more of them it is time for `forget_idle`."""
+        self._ids = itertools.count(1)
         self.leases: dict[int, Lease] = {}
         self.pushes: list[tuple[Lease, TaskRecord]] = []
         self.demands: dict[int, ClassQueue] = {}
         self.lagging: dict[int, ClassQueue] = {}
         """Demands that may be said a little later."""
-        self.reclaimed_early: set[int] = set()
-        """Leases that the raylet wants back although their grant has not arrived yet."""
+        self.reclaimed_early: dict[int, None] = {}
+        """Leases that the raylet wants back although their grant has not arrived yet. Or they have just been
+        returned, which can't be told from that: the oldest go."""
         self.returns: list[int] = []
         self.recalls: list[tuple[Lease, tuple[bytes, ...]]] = []
         self.ended: list[TaskRecord] = []
@@ -154,11 +168,24 @@ class TaskDispatcher:
         """The queue of a scheduling class, made at first use."""
         cls = self.classes.get(key)
         if cls is None:
-            cls = ClassQueue(len(self.by_id) + 1, resources, name, retriable)
+            cls = ClassQueue(next(self._ids), resources, name, retriable)
             cls.want_max = self.want_max
             self.classes[key] = cls
-            self.by_id[cls.class_id] = cls
+        self.by_id[cls.class_id] = cls
         return cls
+
+    def forget_idle(self) -> list[int]:
+        """Forgets the classes without tasks and leases; returns the ids of those that the raylet knows."""
+        known = []
+        for cls in [cls for cls in self.by_id.values() if not cls.queue and not cls.leases]:
+            for table in (self.by_id, self.demands, self.lagging):
+                table.pop(cls.class_id, None)
+            if cls.declared:
+                known.append(cls.class_id)
+            cls.index.clear()
+            cls.class_id, cls.want, cls.said, cls.declared = next(self._ids), 0, 0, False
+        self.classes_max = max(CLASSES_KEPT, 2 * len(self.by_id))
+        return known
 
     def away(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
         """The queue for tasks of a class that are to run on other nodes than this one."""
@@ -215,6 +242,7 @@ class TaskDispatcher:
             need = cls.want_max
         if need > cls.want:
             cls.want = need
+            self.by_id[cls.class_id] = cls
             if cls.said < 4 or need >= 2 * cls.said:
                 self.demands[cls.class_id] = cls
             else:
@@ -405,7 +433,7 @@ class TaskDispatcher:
         self.leases[lease.lease_id] = lease
         early = once or lease.lease_id in self.reclaimed_early
         if early:
-            self.reclaimed_early.discard(lease.lease_id)
+            self.reclaimed_early.pop(lease.lease_id, None)
             lease.closing = lease.solo = True
         if not cls.queue and (early or len(cls.leases) > cls.want):
             self.give_back(lease)
@@ -485,7 +513,9 @@ class TaskDispatcher:
         named = self.leases.get(lease_id)
         if named is None:
             if lease_id:
-                self.reclaimed_early.add(lease_id)
+                self.reclaimed_early[lease_id] = None
+                if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
+                    del self.reclaimed_early[next(iter(self.reclaimed_early))]
         else:
             self.close(named)
             if len(named.inflight) > 1 and not named.ending:
@@ -514,7 +544,9 @@ class TaskDispatcher:
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Takes all queued tasks of a class (it is infeasible), and its demand."""
-        cls = self.by_id[class_id]
+        cls = self.by_id.get(class_id)
+        if cls is None:
+            return []
         tasks = [task for task in cls.queue if not task.cancelled]
         cls.queue.clear()
         cls.cancelled = 0
@@ -525,7 +557,7 @@ class TaskDispatcher:
     def take_out(self, lacks: Callable[[TaskRecord], bool]) -> list[TaskRecord]:
         """Takes those queued tasks out that lack something, and what was asked for them. Reads all queues."""
         taken: list[TaskRecord] = []
-        for cls in self.by_id.values():
+        for cls in list(self.by_id.values()):
             kept: list[TaskRecord] = []
             before = len(taken)
             for task in cls.queue:

@@ -325,6 +325,8 @@ class Cluster:
             return
         if isinstance(message, LeaseGranted):
             if not self.dividing.granted(other.node_id, client, message):
+                # A node that was out of reach has not heard that the class is forgotten, and would grant anew.
+                self.pass_on(other, client, LeaseDemand(message.class_id, 0, last=True))
                 self.pass_on(other, client, ReturnLeases((message.lease_id,)))
                 return
             self._workers[message.worker_id] = other.node_id

@@ -63,7 +63,7 @@ class Dividing:
                 return
             self._demands.declare(key, request, message.prefer, message.spread, message.where)
             self._said[key] = message
-        self._demands.want(key, message.want)
+        self._demands.want(key, message.want, message.last)
         self._divide(message.arguments)
 
     def returned(self, client: Client, message: ReturnLeases) -> None:
@@ -217,15 +217,19 @@ class Dividing:
         if client is None:
             return
         others, traces = self.cluster.others, self.raylet.traces
-        said = self._said[level.key]
-        demand = LeaseDemand(
-            said.class_id, level.leases, said.resources, said.name, said.environment, said.retriable,
-            spread=said.spread and bool(others), arguments=dict(arguments),
-        )  # fmt: skip
+        if level.last:
+            self._said.pop(level.key, None)
+            demand = LeaseDemand(level.key[1], 0, last=True)
+        else:
+            said = self._said[level.key]
+            demand = LeaseDemand(
+                said.class_id, level.leases, said.resources, said.name, said.environment, said.retriable,
+                spread=said.spread and bool(others), arguments=dict(arguments),
+            )  # fmt: skip
         if level.node_id == self.raylet.node_id:
             self.raylet.leases.demand(client, demand)
         elif level.node_id in others:
-            if traces.jobs:
+            if traces.jobs and not level.last:
                 node = level.node_id.hex()[:12]
-                traces.note(client.job_id, "leases_asked_of", other_node=node, kind=said.name, count=level.leases)
+                traces.note(client.job_id, "leases_asked_of", other_node=node, kind=demand.name, count=level.leases)
             self.cluster.pass_on(others[level.node_id], client, demand)

@@ -6,7 +6,7 @@ worker that is to have it.
 
 Rules:
 - Reading from the control service is done in callbacks, unpacking in a thread: the loop never waits.
-- Who needs an environment holds it (`hold`, `drop`): a scheduling class of a client for the client's life, an actor, a
+- Who needs an environment holds it (`hold`, `drop`): a scheduling class of a client until it is forgotten, an actor, a
   worker that has applied it. Packages of environments that nobody holds stay until all take more than
   `environment_bytes_max`; then the one that was used longest ago goes first.
 - A failure is told to those who waited, and not remembered: who asks later, tries again.

@@ -109,6 +109,9 @@ class Leases:
         pulls = self.raylet.pulls
         if (message.arguments or pulls.bringing) and pulls.bring(client, message):
             return  # which comes back when they are here
+        if message.last:
+            self._forget(client, class_id)
+            return
         if message.name:
             client.class_names[class_id] = message.name
         if not message.retriable:
@@ -130,6 +133,18 @@ class Leases:
             self.infeasible.pop((client.worker_id, class_id), None)
             if client.environments:
                 self.raylet.setups.nobody_waits(client, class_id)
+        self.settle_soon()
+
+    def _forget(self, client: Client, class_id: int) -> None:
+        """Grants of the class that are on their way come back like any that nobody needs."""
+        if self.scheduler.held(client.worker_id, class_id):
+            self.withdraw(client.worker_id, class_id)
+        self.raylet.setups.class_gone(client, class_id)
+        self.scheduler.forget_class(client.worker_id, class_id)
+        self.infeasible.pop((client.worker_id, class_id), None)
+        client.class_names.pop(class_id, None)
+        client.not_retriable.discard(class_id)
+        client.once.discard(class_id)
         self.settle_soon()
 
     def serve_own_workers_only(self) -> None:
@@ -427,16 +442,17 @@ class Leases:
         """The worker of a lease has applied its environment, or could not."""
         owner = self.raylet.clients.owner(lease.client_id)
         if error:
-            self.withdraw(lease)
+            self.withdraw(lease.client_id, lease.class_id)
             if owner is not None:
                 owner.link.send(LeaseEnvironmentFailed(lease.class_id, error))
         elif owner is not None and self.given.get(lease.lease_id) is lease:
             self._grant(lease, client, owner)
 
     def let_go(self, lease: GivenLease, client: Client) -> None:
-        """What this lease holds is free, while its worker goes on with its environment, for `set_up_for_nobody`."""
+        """What this lease holds is free, while its worker goes on: with what it owns, or with its environment."""
         del self.given[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
+        self.raylet.visitors.lease_over(lease)
         client.lease_id = 0
 
     def set_up_for_nobody(self, worker_id: bytes, error: str) -> None:
@@ -445,11 +461,11 @@ class Leases:
             self.released(worker_id)
             self.settle_soon()
 
-    def withdraw(self, failed: GivenLease) -> None:
-        """The environment of this lease's class can't be set up: nothing more is granted until it is asked for anew."""
-        self.scheduler.set_demand(failed.client_id, failed.class_id, 0)
+    def withdraw(self, client_id: bytes, class_id: int) -> None:
+        """Nothing more of this class is granted until it is asked for anew."""
+        self.scheduler.set_demand(client_id, class_id, 0)
         for lease in list(self.given.values()):
-            if not lease.worker_id and (lease.client_id, lease.class_id) == (failed.client_id, failed.class_id):
+            if not lease.worker_id and (lease.client_id, lease.class_id) == (client_id, class_id):
                 self._end(lease)
         self.settle_soon()
 

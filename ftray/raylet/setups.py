@@ -205,7 +205,7 @@ class Setups:
 
     def _killed_again(self, worker: Client, setup: Setup) -> None:
         assert setup.lease is not None
-        self.raylet.leases.withdraw(setup.lease)  # before another worker dies of it
+        self.raylet.leases.withdraw(setup.lease.client_id, setup.lease.class_id)  # before another worker dies of it
 
         def known(record: DeathCauseRecord | None) -> None:
             died = how(record) if record is not None else "died"
@@ -213,6 +213,14 @@ class Setups:
             setup.done(f"{DEATHS_MAX} workers in a row ended while they applied it; the last one {died}{tail}")
 
         self.raylet.deaths.ask(worker.worker_id, CAUSE_WAIT_MS, known)
+
+    def class_gone(self, client: Client, class_id: int) -> None:
+        """A client has forgotten a scheduling class."""
+        known = client.environments.pop(class_id, None)
+        if known is not None:
+            known.held = None
+            self.nobody_waits(client, class_id)
+            self.raylet.environments.drop(known.environment)
 
     def client_gone(self, client: Client) -> None:
         """A client is gone, with its scheduling classes."""

@@ -291,3 +291,5 @@ class ClusterView:
 def _add(units: dict[str, int], request: ResourceSet, count: int) -> None:
     for name, amount in request.units.items():
         units[name] = units.get(name, 0) + amount * count
+        if not units[name]:
+            del units[name]

@@ -27,10 +27,12 @@ class Level(NamedTuple):
     key: Key
     node_id: bytes
     leases: int
+    last: bool = False
+    """The class is forgotten."""
 
 
 class _Demand:
-    __slots__ = ("held", "hopeless", "prefer", "request", "said", "turns", "want", "where")
+    __slots__ = ("held", "hopeless", "last", "prefer", "request", "said", "told", "turns", "want", "where")
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
         self.request = request
@@ -44,6 +46,10 @@ class _Demand:
         self.held: dict[bytes, int] = {}
         """Leases on other nodes."""
         self.said: dict[bytes, int] = {}
+        self.told: set[bytes] = set()
+        """The nodes that have heard of it."""
+        self.last = False
+        """It is forgotten when no lease of it is left on other nodes."""
 
 
 class Demands:
@@ -81,10 +87,10 @@ class Demands:
         """A client names a class for the first time."""
         self._demands[key] = _Demand(request, prefer, spread, where)
 
-    def want(self, key: Key, count: int) -> None:
-        """It wants so many leases in all."""
+    def want(self, key: Key, count: int, last: bool = False) -> None:
+        """It wants so many leases in all; with `last` none, ever again."""
         demand = self._demands[key]
-        demand.want = count
+        demand.want, demand.last = count, last
         if not count and demand.turns:
             demand.turns.clear()
         self._unmet[key] = None
@@ -127,11 +133,14 @@ class Demands:
     def forget_client(self, client: bytes) -> None:
         """It is dead."""
         for key in [key for key in self._demands if key[0] == client]:
-            del self._demands[key]
-            self._unmet.pop(key, None)
-            self.view.forget(key)
+            self._forget(key)
         for lease_id in [lease_id for lease_id, (key, _) in self.leases.items() if key[0] == client]:
             del self.leases[lease_id]
+
+    def _forget(self, key: Key) -> None:
+        del self._demands[key]
+        self._unmet.pop(key, None)
+        self.view.forget(key)
 
     def forget_node(self, node_id: bytes, dead: bool) -> None:
         """Its link is gone: nothing can be asked of it. If it is `dead`, its leases have ended."""
@@ -143,6 +152,8 @@ class Demands:
         for key, demand in self._demands.items():
             if demand.said.pop(node_id, None) is not None:
                 self._unmet[key] = None
+            if dead:
+                demand.told.discard(node_id)
             if dead and demand.where is not None and demand.where.node == node_id:
                 demand.hopeless = False  # it may have heard only that the node is not known: now it hears why
 
@@ -175,6 +186,10 @@ class Demands:
         own = self.view.own
         for key in list(self._unmet):
             demand = self._demands[key]
+            if demand.last and not demand.held:
+                self._forget(key)
+                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.told})]
+                continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
             asked = self.view.divide(key, demand.request, demand.want, held, demand.prefer, demand.turns, where)
@@ -193,4 +208,5 @@ class Demands:
             levels += [Level(key, node_id, 0) for node_id in said if node_id not in asked]
             levels += [Level(key, node_id, count) for node_id, count in asked.items() if said.get(node_id) != count]
             demand.said = asked
+            demand.told.update(asked)
         return levels

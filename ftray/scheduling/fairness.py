@@ -95,6 +95,11 @@ class Fairness:
         if self.reserved is not None and now_ms >= self._reserved_until_ms:
             self._reserve_again_ms = now_ms + self.reserved.reserve_ms * RESERVE_PAUSES
             self.reserved = None
+        due = self._due
+        while due and not due[0][2].waiting:  # on a node where nobody has to wait, `reclaims` is never asked
+            _, timer, waiter = heappop(due)
+            if timer == waiter.timer:
+                waiter.timer = 0
         if self._fresh:
             for demand in self._fresh:
                 demand.fresh = False
@@ -137,12 +142,17 @@ class Fairness:
         if lease.recalled:
             return
         for name in lease.shape.names_blocked if lease.blocked else lease.shape.names:
-            self._holders[name].remove(client, lease)
+            holders = self._holders[name]
+            holders.remove(client, lease)
+            if not holders.clients:  # each placement group has names of its own
+                del self._holders[name]
 
     def dedicated_holds(self, shape: Shape, sign: int) -> None:
         """An actor got (`sign` 1) or gave back (-1) an allocation."""
         for name, units in shape.request.items():
             self._dedicated_units[name] = self._dedicated_units.get(name, 0) + sign * units
+            if not self._dedicated_units[name]:
+                del self._dedicated_units[name]
 
     # --- what the scheduler asks -------------------------------------------------------------------------------------
 

@@ -184,6 +184,12 @@ class LeaseScheduler:
             demand.reported = False  # asked anew later, it is told anew
         self._refresh(demand)
 
+    def forget_class(self, client: bytes, class_id: int) -> None:
+        """The client will not name the class again. Its leases hold their resources until `end_lease`."""
+        self.set_demand(client, class_id, 0)
+        if client in self._clients:
+            self._clients[client].classes.pop(class_id, None)
+
     def drop_client(self, client: bytes) -> list[int]:
         """The client is gone: its demand with it. Returns its leases, which hold their resources until `end_lease`."""
         owner = self._clients.pop(client, None)

@@ -29,6 +29,8 @@ class LeaseDemand(Message, tag=21):
     """Large ones of the task that is next: they are fetched before it gets a lease."""
     where: Where | None = None
     """The nodes that may run them, if not all; said with `resources`."""
+    last: bool = False
+    """None is wanted, and this id is never named again: the class can be forgotten."""
 
 
 class ReturnLeases(Message, tag=22):

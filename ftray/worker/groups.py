@@ -43,8 +43,7 @@ class Groups:
     def __init__(self, core: Core) -> None:
         self.core = core
         self._watched: dict[bytes, _Watched] = {}
-        self._removed: dict[bytes, str] = {}
-        """Those in which tasks were to run, and why."""
+        self._any_removed = False
 
     def when_settled(self, group_id: bytes, told: Told) -> None:
         """Has `told` called, at once if that is known."""
@@ -84,8 +83,9 @@ class Groups:
         watched = self._watched.pop(group_id)
         watched.there = False
         self.core.gcs.unwatch_group(group_id)
-        if watched.classes:
-            self._removed[group_id] = record.cause.reason if record is not None and record.cause is not None else ""
+        self._any_removed = True
+        for cls in watched.classes:
+            cls.group_removed = record.cause.reason if record is not None and record.cause is not None else ""
         self._tell(watched, self.end)
 
     def _tell(self, watched: _Watched, with_tasks: Callable[[ClassQueue], None]) -> None:
@@ -102,11 +102,11 @@ class Groups:
 
     def is_gone(self, cls: ClassQueue) -> bool:
         """Whether the group of these tasks was removed."""
-        return cls.group in self._removed
+        return cls.group_removed is not None
 
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
         """What a task of a removed group ends in."""
-        group, why = task.cls.group.hex(), self._removed[task.cls.group]
+        group, why = task.cls.group.hex(), task.cls.group_removed
         text = f"{task.function.name} was to run in placement group {group}, which was removed"
         return TaskPlacementGroupRemoved(f"{text}: {why}" if why else text)
 
@@ -120,7 +120,7 @@ class Groups:
 
     def end_queued(self) -> None:
         """The same for all that ask for leases: their arguments have come since, say, or they are to be repeated."""
-        if self._removed:
+        if self._any_removed:
             for cls in list(self.core.submitter.dispatcher.demands.values()):
                 if cls.queue and self.is_gone(cls):
                     self.end(cls)

@@ -345,6 +345,10 @@ class Submitter:
         if dispatcher.returns:  # after the lower demand: what is given back while it is wanted would be granted anew
             raylet.send(ReturnLeases(tuple(dispatcher.returns)))
             dispatcher.returns.clear()
+        if len(dispatcher.by_id) > dispatcher.classes_max:
+            for class_id in dispatcher.forget_idle():
+                self.infeasible_classes.pop(class_id, None)
+                raylet.send(LeaseDemand(class_id, 0, last=True))
         if raylet.link is not None and raylet.link.dirty:
             raylet.link.flush()
 

@@ -59,7 +59,7 @@ class Tracer:
             granted(message)
 
         def traced_send(message: Any) -> None:
-            if type(message) is LeaseDemand:
+            if type(message) is LeaseDemand and not message.last:
                 name = submitter.dispatcher.by_id[message.class_id].name
                 self.note("leases_wanted", kind=name, count=message.want)
             elif type(message) is ReturnLeases:

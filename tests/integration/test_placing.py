@@ -14,6 +14,7 @@ from integration.harness import wait_for_file, wait_until
 import ftray
 from ftray import exceptions
 from ftray.cluster_utils import Cluster
+from ftray.ownership.dispatch import CLASSES_KEPT
 from ftray.util import get_current_placement_group, get_placement_group, placement_group_table
 from ftray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import (
@@ -25,6 +26,7 @@ from ftray.util.scheduling_strategies import (
     NotIn,
     PlacementGroupSchedulingStrategy,
 )
+from ftray.worker.core import get_core
 
 LIMIT_S = 20.0
 
@@ -264,10 +266,44 @@ def test_strategies_choose_nodes(cluster: Cluster) -> None:
         value(Keeper.options(label_selector={"zone": "x"}).remote().where.remote())
 
 
+def test_functions_run_as_before_when_their_classes_were_forgotten(cluster: Cluster) -> None:
+    group, removed = placement_group([{"CPU": 1}]), placement_group([{"CPU": 1}])
+    in_group, in_removed = where.options(**inside(group)), where.options(**inside(removed))
+    options = {"num_cpus": 0, "label_selector": {"zone": "b"}, "runtime_env": {"env_vars": {"SHOP": "7"}}}
+    shop = ftray.remote(**options)(lambda: (here(), os.environ["SHOP"]))
+    before = value([in_group.remote(), shop.remote()])
+    value(in_removed.remote())
+    remove_placement_group(removed)
+    for amount in range(1, 2 * CLASSES_KEPT):
+        value(where.options(memory=amount).remote())
+        if not amount % 16:
+            ftray.available_resources()  # which gives back idle leases
+    known = get_core().submitter.dispatcher.by_id
+    assert len(known) <= CLASSES_KEPT and shop._class.class_id not in known
+    assert value([in_group.remote(), shop.remote()]) == before
+    for function in (in_removed, where.options(num_cpus=0.5, **inside(removed))):
+        with pytest.raises(exceptions.TaskPlacementGroupRemoved):
+            value(function.remote())
+    remove_placement_group(group)
+
+
+def test_a_lease_is_over_when_its_worker_elsewhere_stays_for_what_it_owns(cluster: Cluster) -> None:
+    """If it counted as held, the next task would wait for that node though another one is free."""
+    far = cluster.add_node(1, resources={"rare": 1})
+    owner = ftray.remote(max_calls=1, resources={"rare": 1})(lambda: [ftray.put(here())])
+    kept = [value(owner.remote()) for _ in range(2)]
+    near = cluster.add_node(1, resources={"rare": 1})
+    blocker = Keeper.options(scheduling_strategy=NodeAffinitySchedulingStrategy(far.node_id, soft=False)).remote()
+    assert value(blocker.where.remote()) == far.node_id
+    assert value([*kept[0], *value(owner.remote())]) == [far.node_id, near.node_id]
+    for node in (far, near):
+        cluster.remove_node(node, signal.SIGKILL)
+
+
 def test_a_dead_node_is_waited_for_by_nobody(cluster: Cluster) -> None:
     dead = cluster.nodes[0]
     cluster.remove_node(dead, signal.SIGKILL)
-    wait_until(lambda: not all(node["Alive"] for node in ftray.nodes()))
+    cluster.wait_for_nodes()
     hard = NodeAffinitySchedulingStrategy(dead.node_id, soft=False)
     with pytest.raises(exceptions.TaskUnschedulableError, match="its node is dead"):
         value(where.options(scheduling_strategy=hard).remote())
