@@ -16,6 +16,7 @@ from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import Failure, finish
 from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import FtrayError
+from ftray.wire.text import visible
 
 DEADLINE_S = 300.0
 ASK_TIMEOUT_S = 15.0
@@ -47,9 +48,9 @@ def command(
 
     NODE is an id or the beginning of one, a host name or an address, as `ftray status` shows them. It gets nothing new.
     Tasks that run there may finish until the deadline, then they run again elsewhere, which costs none of their
-    retries. Actors begin again elsewhere, which costs no restart; one that may not be restarted lives until the
-    deadline. Objects and bundles of placement groups move to other nodes. Then the node ends. A second command for
-    the same node sets the deadline anew.
+    retries. Actors begin again elsewhere, which costs no restart; one that may not be restarted, or that no other node
+    could host, lives until the deadline, and is named. Objects and bundles of placement groups move to other nodes.
+    Then the node ends. A second command for the same node sets the deadline anew.
 
     \b
     Examples:
@@ -59,7 +60,7 @@ def command(
 
     \b
     Exit codes:
-      0  it has ended, and nothing is lost (with --no-wait: it has begun)
+      0  it has ended, and all has moved that can (with --no-wait: it has begun)
       1  there is no such node, or no other one that could take over, or
          something had no time to move; the message says what
       2  the command line is wrong
@@ -116,7 +117,11 @@ def _drain(
             state = client.query("drain", deadline_s=deadline_s, reason=reason)
             say(f"{who} is being drained" + (" already; the deadline is set anew" if state["again"] else ""))
             left: dict[str, int] = {}
+            staying: set[str] = set()
             while wait and state["lost"] is None:
+                for each in sorted(set(state["staying"]) - staying):
+                    staying.add(each)
+                    say(f"  stays until the deadline: {visible(each)}")
                 if state["left"] != left:
                     left = state["left"]
                     say(f"  left: {_counts(left)}")
@@ -128,6 +133,7 @@ def _drain(
     except (OSError, FtrayError) as error:
         why = getattr(error, "strerror", None) or error
         raise Failure(f"{who} does not answer: {why}", "if it died, what it had comes back by itself") from None
+    answer["not_moved"] = state["not_moved"]
     if state["lost"]:
         lost = state["lost"]
         raise Failure(
@@ -143,5 +149,7 @@ def _counts(counts: dict[str, int]) -> str:
 
 
 def _show(answer: dict[str, Any]) -> None:
-    if answer["ended"]:
+    if answer["ended"] and answer["not_moved"]:
+        click.echo("\n  ".join(["It has ended, and with it:", *map(visible, answer["not_moved"])]))
+    elif answer["ended"]:
         click.echo("It has ended, and nothing is lost.")

@@ -64,7 +64,7 @@ class Hosted:
 
     __slots__ = (
         "actor_id", "class_name", "creation", "environment", "gpus", "incarnation", "job_id", "lease_id", "moving",
-        "num_cpus", "owner", "restartable", "stage", "stopping", "token", "worker_id",
+        "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where", "worker_id",
     )  # fmt: skip
 
     def __init__(self, message: StartActor, creation: bytes) -> None:
@@ -74,6 +74,8 @@ class Hosted:
         self.class_name = message.class_name
         self.owner = message.owner
         self.restartable = message.restartable
+        self.resources = message.resources
+        self.where = message.where
         self.creation = creation
         self.token = (message.actor_id, message.incarnation)
         self.stage = Stage.QUEUED
@@ -119,7 +121,7 @@ class Actors:
         actor = Hosted(message, creation)
         environment = environment_in(creation)
         if not environment:
-            self._allocate(actor, message.resources)
+            self._allocate(actor)
             return
         try:
             actor.environment = self.raylet.environments.hold(environment)
@@ -135,14 +137,14 @@ class Actors:
                 self._environment_failed(actor, error)
                 self._forget(actor)
             else:
-                self._allocate(actor, message.resources)
+                self._allocate(actor)
 
         self.raylet.environments.prepare(actor.environment, prepared)
 
-    def _allocate(self, actor: Hosted, resources: dict[str, float]) -> None:
+    def _allocate(self, actor: Hosted) -> None:
         scheduler = self.raylet.leases.scheduler
         try:
-            scheduler.allocate_dedicated(actor.token, resources, self.raylet.reactor.now_ms())
+            scheduler.allocate_dedicated(actor.token, actor.resources, self.raylet.reactor.now_ms())
         except DemandError as error:
             self._forget(actor)
             self._unplaced(actor, str(error))

@@ -25,11 +25,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.state.tables import Result
-from ftray.ids import short
+from ftray.ids import group_among, short
+from ftray.raylet.actors import Hosted
 from ftray.raylet.clients import Client
 from ftray.raylet.pool import State
 from ftray.raylet.visitors import FarLink
 from ftray.scheduling import draining as d
+from ftray.scheduling.resources import ResourceSet
 from ftray.wire.messages import ExitWorker, LeaseReclaim, MoveSeen, ObjectsMoved, ToolReply, WorkerDoomed
 from ftray.wire.node_messages import ObjectsTaken, TakeObjects
 from ftray.wire.reactor import Link
@@ -69,6 +71,10 @@ class Draining:
         self.left: dict[str, int] = {}
         self.lost: dict[str, int] | None = None
         """At the end: what had no time."""
+        self._staying: list[str] = []
+        """The actors that can't move, each with the reason."""
+        self._ended: list[str] = []
+        """The same of actors and tasks that were ended for good at the deadline."""
         self._drain: d.Drain | None = None
         self._programs = True
         """Programs that are connected here are waited for."""
@@ -144,10 +150,16 @@ class Draining:
         here = self._here(self._programs)
         left = here.left()
         effects = drain.plan(here, raylet.cluster.dividing.view.staying(), raylet.reactor.now_ms())
+        ending = {each.token for each in effects if isinstance(each, d.MoveActor | d.EndActor)}
+        for actor in raylet.actors.hosted.values():
+            if actor.token in ending and (why := _why_it_stays(actor, here)):
+                self._ended.append(why)
         for effect in effects:
             self._carry_out(effect, here)
-        if left != self.left:
-            self.left = left
+        hosted = raylet.actors.hosted.values()
+        staying = [why for actor in hosted if not actor.moving and (why := _why_it_stays(actor, here))]
+        if (left, staying) != (self.left, self._staying):
+            self.left, self._staying = left, staying
             self._answer_watchers()
         self._tell_again()
         raylet.reactor.call_later(LOOK_MS + len(here.objects) * LOOK_US_EACH / 1000.0, self._look)
@@ -176,7 +188,14 @@ class Draining:
             if (worker.owns or worker.state is State.KEEPING)
             and worker.state is not State.BUSY and worker.job_id not in ending
         } | raylet.heirs.coming()  # fmt: skip
-        return d.Here(tasks, actors, bundles, objects, owners, len(drivers) if programs else 0)
+        homeless = {actor.token for actor in raylet.actors.hosted.values() if self._is_homeless(actor)}
+        return d.Here(tasks, actors, bundles, objects, owners, len(drivers) if programs else 0, homeless)
+
+    def _is_homeless(self, actor: Hosted) -> bool:
+        """One in a placement group waits for that, however long it takes."""
+        if not actor.worker_id or group_among(actor.resources) is not None:
+            return False
+        return not self.raylet.cluster.dividing.view.has_place_for(ResourceSet.of(actor.resources), actor.where)
 
     # --- what is done about it ---------------------------------------------------------------------------------------
 
@@ -220,6 +239,8 @@ class Draining:
         owner = self.raylet.clients.owner(lease.client_id)
         self._doomed.add(lease.worker_id)
         if owner is not None:
+            if not lease.retriable:
+                self._ended.append(f"a task in worker {short(lease.worker_id)}, which may not be repeated")
             owner.link.send(WorkerDoomed(lease.worker_id, why, drained=True))
         self.raylet.reactor.call_later(DOOMED_WAIT_MS, partial(self._unseen, lease.worker_id))
 
@@ -339,13 +360,25 @@ class Draining:
         self._watchers.pop(link, None)
 
     def _state(self) -> dict[str, Any]:
-        return {"left": self.left, "lost": self.lost, "reason": self.reason}
+        return {
+            "left": self.left, "lost": self.lost, "reason": self.reason, "staying": self._staying,
+            "not_moved": self._ended,
+        }  # fmt: skip
 
     def _answer_watchers(self) -> None:
         for link, request in self._watchers.items():
             if request is not None:
                 self._watchers[link] = None
                 _reply(link, request, self._state())
+
+
+def _why_it_stays(actor: Hosted, here: d.Here) -> str:
+    """For people; empty if it can move, or ends with its program."""
+    movable = here.actors.get(actor.token)
+    if movable is None or (movable and actor.token not in here.homeless):
+        return ""
+    why = "no other node could host" if movable else "may not be restarted"
+    return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"
 
 
 def _reply(link: Link, request: int, answer: dict[str, Any]) -> None:

@@ -126,6 +126,10 @@ class ClusterView:
         """Whether a link leads to a node that could run it."""
         return any(node.linked for node in self._able(request, where).values())
 
+    def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
+        """Whether a node could run it that is not being drained."""
+        return not self._leaving.issuperset(self._able(request, where))
+
     def drop(self, node_id: bytes) -> None:
         """The node is dead."""
         self._labels.pop(node_id, None)

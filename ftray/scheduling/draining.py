@@ -63,6 +63,8 @@ class Here(NamedTuple):
     owners: Collection[bytes] = ()
     """Workers that run nothing, and own what others hold."""
     drivers: int = 0
+    homeless: Collection[Hashable] = ()
+    """Actors that may begin again, and that no other node could host: one may join."""
 
     def left(self) -> dict[str, int]:
         """How much of each kind, for people."""
@@ -159,7 +161,7 @@ class Drain:
             return [Finish(lost)]
         effects: list[Effect] = [EndTask(each) if late else AskBack(each) for each in here.tasks]
         for token, movable in here.actors.items():
-            if movable:
+            if movable and (late or token not in here.homeless):
                 effects.append(MoveActor(token, late))
             elif late:
                 effects.append(EndActor(token))

@@ -101,6 +101,7 @@ from ftray.wire.values import Dependency as Dependency
 from ftray.wire.values import Message as Message
 from ftray.wire.values import Ref as Ref
 from ftray.wire.values import Value as Value
+from ftray.wire.where import Where
 
 # --- driver or worker -> raylet -------------------------------------------------------------------------------------
 
@@ -261,6 +262,8 @@ class StartActor(Message, tag=70):
     """Empty for a detached actor."""
     restartable: bool = False
     """Whether it will be started again if it dies."""
+    where: Where | None = None
+    """The nodes that may host it, if not all."""
 
 
 class StopActor(Message, tag=71):

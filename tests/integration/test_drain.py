@@ -136,7 +136,7 @@ def test_what_a_node_has_moves_before_it_ends(cluster: Cluster, tmp_path: Path) 
     os.kill(ftray.get(actor.add.remote(), timeout=LIMIT_S)[1], signal.SIGKILL)
     wait_until(lambda: _lives(actor), LIMIT_S, "the restart, which was not spent")
     remove_placement_group(group)
-    cluster.nodes.remove(node)
+    cluster.remove_node(node)
 
 
 def _lives(actor: Any) -> bool:
@@ -194,6 +194,23 @@ def test_a_second_command_sets_the_deadline_anew(cluster: Cluster, node: NodePro
     assert drain(cluster, known["endpoint"], "--deadline", "0")["ended"]
     Path(f"{tmp_path}.end").touch()
     assert ftray.get(task, timeout=LIMIT_S) != node.node_id
+
+
+def test_what_can_not_move_stays_and_is_named(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
+    waits = Counter.options(max_restarts=1, resources={"here": 1}).remote()
+    tied = Counter.options(max_restarts=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node.node_id, soft=False))
+    actors = [waits, tied.remote(), Counter.options(**first_on(node)).remote()]
+    task = until.options(max_retries=0, **first_on(node)).remote(str(tmp_path))
+    run_of(tmp_path, 1)
+    ftray.get([each.add.remote() for each in actors], timeout=LIMIT_S)
+    drain(cluster, node.node_id, "--no-wait")
+    assert [ftray.get(each.add.remote(), timeout=LIMIT_S)[2] for each in actors] == [2, 2, 2]
+    successor = cluster.add_node(1, resources={"here": 1})
+    wait_until(lambda: ftray.get(waits.add.remote(), timeout=LIMIT_S)[0] == successor.node_id, LIMIT_S)
+    reasons = [each.partition("which ")[2] for each in drain(cluster, node.node_id, "--deadline", "0")["not_moved"]]
+    assert sorted(reasons) == ["may not be repeated", "may not be restarted", "no other node could host"]
+    assert ftray.wait([task], timeout=LIMIT_S)[0]
+    cluster.remove_node(successor, signal.SIGKILL)
 
 
 def _ended(folder: Path) -> str:

@@ -40,6 +40,13 @@ def test_what_runs_may_finish_in_time_and_is_asked_once() -> None:
     assert drain.plan(here, NODES, 1_001) == []
 
 
+def test_an_actor_that_no_other_node_could_host_waits_for_one_until_the_deadline() -> None:
+    drain, actors = Drain(0, 1_000), {"lucky": True, "other": True}
+    assert drain.plan(Here(actors=actors, homeless=set(actors)), NODES, 0) == []
+    assert drain.plan(Here(actors=actors, homeless={"other"}), NODES, 1) == [MoveActor("lucky", False)]
+    assert drain.plan(Here(actors={"other": True}, homeless={"other"}), NODES, 1_000) == [MoveActor("other", True)]
+
+
 def test_bundles_are_given_back_when_nothing_runs_in_them() -> None:
     drain = Drain(0, 1_000)
     assert drain.plan(Here(bundles={GROUP: True}), NODES, 0) == []

@@ -284,6 +284,7 @@ class ActorManager:
                 start = StartActor(
                     actor.actor_id, actor.incarnation, actor.job_id, actor.resources, actor.class_name,
                     actor.owner_worker_id or b"", actor.max_restarts < 0 or actor.restarts < actor.max_restarts,
+                    actor.where,
                 )  # fmt: skip
                 effects.append(ToNode(actor.node_id, start, actor.creation))
         else:
