@@ -102,7 +102,7 @@ class Cluster:
 
     `num_cpus` is what each of the `nodes` offers (2 by default), `head_num_cpus` what each head does. `config` are
     settings as of `_system_config`; with `fsync=False` writes survive the death of processes, not of the machine.
-    `hooks` gives those of a process by its name, as for `NodeSpec.hooks`.
+    `hooks` gives those of a process by its name, as for `NodeSpec.hooks`. `node_args` are the defaults of `add_node`.
 
     Without arguments it has three heads, which run at once. With Ray's arguments nothing runs until `add_node` has
     started the one head: at once with `initialize_head=True`, from `head_node_args`; `connect=True` then joins it.
@@ -124,6 +124,7 @@ class Cluster:
         fsync: bool = True,
         object_store_bytes: int | None = None,
         hooks: Callable[[str], list[tuple[str, str]]] | None = None,
+        node_args: Mapping[str, Any] | None = None,
         initialize_head: bool | None = None,
         connect: bool | None = None,
         head_node_args: Mapping[str, Any] | None = None,
@@ -155,8 +156,9 @@ class Cluster:
             "config": config or {}, "fsync": fsync,
         }  # fmt: skip
         self._head_num_cpus = head_num_cpus or 0.0
-        self._num_cpus = num_cpus if num_cpus is not None else RAYS_NUM_CPUS if self._as_rays else NUM_CPUS
+        cpus = num_cpus if num_cpus is not None else RAYS_NUM_CPUS if self._as_rays else NUM_CPUS
         self._hooks = hooks
+        self._node_args = {"num_cpus": cpus, **(node_args or {})}
         self.object_store_bytes: int = self._common["object_store_bytes"]
         """Of each process."""
         self._nodes_made = 0
@@ -247,8 +249,9 @@ class Cluster:
         """
         from ftray.api.cluster_arguments import node_fields
 
-        cpus = self._num_cpus if num_cpus is None else num_cpus
-        fields = node_fields({"num_cpus": cpus, **arguments}, self._common["config"])
+        if num_cpus is not None:
+            arguments["num_cpus"] = num_cpus
+        fields = node_fields({**self._node_args, **arguments}, self._common["config"])
         if self._as_rays and self.head_node is None:
             node = self.start_head(0, **fields)
         else:

@@ -25,6 +25,8 @@ from ftray.chaos.trace import clock_ms
 
 FELT_MS_MAX = 10_000.0
 """The next fault waits no longer for what the last one interrupted: it may never go on."""
+FELT_MS_MAX_UNTRACED = 2_000.0
+"""The same for tasks of programs that are not ours, which may well do without them."""
 AGAIN_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
 
@@ -121,8 +123,7 @@ class Campaign:
 
     def _nothing(self, made: Made) -> bool:
         """Whether it hit between two tasks."""
-        running = self._scene.history.running()
-        return bool(made.workers) and not any(pid in running for pid in made.workers)
+        return bool(made.workers) and not self._scene.tasks_of(made.workers)
 
     def _look(self) -> None:
         """What has ended, and what goes on."""
@@ -141,5 +142,6 @@ class Campaign:
                     fault.recovery_ms, fault.recovery = found[0] - made.at_ms, found[1]
                     self._tell("recovery", number)
             felt = made.recovered is None or fault.recovery_ms is not None or self._nothing(made) or made.is_moot()
-            if fault.until_ms is not None and (felt or now - made.at_ms > FELT_MS_MAX):
+            patience_ms = FELT_MS_MAX_UNTRACED if made.workers and not self._scene.traced else FELT_MS_MAX
+            if fault.until_ms is not None and (felt or now - made.at_ms > patience_ms):
                 del self._active[number]

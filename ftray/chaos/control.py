@@ -46,7 +46,7 @@ POLL_S = 0.1
 NAMESPACE = "ftray.chaos"
 KEY = b"beat"
 REMEMBERED = 10_000
-UNWANTED = (OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over")
+UNWANTED = (OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life")
 """Words in the reasons for which the cluster itself ends workers that are well."""
 
 

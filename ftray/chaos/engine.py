@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import examining, judging, leftovers, machines, signals
+from ftray.chaos import examining, judging, leftovers, machines, marks, signals
 from ftray.chaos.against import Target
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import Beat
@@ -40,7 +40,7 @@ from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.chaos.workloads import SCRIPT
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.raylet import claims
+from ftray.raylet import claims, scratch
 from ftray.raylet.machine import usable_cpus
 
 STEP_S = 0.005
@@ -147,9 +147,9 @@ class Engine:
     # --- phases -------------------------------------------------------------------------------------------------------
 
     def _with_cluster(self) -> None:
-        with self._cluster() as cluster:
+        with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
             beat = Beat(cluster.endpoints, cluster.token)
-            trace = TraceReader(os.path.join(cluster.session_root, "trace"), self._history)
+            trace = TraceReader(path, self._history)
             traced = self.suite.workload.name != SCRIPT
             scene = Scene(cluster, trace, beat, self._drivers, self._rng, cluster.nodes[0], traced)
             try:
@@ -167,19 +167,23 @@ class Engine:
                     driver.close()
                 beat.close()
 
-    def _cluster(self) -> Cluster:
+    def _cluster(self, trace: str) -> Cluster:
         if self._against:
             self._note("the cluster is in use by others: what they leave there is not looked for")
+            if self.suite.workload.script:
+                self._note("its workers do not tell when tasks begin again: their recoveries are not timed")
             return Target(self._against, self.suite)
         for kind in sorted(PRETENDED.keys() & {fault.kind for fault in self.suite.fault}):
             self._note(PRETENDED[kind])
         spec = self.suite.cluster
         more: dict[str, Any] = {
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
+            "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }  # fmt: skip
+        hooks = [*self._hooks, (marks.HOOK, trace)] if self.suite.workload.script else self._hooks
         if any(HITS[fault.kind, fault.target].layered for fault in self.suite.fault):
-            return LayeredCluster(spec.heads, spec.nodes, hooks=self._hooks, machines=self._machines(), **more)
-        return Cluster(spec.heads, spec.nodes, hooks=lambda name: self._hooks, **more)
+            return LayeredCluster(spec.heads, spec.nodes, hooks=hooks, machines=self._machines(), **more)
+        return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
 
     def _machines(self) -> Machines | None:
         """Where they can be had, if somebody has to be cut off."""
@@ -194,9 +198,9 @@ class Engine:
     def _driver(self, scene: Scene, number: int) -> Program:
         spec = self.suite.workload
         orders = Orders(
-            spec.name, number, self.run.seed, os.path.join(scene.folder, "trace"), scene.folder,
+            spec.name, number, self.run.seed, scene.trace.path, scene.folder,
             scene.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
-            scene.cluster.hooks_of(scene.home.name),
+            [hook for hook in scene.cluster.hooks_of(scene.home.name) if hook[0] != marks.HOOK],
         )  # fmt: skip
         home = scene.home.session_dir
         environ = {**scene.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}

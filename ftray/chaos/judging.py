@@ -77,7 +77,7 @@ def recoveries(suite: Suite, run: Run) -> Check:
             felt.setdefault((f"{fault.kind} {fault.target}", fault.budget_ms), []).append(fault.recovery_ms)
     if not felt:
         if suite.workload.script:
-            return Check("recovery", "undecided", "not measured: a program does not tell when its tasks begin again")
+            return Check("recovery", "undecided", "not measured: nothing that was hit was seen to go on")
         return Check("recovery", "held", "no fault was felt")
     details, factors = [], {}
     for (name, budget), each in felt.items():

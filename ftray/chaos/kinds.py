@@ -29,7 +29,8 @@ def _layered(about: str, budget_ms: float | None = None) -> Hit:
 HITS: dict[tuple[str, str], Hit] = {
     ("kill", "worker"): Hit("SIGKILL to a worker in the middle of a task", 30),
     ("kill", "actor"): Hit("SIGKILL to the process of an actor", 50),
-    ("kill", "process"): Hit("either of these two, as the program has them"),
+    ("kill", "process"): Hit("either of these two, as the program has them", 50),
+    ("kill", "owner"): Hit("SIGKILL to an actor whose objects others read, in the workload 'owners'", 200),
     ("kill", "node"): Hit("SIGKILL to a node, and so to all of its workers; a new one joins", 200),
     ("kill", "leader"): Hit("SIGKILL to the head that leads, which is started again", 50),
     ("kill", "follower"): Hit("SIGKILL to a head that does not lead, which is started again"),

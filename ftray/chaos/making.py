@@ -49,7 +49,7 @@ def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = Fal
     history = scene.history
 
     def look() -> tuple[float, str] | None:
-        running = {pid: history.interrupted(pid) for pid in pids} if unheard else history.running()
+        running = {pid: history.interrupted(pid) for pid in pids} if unheard and scene.traced else scene.tasks_of(pids)
         again = [(history.began_again(running[pid], at_ms, pid), running[pid]) for pid in pids if pid in running]
         return min(((when, f"{task} began again") for when, task in again if when is not None), default=None)
 

@@ -26,7 +26,7 @@ from ftray.chaos.making import (
 from ftray.chaos.network import NETWORK
 from ftray.chaos.scene import Scene, name_of
 from ftray.chaos.spoiling import SPOILING
-from ftray.chaos.trace import clock_ms
+from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.state.tables import ActorState
 
@@ -44,6 +44,8 @@ def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | s
         found = [(node, row) for node, row in found if row["pid"] in running]
     elif not actor:
         found = [(node, row) for node, row in found if row["lease_id"] and row["running"]]
+        marked = scene.tasks_of(row["pid"] for _, row in found)
+        found = [(node, row) for node, row in found if row["pid"] in marked] or found
     if not found:
         return "no actor was there" if actor else "no worker was in a task"
     return scene.rng.choice(sorted(found, key=lambda each: each[1]["pid"]))
@@ -84,8 +86,6 @@ def _kill_worker(scene: Scene, actor: bool) -> Made | str:
         made = Made(name_of(pid, row, node), [pid], at_ms, recovered=_alive_again(scene, row["actor_id"], pid, at_ms))
         made.is_moot = lambda: _is_dead(scene, row["actor_id"])
         return made
-    if not scene.traced:  # nothing tells when its work goes on
-        return Made(name_of(pid, row, node), [pid], at_ms)
     return Made(name_of(pid, row, node), [pid], at_ms, recovered=begun_again(scene, [pid], at_ms), workers=[pid])
 
 
@@ -95,6 +95,27 @@ def _kill_process(scene: Scene) -> Made | str:
         if not isinstance(made, str):
             return made
     return "no worker was in a task, and no actor was there"
+
+
+def _kill_owner(scene: Scene) -> Made | str:
+    history = scene.history
+    rows = scene.workers()
+    read = {f"{task.rpartition('/')[0]}/{OWNER}/{CONSTRUCTOR}" for task in scene.running().values()}
+    owners = [(node, row) for node, row in rows if history.constructor_in(row["pid"]) in read]
+    if not owners:
+        return "no task of the workload 'owners' was reading"
+    node, row = scene.rng.choice(owners)
+    pid, at_ms, rounds = row["pid"], clock_ms(), [(driver, driver.rounds) for driver in scene.drivers]
+    if not scene.kill(pid):
+        return "it had just ended"
+
+    def look() -> tuple[float, str] | None:
+        told_ms = history.began_again(f"{OWNER}/{pid}", at_ms, pid)
+        return None if told_ms is None else (told_ms, "its readers were told")
+
+    made = Made(name_of(pid, row, node), [pid], at_ms, recovered=look)
+    made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # nobody was reading
+    return made
 
 
 def _stop_worker(scene: Scene, actor: bool) -> Made | str:
@@ -246,6 +267,7 @@ NEMESES: dict[tuple[str, str], Nemesis] = {
     ("kill", "worker"): lambda scene: _kill_worker(scene, actor=False),
     ("kill", "actor"): lambda scene: _kill_worker(scene, actor=True),
     ("kill", "process"): _kill_process,
+    ("kill", "owner"): _kill_owner,
     ("kill", "node"): _kill_node,
     ("kill", "leader"): lambda scene: _kill_head(scene, leads=True),
     ("kill", "follower"): lambda scene: _kill_head(scene, leads=False),

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray.chaos import signals
+from ftray.chaos import marks, signals
 from ftray.chaos.board import Board
 from ftray.chaos.control import Beat
 from ftray.chaos.logs import Logs
@@ -32,7 +32,7 @@ LEADER_S = 0.3
 
 class Scene:
     """See the module. `drivers` are the workload's, the first of which is spared. `traced`: whether the workload's
-    tasks are in the trace; those of programs that are not ours aren't."""
+    tasks are in the trace; those of programs that are not ours aren't, and may have marks (`marks.py`)."""
 
     def __init__(
         self,
@@ -92,6 +92,13 @@ class Scene:
         """Which process is in which task, by the newest lines of the trace."""
         self.trace.read()
         return self.history.running()
+
+    def tasks_of(self, pids: Iterable[int]) -> dict[int, str]:
+        """Those of these processes that are in a task, or died in one, with its name."""
+        if not self.traced:
+            return marks.tasks_of(self.trace.path, pids)
+        running = self.history.running()
+        return {pid: running[pid] for pid in pids if pid in running}
 
     def workers(self) -> list[tuple[NodeProcess, dict[str, Any]]]:
         """All worker processes, with their nodes."""

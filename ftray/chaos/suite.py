@@ -21,6 +21,7 @@ import msgspec
 from ftray.chaos.kinds import HITS, KINDS, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
+from ftray.scheduling.resources import parse_resources
 from ftray.wire.user_files import Path, known_are
 from ftray.wire.user_toml import TomlDocument
 
@@ -40,6 +41,10 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 3
     cpus: float = 1
     """Of each node."""
+    gpus: int = 0
+    """Of each node; 0: those of the machine."""
+    resources: dict[str, float] = {}
+    """What else each node has."""
     object_store_mb: int = 256
     """Of each node."""
     config: dict[str, int | float] = {}
@@ -168,6 +173,12 @@ def checked(suite: Suite) -> Suite:
         raise ImpossibleError(("cluster", "heads"), f"{suite.cluster.heads} heads: there can be 1, 3, 5 or 7")
     _number(("cluster", "nodes"), suite.cluster.nodes, 1, 100)
     _number(("cluster", "cpus"), suite.cluster.cpus, 1, 1024)
+    _number(("cluster", "gpus"), suite.cluster.gpus, 0, 1024)
+    for name, amount in suite.cluster.resources.items():
+        try:
+            parse_resources(None, None, None, {name: amount})
+        except ValueError as error:
+            raise ImpossibleError(("cluster", "resources", name), str(error)) from None
     _number(("cluster", "object_store_mb"), suite.cluster.object_store_mb, 16, 1 << 20)
     for name, value in suite.cluster.config.items():
         _setting(name, value)
@@ -245,6 +256,8 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
         raise ImpossibleError(at_target, "the workload's own node is spared, and there is no other: ask for 2 or more")
     if target == "driver" and suite.workload.drivers < 2:
         raise ImpossibleError(at_target, "the first driver is spared, since it judges: ask for 2 or more in [workload]")
+    if target == "owner" and suite.workload.name not in ("owners", "mixed"):
+        raise ImpossibleError(at_target, "only the workloads 'owners' and 'mixed' say who owns: hit an actor or worker")
     if offered is not None and not {"actor": offered.actors, "worker": offered.tasks}.get(target, True):
         missing = "actors" if target == "actor" else "tasks"
         raise ImpossibleError(at_target, f"the workload {suite.workload.name!r} has no {missing}")

@@ -15,6 +15,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 CONSTRUCTOR = "constructor"
+OWNER = "owner"
+"""An actor that owns what tasks `NAME/...` read has the constructor `NAME/owner/constructor`; when they have heard of
+its death, `owner/PID` goes on."""
 
 
 def clock_ms() -> float:
@@ -25,11 +28,23 @@ def clock_ms() -> float:
 @contextmanager
 def traced(path: str, task: str) -> Iterator[None]:
     """Writes when the task begins and, if it does, ends here. `task` has no blanks."""
+    with _lines(path, task) as write:
+        write("begin")
+        yield
+        write("end")
+
+
+def goes_on(path: str, name: str) -> None:
+    """Writes that something begins again here, of which the trace has neither the beginning nor the end."""
+    with _lines(path, name) as write:
+        write("again")
+
+
+@contextmanager
+def _lines(path: str, name: str) -> Iterator[Callable[[str], object]]:
     fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        os.write(fd, f"begin {task} {os.getpid()} {clock_ms():.3f}\n".encode())
-        yield
-        os.write(fd, f"end {task} {os.getpid()} {clock_ms():.3f}\n".encode())
+        yield lambda kind: os.write(fd, f"{kind} {name} {os.getpid()} {clock_ms():.3f}\n".encode())
     finally:
         os.close(fd)
 
@@ -38,7 +53,7 @@ class TraceReader:
     """Reads what has been added to the file since it was last asked."""
 
     def __init__(self, path: str, history: History) -> None:
-        self._path = path
+        self.path = path
         self._offset = 0
         self._rest = b""
         self.history = history
@@ -46,7 +61,7 @@ class TraceReader:
     def read(self) -> None:
         """Takes new lines into the history."""
         try:
-            with open(self._path, "rb") as file:
+            with open(self.path, "rb") as file:
                 file.seek(self._offset)
                 data = file.read()
         except FileNotFoundError:
@@ -72,7 +87,9 @@ class History:
         self._running: dict[int, str] = {}
 
     def add(self, kind: str, task: str, pid: int, at_ms: float) -> None:
-        if kind == "begin":
+        if kind == "again":
+            self.begins.setdefault(task, []).append((pid, at_ms))
+        elif kind == "begin":
             if task.endswith(CONSTRUCTOR):
                 self._constructors[pid] = task
             self.begins.setdefault(task, []).append((pid, at_ms))

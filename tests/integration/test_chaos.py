@@ -131,6 +131,19 @@ ftray.get(Sleeper.remote().sleep.remote())
 
 
 @pytest.mark.slow
+def test_tasks_of_a_program_get_what_they_need_and_are_timed(chaos: Callable[[str], Chaos], tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text("""
+import time, ftray
+work = ftray.remote(num_gpus=0.5, resources={"disk": 1}, max_retries=-1)(lambda: time.sleep(0.3))
+ftray.get([work.remote() for _ in range(8)])
+""")
+    cluster = SMALL.replace("0.5", "2") + "gpus = 1\nresources = {disk = 2}\n"
+    run = chaos(cluster + '[workload]\nscript = "program.py"\n' + KILL.replace("at_s = [0.1]", "every_s = 0.25"))
+    assert run.finish() == 0, run.out.read_text()
+    assert any(fault.recovery.startswith("task/") for fault in run.told().faults)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_ctrl_c_ends_it_with_3_and_leaves_nothing(chaos: Callable[[str], Chaos], signum: int) -> None:
     run = chaos(SMALL.replace("0.5", "60") + '[[fault]]\nkind = "freeze"\ntarget = "worker"\nat_s = [0]\nfor_s = 50\n')

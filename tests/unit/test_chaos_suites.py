@@ -71,6 +71,7 @@ def test_names_may_be_written_in_any_letter_case() -> None:
         ("duration_s = 10", "duration_s = inf", 1, "inf is not from"),
         ("duration_s = 10", "duration = 10", 1, "did you mean 'duration_s'?"),
         ('name = "Words"', 'name = "words"\nscript = "a.py"', 6, "a name or a script"),
+        ('[workload]', '[cluster.resources]\ndisk = -1\n[workload]', 5, "disk"),
         ('name = "Words"', 'check = "a.py"', 5, "only a script has a check"),
         ('name = "Words"', 'name = "words"\nsize_mb = 5', 6, "these can be told: sort"),
         (TEXT[TEXT.index("nodes") :], 'heads = 1\n[[fault]]\nkind = "erase"', 4, "a single head has no followers"),
@@ -119,3 +120,10 @@ def test_another_duration_moves_given_times_and_keeps_paces() -> None:
 def test_faults_that_last_longer_than_their_distance_are_refused() -> None:
     with pytest.raises(UserFileError, match=r"line 4.*can't last 5 s"):
         read(b'[[fault]]\nkind = "freeze"\ntarget = "node"\nevery_s = 1\nfor_s = 5\n')
+
+
+def test_only_workloads_that_say_who_owns_have_owners_to_kill() -> None:
+    fault = b'fault = [{kind = "kill", target = "owner"}]\n'
+    assert read(fault + b'workload.name = "owners"').fault[0].target == "owner"
+    with pytest.raises(UserFileError, match="say who owns"):
+        read(fault + b'workload.name = "tree"')

@@ -12,7 +12,7 @@ import zlib
 from typing import Any
 
 import ftray
-from ftray.chaos.trace import traced
+from ftray.chaos.trace import OWNER, goes_on, traced
 from ftray.chaos.workloads.base import Place, Workload, WrongError
 from ftray.exceptions import OwnerDiedError
 
@@ -32,7 +32,7 @@ class Keeper:
     """Owns what it has put."""
 
     def __init__(self, trace: str, name: str) -> None:
-        with traced(trace, f"{name}/constructor"):
+        with traced(trace, f"{name}/{OWNER}/constructor"):
             self.name = name
 
     def keep(self, step: int) -> tuple[int, list[Any]]:
@@ -66,6 +66,7 @@ class Owners:
                 found = ftray.get(read.remote(trace, f"{name}/{step}", refs))
                 found_here = [zlib.crc32(each) for each in ftray.get(refs)]
             except OwnerDiedError as error:
+                goes_on(trace, f"{OWNER}/{pid}")
                 if ftray.get(keeper.process.remote()) == pid:
                     raise WrongError(f"{name} is said to be dead, and lives", str(error)) from None
                 continue
