@@ -46,7 +46,10 @@ POLL_S = 0.1
 NAMESPACE = "ftray.chaos"
 KEY = b"beat"
 REMEMBERED = 10_000
-UNWANTED = (OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life")
+UNWANTED = (
+    OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life",
+    "cancelled with force",
+)  # fmt: skip
 """Words in the reasons for which the cluster itself ends workers that are well."""
 
 

@@ -9,7 +9,6 @@ Rejected: lines for all tasks (programs have millions, which the harness would h
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Iterable
 from typing import Any
@@ -33,17 +32,22 @@ def install(trace: str) -> None:
     """See the module."""
     from ftray.worker.execution import Executor
 
-    execute, opened = Executor.execute, functools.cache(_open)  # by each worker: nodes and templates run no tasks
+    run = Executor.run
 
-    def marked(self: Executor, link: Any, message: Any, payload: Any) -> None:
-        fd, place = opened(trace), os.getpid() * TASK_ID_BYTES
-        os.pwrite(fd, message.task_id, place)
-        if message.attempt:
-            goes_on(trace, _name(message.task_id))
-        execute(self, link, message, payload)
-        os.pwrite(fd, _IDLE, place)
+    def run_marked(executor: Any) -> None:
+        execute, fd, place = executor.execute, _open(trace), os.getpid() * TASK_ID_BYTES
 
-    Executor.execute = marked  # type: ignore[method-assign]
+        def marked(link: Any, message: Any, payload: Any) -> None:
+            os.pwrite(fd, message.task_id, place)
+            if message.attempt:
+                goes_on(trace, _name(message.task_id))
+            execute(link, message, payload)
+            os.pwrite(fd, _IDLE, place)
+
+        executor.execute = marked  # not in the class: by the code of that one a cancellation finds its task
+        run(executor)
+
+    Executor.run = run_marked  # type: ignore[method-assign, assignment]
 
 
 def tasks_of(trace: str, pids: Iterable[int]) -> dict[int, str]:

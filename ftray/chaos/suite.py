@@ -21,7 +21,7 @@ import msgspec
 from ftray.chaos.kinds import HITS, KINDS, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
-from ftray.scheduling.resources import parse_resources
+from ftray.scheduling.resources import CPU, GPU, parse_resources
 from ftray.wire.user_files import Path, known_are
 from ftray.wire.user_toml import TomlDocument
 
@@ -157,6 +157,8 @@ class ImpossibleError(ValueError):
 def read(data: bytes) -> Suite:
     """The suite in a file. Raises UserFileError for what is none, with the place."""
     document = TomlDocument(data)
+    if not document.value:
+        raise document.error((), "the suite is empty: say what is to happen, in a [[fault]] with a kind and a target")
     if isinstance(document.value.get("fault"), dict):
         raise document.error(("fault",), "write [[fault]], in two pairs of brackets: there can be several")
     suite = document.read_as(Suite)
@@ -175,6 +177,8 @@ def checked(suite: Suite) -> Suite:
     _number(("cluster", "cpus"), suite.cluster.cpus, 1, 1024)
     _number(("cluster", "gpus"), suite.cluster.gpus, 0, 1024)
     for name, amount in suite.cluster.resources.items():
+        if name in (CPU, GPU):
+            raise ImpossibleError(("cluster", "resources", name), f"{name}s have a key of their own: {name.lower()}s")
         try:
             parse_resources(None, None, None, {name: amount})
         except ValueError as error:

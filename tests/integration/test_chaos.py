@@ -133,9 +133,15 @@ ftray.get(Sleeper.remote().sleep.remote())
 @pytest.mark.slow
 def test_tasks_of_a_program_get_what_they_need_and_are_timed(chaos: Callable[[str], Chaos], tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text("""
-import time, ftray
+import os, time, ftray
 work = ftray.remote(num_gpus=0.5, resources={"disk": 1}, max_retries=-1)(lambda: time.sleep(0.3))
 ftray.get([work.remote() for _ in range(8)])
+if not os.path.exists(__file__ + ".once"):  # what times tasks must not keep them from being cancelled
+    waits = ftray.remote(lambda path: (open(path, "w").close(), time.sleep(1000))).remote(__file__ + ".once")
+    while not os.path.exists(__file__ + ".once"):
+        time.sleep(0.01)
+    ftray.cancel(waits)
+    assert ftray.wait([waits], timeout=20)[0]
 """)
     cluster = SMALL.replace("0.5", "2") + "gpus = 1\nresources = {disk = 2}\n"
     run = chaos(cluster + '[workload]\nscript = "program.py"\n' + KILL.replace("at_s = [0.1]", "every_s = 0.25"))

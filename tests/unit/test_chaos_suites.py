@@ -72,6 +72,7 @@ def test_names_may_be_written_in_any_letter_case() -> None:
         ("duration_s = 10", "duration = 10", 1, "did you mean 'duration_s'?"),
         ('name = "Words"', 'name = "words"\nscript = "a.py"', 6, "a name or a script"),
         ('[workload]', '[cluster.resources]\ndisk = -1\n[workload]', 5, "disk"),
+        ('[workload]', '[cluster.resources]\nCPU = 1\n[workload]', 5, "of their own: cpus"),
         ('name = "Words"', 'check = "a.py"', 5, "only a script has a check"),
         ('name = "Words"', 'name = "words"\nsize_mb = 5', 6, "these can be told: sort"),
         (TEXT[TEXT.index("nodes") :], 'heads = 1\n[[fault]]\nkind = "erase"', 4, "a single head has no followers"),
@@ -127,3 +128,9 @@ def test_only_workloads_that_say_who_owns_have_owners_to_kill() -> None:
     assert read(fault + b'workload.name = "owners"').fault[0].target == "owner"
     with pytest.raises(UserFileError, match="say who owns"):
         read(fault + b'workload.name = "tree"')
+
+
+@pytest.mark.parametrize("data", [b"", b"# all is commented out\r\n"])
+def test_an_empty_suite_does_not_pass_for_one_that_held(data: bytes) -> None:
+    with pytest.raises(UserFileError, match="empty"):
+        read(data)
