@@ -48,7 +48,7 @@ KEY = b"beat"
 REMEMBERED = 10_000
 UNWANTED = (
     OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life",
-    "cancelled with force",
+    "cancelled with force", "its job finished",
 )  # fmt: skip
 """Words in the reasons for which the cluster itself ends workers that are well."""
 
