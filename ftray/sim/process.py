@@ -117,6 +117,8 @@ class Process:
         self.frozen = False
         self.power_lost = False
         """The machine is off, so that nobody refuses connections."""
+        self._timers: set[SimTimer] = set()
+        """Those of this life that are not due yet."""
         self.half_open: list[SimLink] = []
         """Ends elsewhere of connections that a loss of power has ended."""
         self.spent_ms = 0.0
@@ -178,6 +180,11 @@ class Process:
         links = list(reactor.links.values())
         for link in links:
             link.closed = True
+            link.handler = link.on_open = link.on_drained = link.peer = link.tag = None
+        # Its memory ends with it: neither the other ends of its links nor the clock may keep what ran here.
+        reactor.accept = None
+        while self._timers:
+            self._timers.pop().cancel()
         reactor.links.clear()
         reactor.outbox.clear()
         self.network.gone(links, silently=power)
@@ -211,8 +218,10 @@ class Process:
     def timer(self, delay_ms: float, timer: SimTimer) -> None:
         """Runs it in a batch of this life."""
         life = self.life
+        self._timers.add(timer)
 
         def due() -> None:
+            self._timers.discard(timer)
             if self.life == life and timer.fn is not None:
                 self.handle(lambda: self._fire(timer))
 

@@ -28,7 +28,7 @@ def test_a_run_that_never_hit_its_fault_says_so_and_fails() -> None:
     assert check.verdict == "failed"
     assert check.details == ["kill worker: 1 of 2, since no worker was in a task"]
     assert judging.hits(SUITE, run_with(made, made, optional)).verdict == "held"
-    assert judging.hits(read(b""), run_with()).verdict == "undecided"
+    assert judging.hits(read(b"fault = []"), run_with()).verdict == "undecided"
     never.why_not = OVER
     assert judging.hits(SUITE, run_with(made, never, optional)).verdict == "undecided"
 

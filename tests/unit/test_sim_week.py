@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import weakref
 from collections.abc import Callable
 
 import pytest
@@ -30,6 +32,19 @@ def test_nothing_grows() -> None:
         assert last[name] == cap, f"{name} is too small a test"
     assert report.restarts > 3 and report.transfers > 3
     assert min(report.lives[kind] for kind in ("nodes", "drivers", "workers", "actors", "watchers")) >= 2
+
+
+def test_the_memory_of_a_head_ends_with_it() -> None:
+    """Or the simulator's own process would grow with each restart."""
+    run = Week(SHORT)
+    assert not run._begin()
+    run.sim.run(run.sim.now_ms + 5_000, lambda: False)
+    hosts = [weakref.ref(head.host) for head in run.heads]
+    for head in run.heads:
+        head.crash()
+    run.sim.run(run.sim.now_ms + 100, lambda: False)
+    gc.collect()
+    assert [host() for host in hosts] == [None] * 3
 
 
 def ended_records_stay(patch: pytest.MonkeyPatch) -> None:
