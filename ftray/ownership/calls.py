@@ -190,12 +190,13 @@ class ActorCalls:
 
     # --- lives and deaths --------------------------------------------------------------------------------------------
 
-    def connected(self, link: Any) -> None:
-        """The link to the current incarnation is open."""
+    def connected(self, link: Any, again: bool = False) -> None:
+        """There is a link to the current incarnation; `again` after one that broke, perhaps because it has died."""
         self.link = link
         self.live = True
         self.connecting = False
-        self.ran = ""
+        if not again:
+            self.ran = ""
 
     def lost(self) -> list[TaskRecord]:
         """The link closed. Calls that have a retry left are queued again, in order; the others are returned to fail."""

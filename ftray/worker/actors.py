@@ -402,7 +402,7 @@ class ActorClient:
         why = "it ended long ago" if error is None else f"its owner died before it was made: {error}"
         return ActorDiedError(why, actor_id=calls.actor_id.hex(), class_name=calls.name)
 
-    def _connect(self, calls: ActorCalls) -> None:
+    def _connect(self, calls: ActorCalls, again: bool = False) -> None:
         """To where the actor lives now. What is pushed waits for as long as that takes, or for the next incarnation."""
         core = self.core
         link = core.liveness.dial(calls.worker_id, calls.endpoint, ROLE_TASK, self, self._opened)
@@ -410,13 +410,14 @@ class ActorClient:
         link.tag = calls
         link.on_drained = self._drained
         link.send(core.peers.hello())
-        calls.connected(link)
+        calls.connected(link, again)
         self.pump(calls)
         link.flush()
 
     def _opened(self, link: Link) -> None:
         """The actor lives. If it did when the former channel broke, its calls on that one have no answer."""
-        if isinstance(link.tag, ActorCalls) and link.tag.actor_id in self.doomed:
+        if isinstance(link.tag, ActorCalls):
+            link.tag.ran = ""
             self._fail_doomed(link.tag, lived=True)
 
     def on_closed(self, link: Link, reason: str) -> None:
@@ -441,7 +442,7 @@ class ActorClient:
         """The channel broke, and the actor's process lives, as far as is known. If it does not, the GCS will say so."""
         same = self.calls.get(calls.actor_id) is calls and calls.state == ALIVE and calls.link is None
         if same and former.tag is calls:
-            self._connect(calls)
+            self._connect(calls, again=True)
             self.core.settle()
 
     def _lost(self, calls: ActorCalls) -> None:

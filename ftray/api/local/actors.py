@@ -122,7 +122,7 @@ class LocalActors(ActorClient):
         self.running: dict[bytes, tuple[TaskRecord, Any]] = {}
         """Calls of coroutines that wait for something, and what cancels them."""
 
-    def _connect(self, calls: ActorCalls) -> None:
+    def _connect(self, calls: ActorCalls, again: bool = False) -> None:
         """There is nothing to connect to."""
 
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
