@@ -233,6 +233,9 @@ TestReferencesWithBreaksAndCrashes = ReferencesWithBreaksAndCrashes.TestCase
 TestReferencesWithBreaksAndCrashes.settings = profile
 TestReferencesWithHeirs = ReferencesWithHeirs.TestCase
 TestReferencesWithHeirs.settings = profile
+for between in (TestReferencesWithCrashes, TestReferencesWithBreaks, TestReferencesWithBreaksAndCrashes):
+    pytest.mark.slow(between)  # the last machine has all their rules
+del between
 
 
 # Canaries

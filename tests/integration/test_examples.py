@@ -62,13 +62,14 @@ def run(name: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def outputs() -> Iterator[dict[str, Future[str]]]:
-    """Of all that can run, two at a time."""
+def outputs(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
+    """Of all that are selected and can run, two at a time."""
+    chosen = [item.callspec.params["name"] for item in request.session.items if item.name.startswith("test_example[")]
     with ThreadPoolExecutor(2) as threads:
-        yield {name: threads.submit(run, name) for name in ENDS if installed(name)}
+        yield {name: threads.submit(run, name) for name in chosen if installed(name)}
 
 
-@pytest.mark.parametrize("name", ENDS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name in NEEDS)) for name in ENDS])
 def test_example(name: str, outputs: dict[str, Future[str]]) -> None:
     if name not in outputs:
         assert not os.environ.get("CI"), f"{NEEDS[name]} is not installed"
