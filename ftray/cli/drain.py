@@ -119,7 +119,7 @@ def _drain(
             left: dict[str, int] = {}
             staying: set[str] = set()
             while wait and state["lost"] is None:
-                for each in sorted(set(state["staying"]) - staying):
+                for each in sorted(set(state.get("staying", ())) - staying):
                     staying.add(each)
                     say(f"  stays until the deadline: {visible(each)}")
                 if state["left"] != left:
@@ -133,7 +133,7 @@ def _drain(
     except (OSError, FtrayError) as error:
         why = getattr(error, "strerror", None) or error
         raise Failure(f"{who} does not answer: {why}", "if it died, what it had comes back by itself") from None
-    answer["not_moved"] = state["not_moved"]
+    answer["not_moved"] = state.get("not_moved", [])  # a node that is drained to be upgraded may not say
     if state["lost"]:
         lost = state["lost"]
         raise Failure(
