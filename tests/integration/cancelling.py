@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from integration.harness import wait_until
+from integration.harness import wait_for_text, wait_until
 
 import ftray
 from ftray import exceptions
@@ -50,9 +50,7 @@ def holding(directory: str, number: int = 0) -> None:
 
 def begun(directory: Path, number: int = 0) -> int:
     """Waits until that task runs; returns its pid."""
-    path = directory / f"begun-{number}"
-    wait_until(lambda: path.exists() and path.read_text(), what=f"{path} exists")
-    return int(path.read_text())
+    return int(wait_for_text(directory / f"begun-{number}"))
 
 
 class Plain:

@@ -65,7 +65,14 @@ def meet(directory: str | Path, count: int, timeout_s: float = 10.0) -> None:
 
 
 def wait_for_file(path: str | Path, timeout_s: float = 20.0) -> None:
+    """For a file that is a signal by being there. What is in it may come later: see `wait_for_text`."""
     wait_until(Path(path).exists, timeout_s, f"{path} exists")
+
+
+def wait_for_text(path: str | Path, timeout_s: float = 20.0) -> str:
+    """What another process puts into a file with one write. The file is there, and empty, before that."""
+    file = Path(path)
+    return wait_until(lambda: file.exists() and file.read_text(), timeout_s, f"{path} is written")
 
 
 def overlap_max(spans: Iterable[tuple[float, float]]) -> int:

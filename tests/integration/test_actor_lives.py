@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from integration.counters import counter_class, patiently
-from integration.harness import is_running, wait_for_file, wait_for_none
+from integration.harness import is_running, wait_for_file, wait_for_none, wait_for_text
 
 import ftray
 from ftray import exceptions
@@ -142,7 +142,7 @@ def test_calls_run_at_most_once_by_default(tmp_path: Path) -> None:
     noted = Noted.remote()
     pid = ftray.get(noted.pid.remote())
     ref = noted.once.remote()
-    wait_for_file(started)
+    wait_for_text(started)
     os.kill(pid, signal.SIGKILL)
     with pytest.raises(exceptions.ActorUnavailableError, match=r"Noted\.once"):
         ftray.get(ref, timeout=20)

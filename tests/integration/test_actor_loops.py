@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import is_running, wait_for_file, wait_for_none
+from integration.harness import is_running, wait_for_none, wait_for_text
 
 import ftray
 from ftray import exceptions
@@ -152,9 +152,7 @@ def test_calls_of_all_groups_are_done_before_the_last_handle_ends_the_actor(loop
     for n, path in enumerate(paths):
         actor.write.options(concurrency_group=(None, "a", "b")[n % 3]).remote(path)
     del actor
-    for path in paths:
-        wait_for_file(path)
-    (pid,) = {int(path.read_text() or 0) for path in paths}
+    (pid,) = {int(wait_for_text(path)) for path in paths}
     wait_for_none(lambda: is_running(pid), what="the actor's process")
 
 

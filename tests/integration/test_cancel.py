@@ -12,7 +12,14 @@ from typing import Any
 
 import pytest
 from integration.cancelling import GET_S, Plain, begun, check_cancelled, hold, holding, pid_of_worker
-from integration.harness import is_running, references_in_workers, wait_for_file, wait_for_none, wait_until
+from integration.harness import (
+    is_running,
+    references_in_workers,
+    wait_for_file,
+    wait_for_none,
+    wait_for_text,
+    wait_until,
+)
 
 import ftray
 from ftray import exceptions
@@ -149,7 +156,7 @@ def test_it_is_interrupted_wherever_it_waits_and_its_worker_goes_on(tmp_path: Pa
     for kind in ("sleeps", "computes", "takes a lock", "gets", "waits", "reads", "runs asyncio", "runs trio"):
         ref = busy.remote(kind, [never])
         path = tmp_path / kind
-        pids.add(wait_until(lambda path=path: path.exists() and path.read_text()))
+        pids.add(wait_for_text(path))
         ftray.cancel(ref)
         check_cancelled(ref, "busy")
         assert path.read_text() == "KeyboardInterrupt", kind

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import is_running, wait_for_file, wait_for_none, wait_until
+from integration.harness import is_running, wait_for_file, wait_for_none, wait_for_text, wait_until
 
 import ftray
 from ftray import exceptions
@@ -225,7 +225,7 @@ def test_what_runs_for_a_parent_that_crashed_is_ended(tmp_path: Path) -> None:
     @ftray.remote(max_retries=0)
     def parent(*args: Any) -> None:
         hangs.remote(*args)
-        wait_until(lambda: os.path.exists(args[-1]) and Path(args[-1]).read_text())
+        wait_for_text(args[-1])
         crash()
 
     for lends in (False, True):
@@ -263,8 +263,7 @@ def test_a_forced_cancellation_interrupts_an_owner_first(obeys: bool, tmp_path: 
 
     taker = Taker.remote()
     ref = lends_and_waits.remote(taker, str(tmp_path / "begun"))
-    wait_until(lambda: (tmp_path / "begun").exists() and (tmp_path / "begun").read_text())
-    pid = int((tmp_path / "begun").read_text())
+    pid = int(wait_for_text(tmp_path / "begun"))
     ftray.cancel(ref, force=True)
     with pytest.raises(exceptions.TaskCancelledError):
         ftray.get(ref, timeout=GET_S)
