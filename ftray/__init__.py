@@ -11,6 +11,8 @@
     print(ftray.get([square.remote(i) for i in range(4)]))
 
 Names are loaded when they are first used, so that importing ftray is cheap.
+
+PYTEST_DONT_REWRITE: since ftray comes with a plugin, pytest would warn in each program that has imported it first.
 """
 
 from __future__ import annotations

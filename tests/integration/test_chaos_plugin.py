@@ -54,14 +54,17 @@ def test_tasks_survive(ftray_cluster, chaos):
 """
 
 
-def run_pytest(folder: Path, *arguments: str) -> str:
+def run_python(folder: Path, *arguments: str) -> str:
     """What it prints, in that folder. Without our other plugins: they take longer to import than ftray."""
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--strict-markers", *arguments],
-        cwd=folder, env=environ, capture_output=True, text=True, timeout=55,
-    )  # fmt: skip
+        [sys.executable, *arguments], cwd=folder, env=environ, capture_output=True, text=True, timeout=55
+    )
     return done.stdout + done.stderr
+
+
+def run_pytest(folder: Path, *arguments: str) -> str:
+    return run_python(folder, "-m", "pytest", "-q", "--strict-markers", *arguments)
 
 
 @pytest.mark.slow
@@ -83,3 +86,21 @@ def test_the_test_that_the_manual_shows_passes(tmp_path: Path) -> None:
 def test_pytest_finds_the_fixtures_where_ftray_is_installed() -> None:
     found = importlib.metadata.entry_points(group="pytest11", name=PLUGIN)
     assert [each.value for each in found] == [PLUGIN]
+
+
+def test_a_program_that_has_imported_ftray_can_run_pytest(tmp_path: Path) -> None:
+    """pytest wants to rewrite the packages that come with a plugin, and warns of those that are imported already."""
+    code = """
+import sys, chaos, ftray, pytest
+
+def test_it(request):
+    assert request.config.pluginmanager.has_plugin("ftray.chaos.pytest_plugin")
+
+if __name__ == "__main__":
+    sys.exit(pytest.main(["-W", "error", "-p", "ftray.chaos.pytest_plugin", __file__]))
+"""
+    (tmp_path / "test_mine.py").write_text(code)
+    # What pytest does by itself, with the files that an installation lists. That of a developer may list none.
+    (tmp_path / "conftest.py").write_text("import pytest; pytest.register_assert_rewrite('chaos', 'ftray')")
+    said = run_python(tmp_path, "test_mine.py")
+    assert "1 passed" in said and "warning" not in said.lower(), said
