@@ -20,8 +20,14 @@ def pytest_configure(config: pytest.Config) -> None:
     side_by_side.register(config)
 
 
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """A third of the time of collecting would go into looking for garbage among what stays."""
+    gc.disable()
+
+
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Thousands of tests and their modules live as long as the run: a full pass of the collector need not look at them.
     Without this, simulations take several times as long in a run of all tests as alone."""
     gc.collect()
     gc.freeze()
+    gc.enable()

@@ -66,6 +66,7 @@ def matches(printed: str, said: str) -> bool:
     return re.fullmatch(pattern, own.rstrip("\n"), re.DOTALL) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PYTHON_PAGES, ids=lambda page: page.name)
 def test_snippets_run_and_print_what_the_page_says(page: Path) -> None:
     parts = snippets(page.read_text(encoding="utf-8"))

@@ -69,7 +69,8 @@ def outputs(request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
         yield {name: threads.submit(run, name) for name in chosen if installed(name)}
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name in NEEDS)) for name in ENDS])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ENDS)
 def test_example(name: str, outputs: dict[str, Future[str]]) -> None:
     if name not in outputs:
         assert not os.environ.get("CI"), f"{NEEDS[name]} is not installed"

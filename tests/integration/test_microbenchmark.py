@@ -22,6 +22,8 @@ from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
 
 BY_NAME = {each.name: each for each in BENCHMARKS}
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _nothing_is_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:

@@ -355,7 +355,7 @@ def test_what_a_dead_driver_owned_is_freed(connect: Connect, tool: Tool) -> None
     driver = connect()
     driver.say(m.CreateObject(1, os.urandom(20), 1000, driver.worker_id))
     driver.take(m.ObjectCreated)
-    assert tool.ask("memory")["store"]["objects"] == 1
+    assert tool.ask("status")["store"]["objects"] == 1
     driver.close()
     status = tool.ask_until(lambda status: not status["drivers"])
     assert (status["store"]["objects"], status["store"]["used_bytes"]) == (0, 0)
