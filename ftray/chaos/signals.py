@@ -12,10 +12,13 @@ Rejected: process groups (a driver's node is in one of its own).
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import glob
 import json
 import os
 import signal
+import time
 from collections.abc import Callable, Iterable
 
 from ftray.raylet import claims
@@ -25,6 +28,8 @@ STOPPED = "stopped"
 """The list in a run's folder, a line for each process."""
 _PREFIX = "program_"
 _PR_SET_PDEATHSIG = 1
+_STILL_S = 2.0
+"""How long a stop is waited for. A thread that waits for a disk takes no signal meanwhile."""
 
 
 def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
@@ -71,10 +76,25 @@ def kill(pid: int, below: Iterable[int] = ()) -> bool:
 
 
 def stop(pid: int, folder: str, below: Iterable[int] = ()) -> bool:
-    """SIGSTOP; see `send`. `folder` is the run's."""
+    """SIGSTOP; see `send`. `folder` is the run's. Returns when the process stands still: the signal goes to one of its
+    threads, and the others work on until that one has had a processor."""
     with open(os.path.join(folder, STOPPED), "a", encoding="utf-8") as file:
         print(json.dumps({"pid": pid, "start_ticks": claims.start_ticks(pid)}), file=file)
-    return send(pid, signal.SIGSTOP, below)
+    if not send(pid, signal.SIGSTOP, below):
+        return False
+    deadline = time.monotonic() + _STILL_S
+    while not stands_still(pid) and time.monotonic() < deadline:
+        time.sleep(0.0002)
+    return True
+
+
+def stands_still(pid: int) -> bool:
+    """Whether each thread of a process is stopped, or has ended."""
+    for path in glob.glob(f"/proc/{pid}/task/*/stat"):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            if file.read().rpartition(b")")[2].split()[0] not in b"TtZX":
+                return False
+    return True
 
 
 def go_on(pid: int, below: Iterable[int] = ()) -> bool:

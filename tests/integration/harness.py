@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -75,6 +76,21 @@ def wait_for_text(path: str | Path, timeout_s: float = 20.0) -> str:
     return wait_until(lambda: file.exists() and file.read_text(), timeout_s, f"{path} is written")
 
 
+def once_blocked(act: Callable[[], Any]) -> threading.Thread:
+    """Starts a thread that acts when the calling one waits in `get` or `wait`."""
+    from ftray.worker.waiting import wait_events
+
+    caller = threading.get_ident()
+
+    def run() -> None:
+        wait_until(lambda: sys._current_frames()[caller].f_code is wait_events.__code__, what="the thread waits")
+        act()
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    return thread
+
+
 def overlap_max(spans: Iterable[tuple[float, float]]) -> int:
     """The most spans (start, end) at any one time."""
     events = sorted([(start, 1) for start, _ in spans] + [(end, -1) for _, end in spans])
@@ -101,6 +117,14 @@ def is_running(pid: int) -> bool:
     except OSError:
         return False
     return text.rpartition(")")[2].split()[0] not in "ZX"
+
+
+def freeze(pid: int) -> None:
+    """Returns when the process stands still, which is some time after SIGSTOP."""
+    from ftray.chaos.signals import stands_still
+
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: stands_still(pid), what=f"process {pid} stands still")
 
 
 def marked(mark: str, but: Iterable[int] = ()) -> dict[int, str]:

@@ -209,6 +209,26 @@ os.kill(os.getpid(), 9)
         os.kill(int(other), signal.SIGKILL)
 
 
+def test_no_thread_of_a_process_runs_once_it_is_frozen(tmp_path: Path) -> None:
+    code = """
+import threading, time
+for _ in range(20):
+    threading.Thread(target=time.sleep, args=(60,)).start()
+print(flush=True)
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
+        try:
+            os.sched_setscheduler(process.pid, os.SCHED_BATCH, os.sched_param(0))  # woken, it waits its turn
+            process.stdout.readline()
+            for _ in range(20):
+                assert not signals.stands_still(process.pid)
+                assert signals.stop(process.pid, str(tmp_path))
+                assert signals.stands_still(process.pid)
+                signals.go_on(process.pid)
+        finally:
+            process.kill()
+
+
 def test_only_processes_below_the_given_ones_are_hit() -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         assert not signals.kill(process.pid, below=[1 << 22])

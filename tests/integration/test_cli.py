@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
-from integration.harness import environ_where_the_folder_is_gone
+from integration.harness import environ_where_the_folder_is_gone, freeze
 
 from ftray.raylet.claims import start_ticks
 from ftray.raylet.session import find_sessions
@@ -180,7 +180,7 @@ def test_block_stays_until_interrupted(shell: Shell, signum: signal.Signals) -> 
 
 def test_stop_by_force(shell: Shell) -> None:
     head = shell.start_head()
-    os.kill(head["pid"], signal.SIGSTOP)  # it can't even be asked
+    freeze(head["pid"])  # it can't even be asked
     assert [row["pid"] for row in shell.ask("stop", "--force")["stopped"]] == [head["pid"]]
     assert not Path(head["token_file"]).exists()
     shell.ask("status", code=3)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from integration.cancelling import GET_S, begun, check_cancelled, hold, holding
-from integration.harness import check_drained, wait_for_file, wait_for_none, wait_until, worker_entries
+from integration.harness import check_drained, freeze, wait_for_file, wait_for_none, wait_until, worker_entries
 
 import ftray
 from ftray import exceptions
@@ -199,7 +199,7 @@ def test_a_forced_cancellation_and_a_reply_that_waits_for_registrations(tmp_path
 
     owner = ftray.remote(Owner).remote()
     pid, box = ftray.get(owner.lend.remote(), timeout=GET_S)
-    os.kill(pid, signal.SIGSTOP)
+    freeze(pid)
     try:
         ref = keep.remote(box, str(tmp_path))
         wait_for_file(tmp_path / "ran")

@@ -16,7 +16,7 @@ from operator import ge
 from typing import Any
 
 import pytest
-from integration.harness import ROOT, wait_until
+from integration.harness import ROOT, freeze, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
@@ -269,7 +269,7 @@ def test_a_frozen_leader_is_left_by_its_clients(cluster: Cluster) -> None:
     assert leader is not None
     with Writer("frozen") as writer:
         writer.more()
-        os.kill(leader.pid, signal.SIGSTOP)
+        freeze(leader.pid)
         try:
             writer.more()
         finally:
@@ -287,7 +287,7 @@ def test_a_head_that_was_frozen_for_long_stays_a_head(cluster: Cluster) -> None:
     def node_is(alive: bool) -> bool:
         return any(node["NodeID"] == head.node_id and node["Alive"] is alive for node in ftray.nodes())
 
-    os.kill(head.pid, signal.SIGSTOP)
+    freeze(head.pid)
     try:
         wait_until(lambda: node_is(False), what="the frozen head's node is declared dead")
     finally:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import run_driver, wait_for_file, wait_until
+from integration.harness import freeze, run_driver, wait_for_file, wait_until
 
 import ftray
 from ftray.api.context import ask_raylet
@@ -67,7 +67,7 @@ class Keeper:
 @contextmanager
 def stopped(pid: int) -> Iterator[None]:
     """The process stands still, and goes on after several times the longest handshake."""
-    os.kill(pid, signal.SIGSTOP)
+    freeze(pid)
     try:
         yield
         time.sleep(5 * SILENCE_MS / 1000.0)  # the silence itself: there is nothing to wait for
@@ -156,7 +156,7 @@ def test_a_task_that_was_never_sent_spends_no_retry() -> None:
         """
         from ftray.api.context import ask_raylet
         ftray.init(num_cpus=1)
-        from integration.harness import wait_until
+        from integration.harness import freeze, wait_until
         from ftray.worker.core import get_core
 
         def idle():
@@ -165,7 +165,7 @@ def test_a_task_that_was_never_sent_spends_no_retry() -> None:
 
         workers = wait_until(idle, what="all workers have started")
         for pid in workers:
-            os.kill(pid, signal.SIGSTOP)
+            freeze(pid)
         ref = ftray.remote(max_retries=0)(os.getpid).remote()
         wait_until(lambda: get_core().submitter.channels, what="a worker is leased")
         for pid in workers:

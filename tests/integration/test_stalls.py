@@ -6,7 +6,7 @@ import os
 import signal
 from pathlib import Path
 
-from integration.harness import wait_until
+from integration.harness import freeze, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
@@ -32,7 +32,7 @@ def test_a_node_that_stalls_gets_no_new_work_until_it_goes_on() -> None:
         (head,), (node,) = cluster.heads, cluster.nodes
         assert head is not None
         log = Path(head.session_dir, "logs", "raylet.log")
-        os.kill(node.pid, signal.SIGSTOP)
+        freeze(node.pid)
         try:
             wait_until(lambda: f"node {node.node_id} is silent" in log.read_text(), what="its silence is noticed")
             later = Counter.remote()
