@@ -345,10 +345,12 @@ class Node:
         self.membership.begin_anew()
 
     def _fenced(self, reason: str) -> None:
+        if self.stopping:  # no failure: a sign of life that follows its own goodbye is answered so
+            return
         if self.raylet.draining.on:
             self.stop(f"fenced while it was drained: {reason}")
             return
-        if (self.several or not self.info.head) and self.membership.registered and not self.stopping:
+        if (self.several or not self.info.head) and self.membership.registered:
             self._begin_anew(reason)
             return
         self._failure = f"this node is fenced: {reason}"

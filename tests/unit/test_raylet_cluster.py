@@ -7,10 +7,12 @@ import signal
 from collections.abc import Iterator
 
 import pytest
+from integration.harness import freeze
 from raylet_node import Driver, GcsPeer, NodeProcess, Tool
 
 from ftray.gcs.state.commands import DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
+from ftray.wire.messages import ToolQuery
 
 
 class Cluster:
@@ -73,6 +75,22 @@ def test_a_node_that_is_stopped_says_so(cluster: Cluster) -> None:
     assert cause is not None
     assert "asked this node to stop" in cause.reason
     tool.close()
+
+
+def test_a_node_that_is_fenced_while_it_stops_has_not_failed(cluster: Cluster) -> None:
+    """A sign of life that follows its goodbye is answered so. Here it stops and is declared dead in one moment."""
+    record = cluster.until_state(cluster.other, NodeState.ALIVE)
+    tool = Tool(cluster.other)
+    tool.ask("status")
+    freeze(cluster.other.pid)
+    try:
+        tool.send(tool.link, ToolQuery(99, "stop", {}))
+        assert cluster.gcs.command(MarkNodeDead(record.node_id, record.incarnation, DeathCauseRecord())).ok
+    finally:
+        os.kill(cluster.other.pid, signal.SIGCONT)
+    code = cluster.other.process.wait(20)
+    tool.close()
+    assert code == 0, cluster.other.log
 
 
 def test_a_node_that_is_killed_is_missed(cluster: Cluster) -> None:
