@@ -13,9 +13,11 @@ import tracemalloc
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
+from integration.harness import once_blocked, wait_for_file
 
 import ftray
 from ftray.worker.core import get_core
@@ -53,7 +55,7 @@ class Counts:
 
 @contextmanager
 def wire() -> Iterator[Counter[str]]:
-    """Counts the messages that this driver gets, and those that other threads than this one handle."""
+    """Counts the messages that this driver gets, and the replies that other threads than this one handle."""
     seen: Counter[str] = Counter()
     core = get_core()
     me = threading.get_ident()
@@ -69,7 +71,7 @@ def wire() -> Iterator[Counter[str]]:
 
             def on_message(self, link: Any, message: Any, payload: Any) -> None:
                 seen[type(message).__name__] += 1
-                seen["by the loop"] += threading.get_ident() != me
+                seen["by the loop"] += type(message).__name__ == "TaskDone" and threading.get_ident() != me
                 self.inner.on_message(link, message, payload)
 
             def on_closed(self, link: Any, reason: str) -> None:
@@ -88,8 +90,16 @@ def nothing() -> None:
     return None
 
 
+def until(folder: Path) -> None:
+    (folder / "begun").touch()
+    wait_for_file(folder / "go")
+
+
 @ftray.remote
 class Actor:
+    def until(self, folder: Path) -> None:
+        until(folder)
+
     def nothing(self) -> None:
         return None
 
@@ -130,11 +140,23 @@ def test_one_by_one_a_call_is_two_messages_and_five_system_calls(kind: str) -> N
     # Sent: the call. Received: the reply. A wait closes the gate, polls, reads, and opens the gate.
     assert messages["TaskDone"] == n
     assert sum(messages.values()) - messages["TaskDone"] - messages["by the loop"] <= 3, messages
-    # A reply that comes before this thread has begun to wait is the loop's: that happens when the machine is busy.
-    assert messages["by the loop"] < n, "replies are read by the thread that waits"
     total = sum(counts.syscalls.values())
     assert counts.syscalls["send"] <= n + n // 10, counts.syscalls
     assert total <= 5 * n + n // 5, counts.syscalls
+
+
+@pytest.mark.parametrize("kind", ["task", "actor call"])
+def test_a_reply_is_read_by_the_thread_that_waits(kind: str, tmp_path: Path) -> None:
+    """One that comes before the thread has begun to wait is the loop's, and on a busy machine all of them do."""
+    actor = Actor.remote()
+    call = ftray.remote(until).remote if kind == "task" else actor.until.remote
+    ref = call(tmp_path)
+    wait_for_file(tmp_path / "begun")
+    with wire() as messages:
+        thread = once_blocked((tmp_path / "go").touch)
+        ftray.get(ref)
+    thread.join()
+    assert (messages["TaskDone"], messages["by the loop"]) == (1, 0)
 
 
 def test_in_flight_many_calls_share_a_system_call() -> None:
@@ -167,22 +189,38 @@ def test_an_idle_session_with_a_reference_reads_nothing() -> None:
         get_core().reactor.call_later(300, done.set)
         done.wait()
     # Actors of earlier tests may end meanwhile, which is asked about and told once.
-    ended = messages.pop("LifeKnown", 0)
-    assert sum(messages.values()) <= ended, messages
+    del messages["LifeKnown"]
+    assert not messages.total(), messages
     del ref
 
 
+def profile_the_loop(profile: Any) -> None:
+    done = threading.Event()
+    get_core().reactor.call_later(0, lambda: (sys.setprofile(profile), done.set()))
+    done.wait()
+
+
 def python_calls_per_task(outstanding: int) -> float:
-    """Python calls for a submission and for its `get`, while so many other references are held."""
+    """Python calls for a submission, its reply and its `get`, while so many other references are held.
+
+    Chance says which thread reads a reply, so both are counted, and in how many pieces the replies come, so the
+    cheapest of some rounds stands."""
     held = [nothing.remote() for _ in range(outstanding)]
     ftray.get(held)
     n = 500
-    with Counts().watching() as counts:
-        refs = [nothing.remote() for _ in range(n)]
-        for ref in refs:
-            ftray.get(ref)
-        ftray.wait(refs, num_returns=1)
-    return counts.python_calls / n
+
+    def one_round() -> int:
+        loop = Counts()
+        profile_the_loop(loop.profile)
+        with Counts().watching() as counts:
+            refs = [nothing.remote() for _ in range(n)]
+            for ref in refs:
+                ftray.get(ref)
+            ftray.wait(refs, num_returns=1)
+        profile_the_loop(None)
+        return counts.python_calls + loop.python_calls
+
+    return min(one_round() for _ in range(5)) / n
 
 
 def test_a_task_costs_the_same_however_many_are_outstanding() -> None:

@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 import pytest
-from integration.harness import Driver, wait_until
+from integration.harness import Driver
 
 import ftray
 from ftray import exceptions
@@ -123,7 +123,8 @@ def test_ctrl_c_in_a_blocked_get_loses_nothing() -> None:
     ftray.init(num_cpus=1)
     q = Queue()
     q.qsize()
-    threading.Timer(0.0, lambda: say("waiting")).start()
+    from integration.harness import once_blocked
+    once_blocked(lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGINT))
     try:
         q.get()
     except KeyboardInterrupt:
@@ -133,18 +134,9 @@ def test_ctrl_c_in_a_blocked_get_loses_nothing() -> None:
     ftray.shutdown()
     """
     with Driver(code) as driver:
-        driver.wait_for("waiting")
-        wait_until(lambda: _interrupt(driver), what="the interrupt is taken")
+        driver.wait_for("interrupted")
         driver.wait_for("got kept")
         assert driver.finish() == 0, driver.dump()
-
-
-def _interrupt(driver: Driver) -> bool:
-    import signal
-
-    if "interrupted" not in driver.out:
-        driver.signal(signal.SIGINT)
-    return "interrupted" in driver.out
 
 
 def test_references_as_items_are_resolved_and_inner_ones_kept() -> None:
