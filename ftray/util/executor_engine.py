@@ -13,6 +13,8 @@ worker, short ones a few milliseconds ahead.
 Rules:
 - The engine's lock is held for moments: never while user code runs, pickles, or waits.
 - One thread at a time hands out, in the order of submission.
+- For a single worker nothing is handed out ahead: programs rely on its order, and tasks have none (those behind one
+  that waits are taken back, and may be overtaken).
 - Futures are completed by the engine's thread, outside all locks; done-callbacks may submit.
 
 Rejected: a thread for each future; several calls batched into one task (a call that has returned would wait for its
@@ -334,7 +336,7 @@ class Engine:
         taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
         with self.lock:
             self.out[ref._id] = taken
-            cost_us = target.cost_us()
+            cost_us = target.cost_us() if self.max_workers > 1 else AHEAD_US
             self.load_us += cost_us - taken.cost_us
             taken.cost_us = cost_us
         return True

@@ -209,16 +209,33 @@ def test_no_more_run_at_once_than_there_are_workers(tmp_path: Path) -> None:
 
 
 def test_one_worker_runs_calls_in_their_order() -> None:
-    ran: list[int] = []
-
-    def note(i: int, ran: list[int] = ran) -> list[int]:
-        ran.append(i)  # the worker's own list: it keeps the function
-        return ran if i == 999 else []
-
     with FtrayExecutor(1) as executor:
         # This thread and the executor's hand out by turns.
-        futures = [executor.submit(note, i) for i in range(1000)]
-        assert futures[-1].result() == list(range(1000))
+        futures = [executor.submit(time.monotonic) for _ in range(1000)]
+        times = [future.result() for future in futures]
+        assert times == sorted(times)
+
+
+def test_calls_for_one_worker_do_not_overtake_those_behind_one_that_waits() -> None:
+    def begun(*_: Any) -> float:
+        return time.monotonic()
+
+    slowly = ftray.remote(num_cpus=0)(time.sleep)
+
+    def in_turn(i: int) -> float:
+        now = begun()
+        if i % 50 == 24:
+            time.sleep(0.03)  # its worker is taken for stuck
+        elif i % 50 == 49:
+            ftray.get(slowly.remote(0))
+        return now
+
+    with FtrayExecutor(1) as executor:
+        times = list(executor.map(in_turn, range(500)))
+        assert times == sorted(times)
+        executor.submit(begun).result()
+        first, second = executor.submit(begun, slowly.remote(0.05)), executor.submit(begun)
+        assert first.result() < second.result()
 
 
 def test_two_executors_have_workers_of_their_own(tmp_path: Path) -> None:
