@@ -210,3 +210,7 @@ def fail_to_start(start: Start) -> None:
     """Entry of a worker that is broken."""
     print("this worker is broken", file=sys.stderr, flush=True)
     os._exit(3)
+
+
+if os.environ.get("TEST_TEMPLATE_STOPS"):  # this module is imported by the template
+    os.register_at_fork(after_in_parent=lambda: os.kill(os.getpid(), signal.SIGSTOP))

@@ -41,7 +41,7 @@ class Process:
     def __init__(self, worker_id: bytes, out_r: int, err_r: int) -> None:
         self.worker_id = worker_id
         self.pid = 0
-        """0 until the template has forked it."""
+        """0 until it is known to be forked."""
         self.out_r = out_r
         self.err_r = err_r
         self.logs: WorkerLogs | None = None
@@ -133,13 +133,18 @@ class Processes:
         actor = self._raylet.actors.in_worker(worker_id)
         return actor is None or bool(actor.owner)
 
+    def born(self, process: Process, pid: int) -> None:
+        """The template says so, and the worker when it registers: either may be first."""
+        if not process.pid:
+            process.pid = pid
+            process.logs = self._logs.add(pid, process.out_r, process.err_r)
+
     def _on_report(self, report: Report) -> None:
         process = self.by_id.get(report.worker_id)
         if process is None:
             return
         if isinstance(report, Forked):
-            process.pid = report.pid
-            process.logs = self._logs.add(report.pid, process.out_r, process.err_r)
+            self.born(process, report.pid)
         elif isinstance(report, ForkFailed):
             self._forget_unborn(process)
             self._on_failed(process.worker_id, report.error)

@@ -223,6 +223,7 @@ class Raylet:
         process = self.processes.by_id.get(client.worker_id)
         if process is None or process.pid not in (0, client.pid):
             raise ProtocolError(f"pid {client.pid} registers as a worker that this node has not started")
+        self.processes.born(process, client.pid)
         link.peer = client
         self.clients.by_id[client.worker_id] = client
         if not self.leases.worker_ready(client):

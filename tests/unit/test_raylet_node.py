@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -381,6 +382,21 @@ def test_what_workers_print_reaches_the_driver_and_the_files(node: NodeProcess, 
     assert tool.ask("log_tail", file=f"worker-{other.pid}.out", lines=1)["lines"] == ["unheard"]
     tool.send(tool.link, m.ToolQuery(2, "log_tail", {"file": "../node.json", "lines": 1}))
     assert "log file" in tool.take(m.ToolReply)[0].error
+
+
+def test_a_worker_is_heard_though_it_was_faster_than_the_news_of_its_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TEST_TEMPLATE_STOPS", "1")
+    with closing(NodeProcess(num_cpus=1)) as node, closing(Driver(node)) as driver:
+        try:
+            (grant,) = driver.lease(1)
+            driver.run(grant, b"print", b"hello\n", name="f")
+            assert driver.take(m.LogLines)[0].lines == ((1, "f", grant.pid, "hello"),)
+        finally:
+            template = node.children()[0]
+            node.process.kill()
+            node.process.wait()
+            with suppress(ProcessLookupError):
+                os.kill(template, signal.SIGKILL)  # stopped, it does not see that its node is gone
 
 
 def test_a_worker_that_floods_its_output_does_not_stop_the_node(connect: Connect, tool: Tool) -> None:
