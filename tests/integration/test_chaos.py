@@ -180,6 +180,7 @@ def network_of(pid: str) -> str:
         return ""
 
 
+@pytest.mark.alone  # each session that starts sweeps
 def test_what_a_killed_run_had_stopped_is_ended_by_the_next_and_nothing_else() -> None:
     """The run stops a process, and is killed. Another process has the id that the list says, but began later."""
     code = """

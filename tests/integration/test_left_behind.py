@@ -49,6 +49,7 @@ def test_a_command_that_is_killed_leaves_no_node(tmp_path_factory: pytest.TempPa
         wait_for_none(driver.left, 20.0, "processes")
 
 
+@pytest.mark.alone  # each session that starts sweeps
 def test_a_killed_programs_cluster_ends_and_is_swept(tmp_path: Path) -> None:
     """Though a child of the program lives on."""
     code = """
