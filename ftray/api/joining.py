@@ -34,8 +34,8 @@ from ftray.worker.core import Core, TaskContext
 from ftray.worker.serialization import set_default_ref_loader
 from ftray.worker.waiting import block
 
-LAST_OUTPUT_TIMEOUT_S = 0.5
-"""How long `shutdown` waits for what workers have printed."""
+LAST_OUTPUT_TIMEOUT_S = 3.0
+"""How long `shutdown` waits for what workers have printed; the node itself waits a part of that for other nodes."""
 
 
 def join(

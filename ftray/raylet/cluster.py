@@ -83,7 +83,9 @@ WORKERS_KNOWN = 100_000
 """Of so many workers elsewhere it is remembered on which node they were: who had leased one may ask how it died."""
 DEAD_KNOWN = 10_000
 ANSWER_MS = 200.0
-"""How long other nodes may take to answer a question that somebody waits for."""
+"""How long other nodes may take to say their load, if somebody waits for that."""
+LAST_OUTPUT_MS = 2_000.0
+"""And to send the last lines of a program that ends. An old load does no harm, but these would never be shown."""
 FIND_MS = 2_000.0
 """The longest that other nodes are waited for when a copy of an object is looked for."""
 
@@ -186,6 +188,7 @@ class Cluster:
             link.close("the node is dead")
         self.dividing.lost(node_id, dead=True)
         self._causes_unknown(other)
+        self._no_answers(node_id)
         self._free_in_place_of(other)
         for client in self.raylet.clients.by_id.values():
             client.link.send(NodeGone(node_id, why, self.raylet.heirs.endpoints))
@@ -263,6 +266,7 @@ class Cluster:
             self.dividing.lost(other.node_id, dead=False)
             self.raylet.draining.link_lost(other.node_id)
             self._causes_unknown(other)
+            self._no_answers(other.node_id)
         self.raylet.reactor.call_later(pause_ms(1), partial(self._dial, other))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
@@ -397,15 +401,16 @@ class Cluster:
 
     def ask_loads(self, done: Callable[[], object]) -> None:
         """Calls `done` when all others have said what is free there, after all that was told them before."""
-        self._ask_all(self._load_questions, lambda other: other.link.send(AskLoad()), done)
+        self._ask_all(self._load_questions, lambda other: other.link.send(AskLoad()), done, ANSWER_MS)
 
     def last_output(self, driver: Client, done: Callable[[], object]) -> None:
         """Calls `done` when the workers of a driver have printed all, on all nodes."""
-        self._ask_all(
-            self._output_questions, lambda other: self.pass_on(other, driver, Unregister("the driver leaves")), done
-        )
+        leaves = Unregister("the driver leaves")
+        self._ask_all(self._output_questions, lambda other: self.pass_on(other, driver, leaves), done, LAST_OUTPUT_MS)
 
-    def _ask_all(self, questions: list[_Question], ask: Callable[[Any], None], done: Callable[[], object]) -> None:
+    def _ask_all(
+        self, questions: list[_Question], ask: Callable[[Any], None], done: Callable[[], object], limit_ms: float
+    ) -> None:
         asked = [other for other in self.others.values() if other.link is not None]
         if not asked:
             done()
@@ -420,7 +425,13 @@ class Cluster:
                 questions.remove(question)
                 done()
 
-        self.raylet.reactor.call_later(ANSWER_MS, late)
+        self.raylet.reactor.call_later(limit_ms, late)
+
+    def _no_answers(self, node_id: bytes) -> None:
+        """The link to this node is gone, and with it what was asked."""
+        for questions in (self._load_questions, self._output_questions):
+            for _ in range(len(questions)):
+                self._answered(node_id, questions)
 
     @staticmethod
     def _answered(node_id: bytes, questions: list[_Question]) -> None:

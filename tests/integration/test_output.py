@@ -110,6 +110,32 @@ ftray.get(speak.remote())
         assert re.fullmatch(rf"{prefix} hello", done.stdout.strip()), done
 
 
+@pytest.mark.parametrize("where", [0, 1], ids=["own node", "another node"])
+def test_the_last_lines_are_waited_for_when_a_node_is_slow(where: int) -> None:
+    code = f"""
+    from ftray.cluster_utils import Cluster
+    from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+    from integration.harness import freeze
+
+    @ftray.remote
+    class Speaker:
+        def speak(self, text):
+            print(text)
+
+    with Cluster(heads=1, nodes={where} + 1, config=dict(heartbeat_timeout_ms=20_000)) as cluster:
+        cluster.connect()
+        node = cluster.nodes[{where}]
+        speaker = Speaker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.node_id, False)).remote()
+        ftray.get(speaker.speak.remote("first words"))
+        freeze(node.pid)
+        threading.Timer(0.7, os.kill, (node.pid, signal.SIGCONT)).start()
+        ftray.get(speaker.speak.remote("last words"))
+        ftray.shutdown()
+    """
+    with Driver(code) as driver:
+        assert driver.finish() == 0 and "last words" in driver.out, driver.dump()
+
+
 def test_progress_is_seen_while_the_task_runs(tmp_path: Path) -> None:
     code = f"""
     session = ftray.init(num_cpus=2)
