@@ -1,0 +1,180 @@
+"""A rolling upgrade from the previous release, which is extracted from the git history."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from integration.harness import ROOT, wait_until
+
+from ftray.cluster_utils import free_ports
+
+PREVIOUS_RELEASE = "790a4a6"
+"""Set this to the commit of the latest release after each release."""
+
+DRIVER = """
+import select, sys
+import ftray
+from ftray.util import placement_group, remove_placement_group
+
+address, name = sys.argv[1:]
+ftray.init(address=address)
+
+@ftray.remote(num_cpus=0)
+class Counter:
+    value = 0
+    def add(self):
+        self.value += 1
+        return self.value
+
+@ftray.remote(num_cpus=0, max_retries=0)
+def grow(data):
+    return data + bytes(200_000)
+
+def on(node, remote, **options):
+    return remote.options(resources={node: 1}, **options)
+
+counters = [on(node, Counter, name=name + node).remote() for node in ("old", "new")]
+print(ftray.__file__, flush=True)
+rounds = 0
+while True:
+    asked = select.select([sys.stdin], [], [], 0.1)[0]
+    if asked and not sys.stdin.readline():
+        break
+    rounds += 1
+    for node, other in (("old", "new"), ("new", "old")):
+        assert ftray.get(ftray.get_actor(name + node).add.remote()) == rounds
+        assert ftray.get(on(node, Counter).remote().add.remote()) == 1
+        assert len(ftray.get(on(other, grow).remote(on(node, grow).remote(b"")))) == 400_000
+    group = placement_group([{"old": 1}, {"new": 1}])
+    assert group.wait(30)
+    remove_placement_group(group)
+    if asked:
+        print("ok", flush=True)
+"""
+
+
+@pytest.fixture
+def previous(tmp_path: Path) -> Path:
+    """A directory with the previous release's package."""
+    try:
+        archive = subprocess.run(
+            ["git", "-C", str(ROOT), "archive", PREVIOUS_RELEASE, "ftray"], capture_output=True, check=True
+        )
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and a clone whose history has the previous release, commit {PREVIOUS_RELEASE}")
+    subprocess.run(["tar", "-x", "-C", str(tmp_path)], input=archive.stdout, check=True)
+    return tmp_path
+
+
+class MixedCluster:
+    """Processes that each run the release in a given directory. Each node has a session root of its own."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._root = stack.enter_context(tempfile.TemporaryDirectory(prefix="ftray-"))
+        self._token = secrets.token_hex(32)
+        self.heads = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        self.address = ",".join(self.heads)
+
+    def python(self, release: Path, node: str, *arguments: str) -> subprocess.Popen[str]:
+        environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self._token, "FTRAY_SESSION_ROOT": f"{self._root}/{node}"}
+        process = self._stack.enter_context(subprocess.Popen(
+            [sys.executable, "-P", *arguments], env={**os.environ, **environ}, cwd=self._root, text=True,
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        ))  # fmt: skip
+        self._stack.callback(process.send_signal, signal.SIGINT)
+        return process
+
+    def start_node(self, release: Path, node: str, *arguments: str) -> subprocess.Popen[str]:
+        return self.python(
+            release, node, "-m", "ftray.cli", "start", "--block", "--json", "--host", "127.0.0.1",
+            "--object-store-memory", "80MB", "--resources", json.dumps({node: 100}), *arguments,
+        )  # fmt: skip
+
+    def start_head(self, release: Path, index: int) -> subprocess.Popen[str]:
+        return self.start_node(
+            release, f"head{index}", "--head", "--heads", self.address, "--num-cpus", "0",
+            "--port", self.heads[index].rpartition(":")[2], "--gcs-dir", f"{self._root}/gcs{index}",
+        )  # fmt: skip
+
+    def ask_heads(self, *arguments: str) -> dict[str, Any]:
+        tool = self.python(ROOT, "tool", "-m", "ftray.cli", "heads", *arguments, "--address", self.address, "--json")
+        answer: dict[str, Any] = json.loads(tool.communicate()[0])
+        return answer
+
+    def make_leader(self, index: int) -> None:
+        def leads() -> bool:
+            answer = self.ask_heads("transfer", self.heads[index])
+            rows = answer.get("heads") or self.ask_heads("list")["heads"]
+            return any(row["role"] == "leader" and row["endpoint"].endswith(self.heads[index]) for row in rows)
+
+        wait_until(leads, what=f"head {index} to lead")
+
+
+@pytest.fixture
+def cluster() -> Iterator[MixedCluster]:
+    with ExitStack() as stack:
+        yield MixedCluster(stack)
+
+
+def read_line(process: subprocess.Popen[str]) -> str:
+    assert process.stdout is not None
+    return process.stdout.readline().strip()
+
+
+def wait_ready(node: subprocess.Popen[str]) -> int:
+    """Returns the pid of the node process."""
+    answer = json.loads(read_line(node))
+    assert answer["ok"], answer
+    return int(answer["pid"])
+
+
+@pytest.mark.slow
+def test_heads_are_upgraded_one_by_one_while_drivers_of_both_releases_run(
+    previous: Path, cluster: MixedCluster
+) -> None:
+    heads = [cluster.start_head(previous, index) for index in range(3)]
+    pids = [wait_ready(head) for head in heads]
+    releases = {"old": previous, "new": ROOT}
+    for name, release in releases.items():
+        wait_ready(cluster.start_node(release, name, "--address", cluster.address, "--num-cpus", "1"))
+    drivers = [cluster.python(release, name, "-c", DRIVER, cluster.address, name) for name, release in releases.items()]
+    assert [Path(read_line(driver)).parents[1] for driver in drivers] == [previous, ROOT]
+
+    def check_drivers() -> None:
+        for driver in drivers:
+            print(file=driver.stdin, flush=True)
+        assert [read_line(driver) for driver in drivers] == ["ok", "ok"]
+
+    def restart(index: int, release: Path, signum: int) -> None:
+        os.kill(pids[index], signum)
+        heads[index].wait()
+        check_drivers()
+        heads[index] = cluster.start_head(release, index)
+        pids[index] = wait_ready(heads[index])
+
+    for index in range(3):
+        cluster.make_leader(index)  # an old leader, with `index` new followers
+        check_drivers()
+        restart(index, ROOT, signal.SIGKILL if index == 1 else signal.SIGTERM)
+        cluster.make_leader(index)  # a new leader
+        check_drivers()
+    restart(2, previous, signal.SIGTERM)  # a rollback: the old release reads what the new one wrote
+    cluster.make_leader(2)
+    check_drivers()
+
+    assert sorted(row["role"] for row in cluster.ask_heads("list")["heads"]) == ["follower", "follower", "leader"]
+    for driver in drivers:
+        driver.communicate()
+        assert driver.returncode == 0
