@@ -290,6 +290,11 @@ class GcsClient:
         return self._links.failures
 
     @property
+    def errors(self) -> dict[str, Exception]:
+        """The exceptions behind `failures`, for the endpoints that have one (a refused token, for example)."""
+        return self._links.errors
+
+    @property
     def several(self) -> bool:
         """There are several heads, as one of them has said."""
         return self._links.several

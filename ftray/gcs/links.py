@@ -80,7 +80,7 @@ class HeadLinks:
     __slots__ = (
         "_alive", "_attempts", "_behind", "_client_id", "_failed_ms", "_idle", "_looks", "_next", "_node_id", "_owner",
         "_patience", "_reactor", "_scout", "_scout_at", "_scout_next", "_scout_timer", "_silences", "_timer", "closed",
-        "endpoints", "failures", "leads", "link", "open", "own_endpoint", "several",
+        "endpoints", "errors", "failures", "leads", "link", "open", "own_endpoint", "several",
     )  # fmt: skip
 
     def __init__(
@@ -93,6 +93,8 @@ class HeadLinks:
         self.endpoints = list(endpoints)
         self.failures: dict[str, str] = {}
         """Why each endpoint that was tried in vain did not answer, or does not lead, since a leader has answered."""
+        self.errors: dict[str, Exception] = {}
+        """The error that closed the last link to each endpoint, if there was one."""
         self.several = False
         """There are several heads, as one of them has said."""
         self.own_endpoint = ""
@@ -152,6 +154,7 @@ class HeadLinks:
             self._not_behind()
         if self.failures and self.leads:
             self.failures.clear()
+            self.errors.clear()
 
     def rename(self, client_id: bytes) -> None:
         """The client has another id now, under which it begins anew."""
@@ -215,6 +218,9 @@ class HeadLinks:
 
     def on_closed(self, link: Link, reason: str) -> None:
         """For the reactor."""
+        self.errors.pop(link.peer, None)
+        if link.error is not None:
+            self.errors[link.peer] = link.error
         if link is self.link:
             self._lost(link.peer, reason)
         elif link is self._scout:

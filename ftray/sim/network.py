@@ -53,7 +53,7 @@ class SimLink:
 
     __slots__ = (
         "arrives_ms", "closed", "error", "handler", "held", "incoming", "number", "on_drained", "on_open", "other",
-        "out", "peer", "process", "reached", "reactor", "remote", "role", "tag",
+        "out", "peer", "process", "reached", "reactor", "refused", "remote", "role", "tag",
     )  # fmt: skip
 
     def __init__(self, process: Process, remote: str, role: int, number: int) -> None:
@@ -72,6 +72,8 @@ class SimLink:
         self.incoming = False
         self.reached = False
         """As `ftray.wire.reactor.Link.reached`."""
+        self.refused = False
+        """As `ftray.wire.reactor.Link.refused`."""
         self.error: Exception | None = None
         self.closed = False
         self.out = _Out()
@@ -99,6 +101,11 @@ class SimLink:
             self.closed = True
             self.reactor.links.pop(self.number, None)
             self.reactor.outbox.append((self, None, b""))
+
+    def refuse(self) -> None:
+        """No process listens at the other end."""
+        self.refused = True
+        self.drop("cannot connect: Connection refused")
 
     def drop(self, reason: str) -> None:
         """It is gone; the handler is told."""
@@ -153,8 +160,7 @@ class Network:
             return
         link.reached = (target.name, process.name) not in self.cuts
         if target.reactor is None or target.reactor.accept is None:
-            refused = "cannot connect: Connection refused"
-            self._cross(target.name, process.name, None, lambda: self._run(link, lambda: link.drop(refused)), process)
+            self._cross(target.name, process.name, None, lambda: self._run(link, link.refuse), process)
             return
         reactor = target.reactor
         target.handle(lambda: self._accept(process, target, reactor, link))
