@@ -16,7 +16,9 @@ from importlib import metadata
 from pathlib import Path
 
 from ftray import __version__
+from ftray.perf.isolation import private_home
 from ftray.perf.runner import SOURCE, BenchmarkError
+from ftray.raylet import scratch
 from ftray.raylet.machine import usable_cpus
 
 RAY_VERSION = "2.60.0"
@@ -77,9 +79,11 @@ def _installed(folder: Path, say: Callable[[str], None]) -> str:
 def version_of(python: str, system: str) -> str:
     """The version of a system that an interpreter has. Raises BenchmarkError if it has none."""
     try:
-        done = subprocess.run(
-            [python, "-c", f"import {system}; print({system}.__version__)"], capture_output=True, text=True, check=False
-        )
+        with scratch.folder() as home:
+            done = subprocess.run(
+                [python, "-c", f"import {system}; print({system}.__version__)"],
+                capture_output=True, text=True, check=False, env={**os.environ, **private_home(home)},
+            )  # fmt: skip
     except OSError as error:
         raise BenchmarkError(f"cannot run {python}: {error.strerror}") from None
     if done.returncode != 0:

@@ -20,6 +20,7 @@ from ftray.perf.child import PREFIX
 from ftray.perf.definitions import Benchmark
 from ftray.perf.figures import Figures, figures
 from ftray.perf.growth import Cost, Growth
+from ftray.perf.isolation import private_home
 from ftray.perf.pools import PEERS
 from ftray.perf.results import OURS, Profile, Used
 from ftray.raylet import scratch
@@ -35,8 +36,6 @@ TOP = 10
 
 ADDRESSES = ("FTRAY_ADDRESS", "RAY_ADDRESS")
 """With these, `init` would join a cluster instead of starting a node."""
-QUIET = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0", "RAY_DEDUP_LOGS": "0"}
-"""For other systems: nothing is reported to their makers, and no warnings about settings."""
 
 
 class BenchmarkError(FtrayError):
@@ -82,7 +81,7 @@ def child(
     with scratch.folder() as folder:
         environ = {
             **{key: value for key, value in os.environ.items() if key not in ADDRESSES},
-            **(QUIET if system != OURS else {}),
+            **(private_home(folder) if system != OURS else {}),
             **(more or {}),
             "PYTHONPATH": os.pathsep.join(paths),
             measures.TEMP_VARIABLE: folder,
