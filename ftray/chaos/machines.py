@@ -17,6 +17,7 @@ Rejected: `tc netem` and `nft` for cuts (many systems lack one or the other).
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import shutil
 import subprocess
@@ -25,6 +26,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from ftray.chaos import firewall
 from ftray.exceptions import FtrayError
 
 CLONE_NEWNET = 0x40000000
@@ -52,6 +54,19 @@ def why_not() -> str:
             return f"the command {tool!r} is missing"
     tried = subprocess.run(["unshare", "--net", "ip", "link", "set", "lo", "up"], capture_output=True, check=False)
     return f"the system makes no namespaces: {tried.stderr.decode().strip()}" if tried.returncode else ""
+
+
+@functools.cache
+def why_no_firewall() -> str:
+    """Why machines cannot have the rules of `firewall.py` here, or ''."""
+    if reason := why_not():
+        return reason
+    if shutil.which("nft") is None:
+        return "the command 'nft' is missing (Debian's nftables)"
+    rules = firewall.ruleset((f"{SUBNET}.1", action) for action in (firewall.HOST_UNREACHABLE, firewall.loss(0.5)))
+    command = ["unshare", "--net", "nft", "-f", "-"]
+    tried = subprocess.run(command, input=rules, capture_output=True, text=True, check=False)
+    return f"the kernel refuses the firewall rules: {tried.stderr.strip()}" if tried.returncode else ""
 
 
 class Machines:
@@ -125,11 +140,11 @@ class Machines:
 
     @contextmanager
     def _in(self, space: int) -> Iterator[None]:
-        _call("setns", space, CLONE_NEWNET)
+        enter_network(space)
         try:
             yield
         finally:
-            _call("setns", self._switch, CLONE_NEWNET)
+            enter_network(self._switch)
 
     def cut(self, is_cut: Callable[[str, str], bool]) -> None:
         """From now on, what a machine sends does not reach another one if `is_cut(sender, receiver)`."""
@@ -156,10 +171,15 @@ class Machines:
             if self._closed:
                 return
             self._closed = True
-        _call("setns", self._home, CLONE_NEWNET)
+        enter_network(self._home)
         for space in (self._home, getattr(self, "_switch", -1), *self._spaces.values()):
             if space >= 0:
                 os.close(space)
+
+
+def enter_network(namespace_fd: int) -> None:
+    """Moves the calling thread into a network namespace."""
+    _call("setns", namespace_fd, CLONE_NEWNET)
 
 
 def _call(name: str, *arguments: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from machines import ROOT, Machine, network, why_not
+from machines import ROOT, Machine, Program, network, why_not
 from raylet_node import wait_gone
 
 WHY_NOT = why_not()
@@ -58,55 +58,13 @@ def start(machines: list[Machine], **environ: str) -> list[dict[str, Any]]:
     return answers
 
 
-class Program:
-    """A program that runs on a machine, and says how far it is."""
-
-    def __init__(self, machine: Machine, code: str) -> None:
-        self.process = machine.start(
-            sys.executable, "-c", BEGIN + code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-        )
-
-    def read(self, said: str) -> str:
-        """Waits for a line that begins so. Returns the rest of it."""
-        assert self.process.stdout is not None
-        lines = []
-        while line := self.process.stdout.readline().decode():
-            lines.append(line)
-            if line.startswith(said):
-                return line.removeprefix(said).strip()
-        raise AssertionError(f"it ended without {said!r}: {''.join(lines)[-3000:]}")
-
-    def go_on(self) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(b"\n")
-        self.process.stdin.flush()
-
-    def end(self) -> None:
-        assert self.process.wait(30) == 0
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
-        for pipe in (self.process.stdin, self.process.stdout):
-            assert pipe is not None
-            pipe.close()
-
-
 Begin = Callable[[str], Program]
 
 
 @pytest.fixture
-def begin(machines: list[Machine]) -> Iterator[Begin]:
+def begin(machines: list[Machine]) -> Begin:
     """Starts a program on the first machine."""
-    begun = []
-
-    def begin(code: str) -> Program:
-        begun.append(Program(machines[0], code))
-        return begun[-1]
-
-    yield begin
-    for program in begun:
-        program.close()
+    return lambda code: machines[0].program(BEGIN + code)
 
 
 def test_a_program_uses_all_machines(machines: list[Machine]) -> None:
