@@ -21,6 +21,7 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 from ftray.chaos.wires import LOOK_S, Layer, Wire
+from ftray.wire.connector import Connector
 from ftray.wire.reactor import Link, Reactor, parse_endpoint
 
 if TYPE_CHECKING:
@@ -59,32 +60,30 @@ def _patch(owner: object, **names: Any) -> None:
 
 def _patch_reactor(layer: Layer) -> None:
     """Each TCP connection of a reactor becomes a `Wire`."""
-    make, connect, listen = Link.__init__, Reactor._connect, Reactor.listen
+    make, attempt, start, listen = Link.__init__, Connector._attempt, Reactor._start_handshake, Reactor.listen
     rearm, detach, hung_up = Reactor.rearm, Reactor.detach, vars(Link)["hung_up"].fget
+
+    def wired(link: Link, sock: Any) -> Any:
+        if sock is None or sock.family == socket.AF_UNIX:
+            return sock
+        try:
+            return Wire(layer, link, sock, sock.getpeername()[:2])
+        except OSError:
+            return sock  # it has been closed meanwhile
 
     def make_link(link: Link, reactor: Reactor, sock: Any, handler: Any, role: int) -> None:
         make(link, reactor, sock, handler, role)
-        if sock is not None and sock.family != socket.AF_UNIX:
-            try:
-                there = sock.getpeername()[:2]
-            except OSError:
-                return  # it has been closed meanwhile
-            link.sock = Wire(layer, link, sock, there)
+        link.sock = wired(link, sock)
 
-    def connect_link(reactor: Reactor, link: Link, endpoint: str) -> None:
-        family, address = parse_endpoint(endpoint)
-        if family == socket.AF_UNIX:
-            connect(reactor, link, endpoint)
-            return
-        there = layer.board.member_at(address)
-        conditions = layer.board.conditions()
-        ways = (conditions.way(layer.member, there), conditions.way(there, layer.member))
-        stillborn = any(way.cut for way in ways)
-        connect(reactor, link, "tcp:{}:{}".format(*layer.nowhere()) if stillborn else endpoint)
-        layer.board.enter(link.sock.getsockname()[:2], layer.member)
-        link.sock = Wire(layer, link, link.sock, address, stillborn)
-        if stillborn:
-            link.sock.turn_deaf()
+    def attempt_unless_cut(connector: Connector, address: str) -> None:
+        there, conditions = layer.board.member_at((address, connector.port)), layer.board.conditions()
+        if not conditions.way(layer.member, there).cut and not conditions.way(there, layer.member).cut:
+            attempt(connector, address)
+
+    def start_wired(reactor: Reactor, link: Link, sock: socket.socket) -> None:
+        if sock.family != socket.AF_UNIX:
+            layer.board.enter(sock.getsockname()[:2], layer.member)
+        start(reactor, link, wired(link, sock))
 
     def listen_at(reactor: Reactor, endpoint: str, *rest: Any) -> str:
         found = listen(reactor, endpoint, *rest)
@@ -105,7 +104,8 @@ def _patch_reactor(layer: Layer) -> None:
         return not (isinstance(link.sock, Wire) and link.sock.deaf) and bool(hung_up(link))
 
     _patch(Link, __init__=make_link, hung_up=property(has_hung_up))
-    _patch(Reactor, _connect=connect_link, listen=listen_at, rearm=rearm_link, detach=detach_link)
+    _patch(Connector, _attempt=attempt_unless_cut)
+    _patch(Reactor, _start_handshake=start_wired, listen=listen_at, rearm=rearm_link, detach=detach_link)
 
 
 def _patch_ways(layer: Layer) -> None:

@@ -26,7 +26,7 @@ from typing import Any
 from ftray.chaos.board import Reader
 from ftray.chaos.conditions import ANYBODY, CLEAR, Conditions, Way
 from ftray.chaos.trace import clock_ms
-from ftray.wire import reactor as wire_reactor
+from ftray.wire import tcp
 from ftray.wire.reactor import Link
 
 LOOK_S = 0.02
@@ -48,7 +48,6 @@ class Layer:
         self._pid = 0
         self._thread: threading.Thread | None = None
         self._closed = False
-        self._hole: socket.socket | None = None
 
     def add(self, wire: Wire) -> None:
         """Watches a connection."""
@@ -64,8 +63,6 @@ class Layer:
         self._closed = True
         if self._thread is not None:
             self._thread.join()
-        if self._hole is not None:
-            self._hole.close()
 
     def _run(self) -> None:
         while not self._closed:
@@ -78,15 +75,6 @@ class Layer:
             del wires
             time.sleep(BUSY_S if busy else LOOK_S)
 
-    def nowhere(self) -> tuple[str, int]:
-        """An address of this process that answers nobody."""
-        if self._hole is None:
-            self._hole = socket.socket()
-            self._hole.bind(("127.0.0.1", 0))
-            self._hole.listen(64)
-        host, port = self._hole.getsockname()
-        return host, port
-
     def holds(self, what: Any) -> bool:
         """Whether that is wrong with this process's member now."""
         return self.board.conditions().holds(what, self.member)
@@ -95,9 +83,7 @@ class Layer:
 class Wire:
     """A TCP socket of a link. Like that one it is used under the reactor's lock, and by the layer's thread."""
 
-    def __init__(
-        self, layer: Layer, link: Link, sock: socket.socket, there: tuple[str, int], stillborn: bool = False
-    ) -> None:
+    def __init__(self, layer: Layer, link: Link, sock: socket.socket, there: tuple[str, int]) -> None:
         self._layer = layer
         self._link = link
         self._sock = sock
@@ -110,8 +96,6 @@ class Wire:
         self._cut_since: float | None = None
         self._broken = False
         self._closed = False
-        self._stillborn = stillborn
-        """It leads nowhere, since it was begun while there was no way."""
         self.deaf = False
         """The reactor does not hear of it."""
         layer.add(self)
@@ -128,11 +112,14 @@ class Wire:
     def setsockopt(self, *arguments: Any) -> None:
         self._sock.setsockopt(*arguments)
 
+    def getsockopt(self, *arguments: Any) -> Any:
+        return self._sock.getsockopt(*arguments)
+
     def send(self, data: bytes | bytearray) -> int:
         with self._lock:
             self._check()
             way = self._way(self._layer.board.conditions(), leaving=True)
-            if way is CLEAR and not self._kept and not self._stillborn:
+            if way is CLEAR and not self._kept:
                 return self._sock.send(data)
             late_ms = way.late_ms + (AGAIN_MS if way.lost and self._layer.rng.random() < way.lost else 0.0)
             self._kept.append((clock_ms() + late_ms, bytes(data)))
@@ -141,14 +128,14 @@ class Wire:
     def recv(self, count: int) -> bytes:
         with self._lock:
             self._check()
-            if self._stillborn or self._way(self._layer.board.conditions(), leaving=False).cut:
+            if self._way(self._layer.board.conditions(), leaving=False).cut:
                 self.turn_deaf()
                 raise BlockingIOError
             return self._sock.recv(count)
 
     def close(self) -> None:
         with self._lock:
-            if self._kept and self._cut_since is None and not self._broken and not self._stillborn:
+            if self._kept and self._cut_since is None and not self._broken:
                 try:
                     self._sock.send(b"".join(data for _, data in self._kept))
                 except OSError:
@@ -184,16 +171,11 @@ class Wire:
                 now = clock_ms()
                 self._cut_since = self._cut_since or now
                 # A kernel hears of neither end what the other one acknowledges, so both give up.
-                if self._link.role in wire_reactor._MAY_BREAK and (
-                    now - self._cut_since > wire_reactor.UNACKNOWLEDGED_MS
-                ):
+                if self._link.role in tcp.REDIALLED_ROLES and now - self._cut_since > tcp.UNACKNOWLEDGED_MS:
                     self._break()
                     return False
             else:
                 self._cut_since = None
-                if self._stillborn:
-                    self._break()
-                    return False
             if self.deaf and not arriving.cut:
                 self.hear_again()
             if leaving.cut:

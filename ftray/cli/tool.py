@@ -15,10 +15,12 @@ from typing import Any
 
 from ftray.config import Config
 from ftray.exceptions import FtrayError, ProtocolError
+from ftray.wire import tcp
+from ftray.wire.connector import connect_blocking
+from ftray.wire.endpoints import parse_endpoint
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_TOOL, ClientHandshake
 from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
-from ftray.wire.reactor import parse_endpoint
 
 
 class ToolError(FtrayError):
@@ -46,10 +48,14 @@ class ToolClient:
         self._decoder = FrameDecoder(Config().frame_bytes_max)
         self._request = 0
         family, address = parse_endpoint(endpoint)
-        self._socket = socket.socket(family, socket.SOCK_STREAM)
+        local = family == socket.AF_UNIX
+        self._socket = socket.socket(family) if local else connect_blocking(address[0], address[1], timeout_s)
         try:
             self._socket.settimeout(timeout_s)
-            self._socket.connect(address)
+            if local:
+                self._socket.connect(address)
+            else:
+                tcp.configure(self._socket, ROLE_TOOL)
             handshake = ClientHandshake(token, role, cluster, os.urandom(NONCE_BYTES))
             self._socket.sendall(handshake.hello)
             while not handshake.done:

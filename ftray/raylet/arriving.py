@@ -16,7 +16,7 @@ import os
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from ftray.raylet.pieces import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, send_piece
+from ftray.raylet.pieces import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, disk_errors, send_piece
 from ftray.raylet.streams import Stream
 from ftray.store.arena import Arena
 from ftray.store.spreading import Arrival
@@ -71,7 +71,8 @@ class Arriving:
 
         plan, fetch = self.plan, self.fetch
         if fetch.path and self._file is None:
-            self._file = _NewFile(fetch.path)
+            with disk_errors():
+                self._file = _NewFile(fetch.path)
         memory = None if fetch.path else self._arena.write_view(fetch.offset, fetch.size)
         while not plan.whole:
             length, checksum = PIECE.unpack(await stream.take(PIECE.size))
@@ -83,7 +84,8 @@ class Arriving:
             if xxh3_64_intdigest(piece) != checksum:
                 raise OSError("a piece was damaged on its way")
             if self._file is not None:
-                self._file.write(piece, plan.have)
+                with disk_errors():
+                    self._file.write(piece, plan.have)
             else:
                 self._checksums[plan.have] = length, checksum
             self.grew(length)

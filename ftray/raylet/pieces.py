@@ -22,8 +22,9 @@ work); the checksum of the whole (known at the end alone, when others have it al
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
@@ -42,6 +43,21 @@ PIECE_BYTES_MAX = 1 << 20
 """Longer ones are not taken."""
 HASHED_BYTES = 4 << 20
 """So much is looked at without a look at anything else."""
+
+
+class DiskError(OSError):
+    """An object's file on this node cannot be read or written; the network is not at fault."""
+
+
+@contextlib.contextmanager
+def disk_errors() -> Iterator[None]:
+    """Raises each OSError as a DiskError."""
+    try:
+        yield
+    except OSError as error:
+        failure = DiskError(str(error))
+        failure.errno = error.errno
+        raise failure from error
 
 
 class Question(NamedTuple):
@@ -104,7 +120,8 @@ class SpilledObject:
     def __init__(self, path: str, size: int) -> None:
         from xxhash import xxh3_64
 
-        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        with disk_errors():
+            self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         self._size = size
         self._at = 0
         self._hash = xxh3_64()
@@ -135,12 +152,13 @@ class SpilledObject:
 
         while self._at < end:
             count = min(PIECE_BYTES_MAX, end - self._at)
-            try:
-                piece = await trio.to_thread.run_sync(os.pread, self._fd, count, self._at)
-            except RuntimeError:  # there is no thread for it: then the others wait for the disk, too
-                piece = os.pread(self._fd, count, self._at)
+            with disk_errors():
+                try:
+                    piece = await trio.to_thread.run_sync(os.pread, self._fd, count, self._at)
+                except RuntimeError:  # there is no thread for it: then the others wait for the disk, too
+                    piece = os.pread(self._fd, count, self._at)
             if len(piece) < count:
-                raise OSError("the file has ended")
+                raise DiskError("the file has ended")
             self.checksum = crc32(piece, self.checksum)
             self._at += count
             await use(piece)

@@ -5,9 +5,15 @@ Role: shell. `raylet/transfers.py` says what is sent over it.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
+
+from ftray.wire import tcp
+from ftray.wire.connector import Connector
+from ftray.wire.endpoints import parse_endpoint
+from ftray.wire.handshake import ROLE_TRANSFER
 
 SILENCE_S = 10.0
 """A peer that sends or takes nothing for so long is given up; who wants the object looks for it elsewhere."""
@@ -27,17 +33,12 @@ class Stream:
 
     async def fill(self, view: memoryview) -> None:
         """Receives as many bytes as there is room for."""
-        import trio
-
         at = 0
         while at < view.nbytes:
             try:
                 count = self.sock.recv_into(view[at:])
             except BlockingIOError:
-                with trio.move_on_after(SILENCE_S) as patience:
-                    await trio.lowlevel.wait_readable(self.sock)
-                if patience.cancelled_caught:
-                    raise OSError(f"nothing arrived for {SILENCE_S:g} s") from None
+                await self._wait(writable=False)
                 continue
             if not count:
                 raise OSError("the connection was closed")
@@ -54,7 +55,7 @@ class Stream:
             try:
                 view = view[self.sock.send(view) :]
             except BlockingIOError:
-                await self._writable()
+                await self._wait(writable=True)
 
     async def copy(self, fd: int, offset: int, count: int) -> None:
         """Sends a part of a file, or of shared memory."""
@@ -62,7 +63,7 @@ class Stream:
             try:
                 sent = os.sendfile(self.sock.fileno(), fd, offset, count)
             except BlockingIOError:
-                await self._writable()
+                await self._wait(writable=True)
                 continue
             except OSError as error:
                 if error.errno not in _NO_SENDFILE:
@@ -75,23 +76,48 @@ class Stream:
             offset += sent
             count -= sent
 
-    async def _writable(self) -> None:
+    async def _wait(self, writable: bool) -> None:
+        """Acknowledgements count as progress: on a slow network the send buffer takes over `SILENCE_S` to drain."""
         import trio
 
-        with trio.move_on_after(SILENCE_S) as patience:
-            await trio.lowlevel.wait_writable(self.sock)
-        if patience.cancelled_caught:
-            raise OSError(f"nothing was taken for {SILENCE_S:g} s")
+        ready = trio.lowlevel.wait_writable if writable else trio.lowlevel.wait_readable
+        acked, deadline = -1, trio.current_time() + SILENCE_S
+        while trio.current_time() < deadline:
+            with trio.move_on_after(SILENCE_S / 10):
+                await ready(self.sock)
+                return
+            before, acked = acked, tcp.tcp_info(self.sock).bytes_acked
+            if 0 <= before < acked:
+                deadline = trio.current_time() + SILENCE_S
+        raise OSError(f"nothing {'was taken' if writable else 'arrived'} for {SILENCE_S:g} s")
+
+
+async def connect(endpoint: str) -> socket.socket:
+    """Opens a non-blocking connection. Raises OSError."""
+    import trio
+
+    family, address = parse_endpoint(endpoint)
+    if family == socket.AF_UNIX:
+        local = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        if code := local.connect_ex(address):
+            local.close()
+            raise OSError(code, os.strerror(code))
+        return local
+    with contextlib.closing(Connector(address[0], address[1], SILENCE_S)) as connector:
+        while (sock := connector.advance()) is None:
+            with trio.move_on_after(connector.wait_s):
+                await trio.lowlevel.wait_readable(connector)
+        return sock
 
 
 def is_here(sock: socket.socket) -> bool:
-    """Whether the other end seems to be on this machine."""
+    """Whether the other end may be on this machine. Only a hint: a local proxy looks the same."""
     return sock.family != socket.AF_UNIX and sock.getpeername()[0] == sock.getsockname()[0]
 
 
 def tune(sock: socket.socket) -> None:
     """Buffers and delays as large objects want them."""
     if sock.family != socket.AF_UNIX:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        tcp.configure(sock, ROLE_TRANSFER)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BYTES)

@@ -21,6 +21,7 @@ CRC-32 (1 GB/s with the usual zlib, where a socket does three).
 
 from __future__ import annotations
 
+import errno
 import itertools
 import logging
 import os
@@ -36,11 +37,10 @@ from ftray.raylet import pieces
 from ftray.raylet.arriving import Arriving
 from ftray.raylet.news import News
 from ftray.raylet.pieces import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
-from ftray.raylet.streams import SILENCE_S, Stream, is_here, tune
+from ftray.raylet.streams import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.neighbour import PLACE, Neighbour, Place, place_in
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
-from ftray.wire.reactor import parse_endpoint
 from ftray.wire.threads import start_thread
 
 if TYPE_CHECKING:
@@ -82,6 +82,8 @@ class Fetched(NamedTuple):
     kept: bool = False
     """It has not ended: the source of all is lost, and what has come is kept. `fetch` tells another one, `cancel` gives
     it up."""
+    unreachable: bool = False
+    """The network is at fault, so the source may still have a good copy."""
 
 
 class Asked(NamedTuple):
@@ -359,7 +361,9 @@ class Transfers:
                 return Fetched(fetch.number, error=str(error), cancelled=error.anew)
             except (OSError, FtrayError) as error:
                 if not plan.lost(for_good=isinstance(error, _NothingThereError)):
-                    return Fetched(fetch.number, error=str(error), kept=plan.have > had and not fetch.path)
+                    kept = plan.have > had and not fetch.path
+                    unreachable = not isinstance(error, _NothingThereError | pieces.DiskError)
+                    return Fetched(fetch.number, error=str(error), kept=kept, unreachable=unreachable)
                 log.info("object %s: %s; it goes on elsewhere", fetch.object_id.hex(), error)
 
     async def _ask(self, address: str | None, arriving: Arriving) -> bool:
@@ -394,7 +398,7 @@ class Transfers:
                 whole = True
                 raise _NothingThereError("it has no copy")
             if size != fetch.size:
-                raise OSError(f"it has {size:,} bytes instead of {fetch.size:,}")
+                raise _NothingThereError(f"it has {size:,} bytes instead of {fetch.size:,}")
             if what == OTHER:
                 raise _UselessError("another value has taken its place", anew=True)
             if what == ELSEWHERE:
@@ -454,24 +458,10 @@ class Transfers:
 
     async def _connect(self, address: str) -> Stream:
         """A new connection, authenticated. Raises OSError, FtrayError."""
-        import trio
-
-        family, where = parse_endpoint(address)
-        sock = socket.socket(family, socket.SOCK_STREAM)
+        sock = await connect(address)
         stream = Stream(sock)
         try:
-            sock.setblocking(False)
             tune(sock)
-            try:
-                sock.connect(where)
-            except BlockingIOError:
-                with trio.move_on_after(SILENCE_S) as patience:
-                    await trio.lowlevel.wait_writable(sock)
-                if patience.cancelled_caught:
-                    raise OSError("its machine does not answer") from None
-            failed = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if failed:
-                raise OSError(failed, os.strerror(failed))
             handshake = ClientHandshake(self._token, ROLE_TRANSFER, self.cluster_id, os.urandom(NONCE_BYTES))
             await stream.give(handshake.hello)
             while not handshake.done:
@@ -531,11 +521,15 @@ class Transfers:
             elif isinstance(source, Arriving):
                 await self._feed(stream, source, question)
             elif question.start > source.size:
-                raise OSError(f"it wants what comes after {question.start:,} of {source.size:,} bytes")
+                await stream.give(ANSWER.pack(OTHER, source.size, 0))
             elif source.path:
                 whole = await self._send_file(stream, source, question)
             else:
                 await self._send_memory(stream, source, question, near)
+        except pieces.DiskError as error:
+            # The other node only sees a closed connection, and would retry for ever unless this copy is dropped.
+            whole = error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+            raise
         finally:
             self._answers.pop(number, None)
             if isinstance(source, Source | Arriving):

@@ -24,21 +24,23 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
 
 from ftray.config import Config
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
+from ftray.wire import tcp
+from ftray.wire.connector import Connector
+from ftray.wire.endpoints import parse_endpoint as parse_endpoint
 from ftray.wire.frames import PREFIX, FrameDecoder
 from ftray.wire.handshake import (
     ACCEPTED,
     NONCE_BYTES,
     ROLE_CLIENT,
-    ROLE_GCS,
     ROLE_HEAD,
     ROLE_PEER,
-    ROLE_RAYLET,
     ROLE_TASK,
     ClientHandshake,
     NoProcessError,
@@ -53,10 +55,6 @@ log = logging.getLogger("ftray.wire")
 EPOLLIN, EPOLLOUT = select.EPOLLIN, select.EPOLLOUT
 ACCEPT_PAUSE_MS = 100
 """How long nobody is accepted after the process ran out of descriptors."""
-UNACKNOWLEDGED_MS = 1_500
-_MAY_BREAK = frozenset((ROLE_GCS, ROLE_RAYLET, ROLE_HEAD))
-"""Roles of TCP links that the kernel ends when nothing is acknowledged for so long. It also does so when the peer has
-been stopped, with more under way than the sockets hold: who has such a link begins anew, and takes it for no death."""
 _WAITED_FOR = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
 """Roles of links that are not cut, however much waits to be written."""
 RECEIVE_BYTES = 65536
@@ -90,15 +88,15 @@ class Link:
     """One connection. `send` queues; the reactor flushes. `peer` and `tag` are the handler's to use."""
 
     __slots__ = (
-        "accept_handler", "closed", "decoder", "dirty", "error", "fd", "handler", "handshake", "hello", "incoming",
-        "on_drained", "on_failed", "on_open", "out", "peer", "process", "reached", "reactor", "role", "sock", "tag",
-        "watchdog", "writing",
+        "accept_handler", "closed", "decoder", "dirty", "error", "fd", "handler", "handshake", "incoming",
+        "on_drained", "on_failed", "on_open", "out", "peer", "process", "reached", "reactor", "refused", "role",
+        "sock", "tag", "watchdog", "writing",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket | None, handler: Handler | None, role: int) -> None:
         self.reactor = reactor
         self.sock: Any = sock
-        """None: there is no connection, see `Reactor.dial`."""
+        """None while there is no connection."""
         self.fd = -1 if sock is None else sock.fileno()
         self.handler = handler
         self.role = role
@@ -109,6 +107,9 @@ class Link:
         """The process for which the connection is, if it goes to a node that is to hand it over (`handover.py`)."""
         self.reached = False
         """The kernel at the other end has taken the connection, which it does for a stopped process too."""
+        self.refused = False
+        """The last attempt to connect proved that nothing listens there: a TCP reset, a dead unix socket, or a node
+        that has no such process. ICMP errors and timeouts prove nothing."""
         self.error: Exception | None = None
         """Why the handshake or a message was refused, for `on_closed`."""
         self.handshake: ClientHandshake | ServerHandshake | None = None
@@ -118,8 +119,6 @@ class Link:
         self.on_drained: Callable[[Link], None] | None = None
         """Told when output that the socket did not take at once has gone out."""
         self.accept_handler: Callable[[Link], Handler | None] | None = None
-        self.hello = b""
-        """What goes out as soon as a TCP connection is there."""
         self.watchdog: Timer | None = None
         """Ends a handshake that takes too long."""
         self.decoder = FrameDecoder(reactor.config.frame_bytes_max)
@@ -178,7 +177,7 @@ class Link:
     def hung_up(self) -> bool:
         """Whether the peer has closed its end. There may be more to read."""
         if self.closed or self.sock is None:
-            return True
+            return self not in self.reactor.connecting
         poller = select.poll()
         poller.register(self.fd, select.POLLRDHUP)
         return bool(poller.poll(0))
@@ -203,27 +202,6 @@ class Link:
             handler.on_message(self, message, payload)
 
 
-def parse_endpoint(endpoint: str) -> tuple[int, Any]:
-    """`unix:/path` or `tcp:host:port` -> (address family, address). Raises ValueError."""
-    kind, _, rest = endpoint.partition(":")
-    if kind == "unix" and rest:
-        return socket.AF_UNIX, rest
-    if kind == "tcp":
-        host, _, port = rest.rpartition(":")
-        if host and port.isdigit() and int(port) < 65536:
-            return (socket.AF_INET6 if ":" in host else socket.AF_INET), (host.strip("[]"), int(port))
-    raise ValueError(f"not an endpoint: {endpoint!r} (unix:/path or tcp:host:port)")
-
-
-def _notice_gone_machine(sock: socket.socket, role: int) -> None:
-    """Has the kernel end a TCP connection whose other end acknowledges nothing: the machine is gone, or cut off."""
-    if role in _MAY_BREAK:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
-
-
 class Reactor:
     """See the module. `accept_handler(link)` names the handler of an authenticated incoming link, by its role."""
 
@@ -235,6 +213,9 @@ class Reactor:
         self.lock = lock if lock is not None else threading.RLock()
         self.reader = threading.Lock()
         self.links: dict[int, Link] = {}
+        self.connecting: dict[Link, tuple[Connector, Timer]] = {}
+        """Links that wait for their TCP connection."""
+        self._stalls = tcp.StallMonitor(self.call_later)
         self.strangers = Strangers()
         self.dirty: list[Link] = []
         self.handler_errors: list[str] = []
@@ -291,15 +272,6 @@ class Reactor:
                 link.writing = False
                 if link.handshake is None:
                     link.flush()
-                elif link.hello:
-                    try:
-                        link.sock.send(link.hello)
-                        link.hello = b""
-                        link.reached = True
-                    except BlockingIOError:  # an event of the descriptor's former owner: not connected yet
-                        link.writing = True
-                    except OSError as error:
-                        self._lose(link, f"cannot connect: {error.strerror or error}", error)
                 if link.closed or link.fd != fd:
                     continue
                 if not link.writing:
@@ -355,12 +327,12 @@ class Reactor:
     ) -> Link:
         """Starts to connect. What is sent before the handshake is done waits for it.
 
-        Raises OSError when the endpoint refuses at once (nobody listens there), ValueError when it is none.
+        Host names are resolved in the background. Raises OSError when a unix socket refuses or descriptors have run
+        out, ValueError for a malformed endpoint. Other failures are reported to `on_closed`.
         """
         link = Link(self, None, handler, role)
         link.on_open = on_open
         self._connect(link, endpoint)
-        self._watch_handshake(link)
         return link
 
     def dial(
@@ -371,8 +343,8 @@ class Reactor:
         if that is lost before the peer has answered. `process`: the peer is this one, of the node that listens there.
 
         `on_failed(link, reason, refused)` is told of each that does not come about, in a later turn. It is to call
-        `dial_again`, now or later, or `drop`; `refused` says that nobody listens there. Raises ValueError for what is
-        no endpoint.
+        `dial_again`, now or later, or `drop`; `refused` is `Link.refused`. An unreachable host is retried for
+        `handshake_timeout_ms` before that counts as a failure. Raises ValueError for a malformed endpoint.
         """
         parse_endpoint(endpoint)
         link = Link(self, None, handler, role)
@@ -382,49 +354,78 @@ class Reactor:
 
     def dial_again(self, link: Link, endpoint: str, process: bytes = b"") -> None:
         """Tries to connect a link that has no connection."""
-        if link.closed or link.sock is not None:
+        if link.closed or link.sock is not None or link in self.connecting:
             return
         link.process = process
         try:
             self._connect(link, endpoint)
         except OSError as error:
-            link.handshake = ClientHandshake(self.token, link.role, self.cluster_id, bytes(NONCE_BYTES))
-            self._lose(link, f"cannot connect: {error.strerror or error}", error)
+            self._on_connect_failed(link, error)
 
     def _connect(self, link: Link, endpoint: str) -> None:
-        """Gives a link a socket. Raises OSError, ValueError."""
+        """Starts to connect a link. Raises OSError, ValueError."""
         family, address = parse_endpoint(endpoint)
+        link.refused = False
+        link.handshake = ClientHandshake(self.token, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
+        if family != socket.AF_UNIX:
+            host, port = address
+            connector = Connector(host, port, self.config.handshake_timeout_ms / 1000, link.on_failed is not None)
+            advance = partial(self._advance, link)
+            self.watch(connector.fileno(), advance)
+            self.connecting[link] = connector, self.call_later(0, advance)
+            return
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
-            if family == socket.AF_UNIX:
-                sock.connect(address)  # immediate, or refused (also when the queue of the listener is full)
-            else:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                _notice_gone_machine(sock, link.role)
-                try:
-                    sock.connect(address)
-                except BlockingIOError:
-                    pass
-            self._epoll.register(sock.fileno(), EPOLLIN)
+            sock.connect(address)  # immediate, or refused (also when the queue of the listener is full)
+            self._start_handshake(link, sock)
         except OSError:
             sock.close()
             raise
-        link.sock, link.fd = sock, sock.fileno()
-        handshake = ClientHandshake(self.token, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
-        link.handshake = handshake
+
+    def _advance(self, link: Link) -> None:
+        connector, timer = self.connecting[link]
+        timer.cancel()
+        try:
+            sock = connector.advance()
+            if sock is None:
+                timer = self.call_later(connector.wait_s * 1000, partial(self._advance, link))
+                self.connecting[link] = connector, timer
+                return
+            self._stop_connecting(link)
+            self._configure(sock, link.role)
+            self._start_handshake(link, sock)
+        except OSError as error:
+            self._on_connect_failed(link, error)
+
+    def _stop_connecting(self, link: Link) -> None:
+        if link in self.connecting:
+            connector, timer = self.connecting.pop(link)
+            timer.cancel()
+            self.unwatch(connector.fileno())
+            connector.close()
+
+    def _on_connect_failed(self, link: Link, error: OSError) -> None:
+        link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
+        self._lose(link, f"cannot connect: {error.strerror or error}")
+
+    def _configure(self, sock: socket.socket, role: int) -> None:
+        if sock.family != socket.AF_UNIX:
+            tcp.configure(sock, role)
+            if role in tcp.DURABLE_ROLES:
+                self._stalls.add(sock)
+
+    def _start_handshake(self, link: Link, sock: socket.socket) -> None:
+        assert isinstance(link.handshake, ClientHandshake)
+        self._epoll.register(sock.fileno(), EPOLLIN)
+        link.sock, link.fd, link.reached = sock, sock.fileno(), True
         self.links[link.fd] = link
-        link.hello = handshake.hello
-        if family == socket.AF_UNIX:
-            try:
-                sock.send(link.hello)
-            except OSError:
-                pass  # closed already: the next poll sees it and tells the handler
-            link.hello = b""
-            link.reached = True
-        else:
-            link.writing = True  # writable means connected: then the hello goes out
-            self.rearm(link)
+        if link.on_failed is None:
+            self._watch_handshake(link)
+        try:
+            sock.send(link.handshake.hello)
+        except OSError:
+            pass  # closed already: the next poll sees it and tells the handler
 
     def _watch_handshake(self, link: Link) -> None:
         def late() -> None:
@@ -482,11 +483,11 @@ class Reactor:
         except BlockingIOError:
             return
         except OSError as error:
-            self._lose(link, f"read failed: {error}", error)
+            self._lose(link, f"read failed: {error}")
             return
         if not data:
             cut = " in the middle of a frame" if link.decoder.pending_bytes or link.handshake is not None else ""
-            self._lose(link, "closed by the peer" + cut, None)
+            self._lose(link, "closed by the peer" + cut)
             return
         self.received(link, data)
 
@@ -528,13 +529,14 @@ class Reactor:
         try:
             answer = handshake.receive(data)
         except NoProcessError as error:
-            self._lose(link, str(error), ConnectionRefusedError())
+            link.refused = True
+            self._lose(link, str(error))
             return b""
         if answer:
             try:
                 link.sock.send(answer)  # at most 100 bytes into an empty buffer
             except OSError as error:
-                self._lose(link, f"write failed: {error}", error)
+                self._lose(link, f"write failed: {error}")
                 return b""
         if not handshake.done:
             return b""
@@ -546,8 +548,7 @@ class Reactor:
             self.strangers.known(link)
             accept_handler, link.accept_handler = link.accept_handler, None
             link.role, link.process = handshake.role, handshake.process
-            if link.sock.family != socket.AF_UNIX:
-                _notice_gone_machine(link.sock, link.role)
+            self._configure(link.sock, link.role)
             link.handler = accept_handler(link) if accept_handler is not None else None
             if link.handler is None:
                 self.refused += 1
@@ -559,21 +560,21 @@ class Reactor:
         link.flush()
         return handshake.rest
 
-    def _lose(self, link: Link, reason: str, error: OSError | None) -> None:
+    def _lose(self, link: Link, reason: str) -> None:
         """The connection is gone. That is the end of the link, unless it is one that is dialled until it is open."""
         if link.on_failed is None:
             self.drop(link, reason)
             return
         self._hang_up(link)
-        refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
 
         def tell() -> None:
-            if link.on_failed is not None and link.sock is None and not link.closed:
-                link.on_failed(link, reason, refused)
+            if link.on_failed is not None and link.sock is None and not link.closed and link not in self.connecting:
+                link.on_failed(link, reason, link.refused)
 
         self.call_later(0, tell)
 
     def _hang_up(self, link: Link) -> None:
+        self._stop_connecting(link)
         sock, link.sock = link.sock, None
         if self.links.get(link.fd) is link:
             del self.links[link.fd]
@@ -584,6 +585,8 @@ class Reactor:
         link.fd = -1
         link.writing = False
         if sock is not None:
+            if link.role in tcp.DURABLE_ROLES and sock.family != socket.AF_UNIX:
+                tcp.allow_timeout(sock)
             try:
                 sock.close()
             except OSError:
@@ -625,6 +628,7 @@ class Reactor:
     def adopt(self, sock: socket.socket, role: int, accept_handler: Callable[[Link], Handler | None]) -> None:
         """Takes over a connection that somebody else has accepted and authenticated, and answers it."""
         sock.setblocking(False)
+        self._configure(sock, role)
         link = Link(self, sock, None, role)
         link.incoming = True
         self.links[link.fd] = link
@@ -711,6 +715,10 @@ class Reactor:
         for link in self.links.values():
             link.closed = True
             link.sock.close()
+        for link, (connector, _) in self.connecting.items():
+            link.closed = True
+            connector.close()
+        self.connecting.clear()
         for sock, _ in self._listeners.values():
             sock.close()
         self.links.clear()
@@ -722,7 +730,7 @@ class Reactor:
 
     def close(self) -> None:
         """Closes all sockets without telling handlers."""
-        for link in list(self.links.values()):
+        for link in [*self.links.values(), *self.connecting]:
             link.handler = None
             if link.handshake is None:
                 link.writing = False
