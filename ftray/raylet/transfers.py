@@ -437,7 +437,7 @@ class Transfers:
         if arriving.fetch.path:
             return False
         neighbour = self._neighbours.get(address)
-        if neighbour is None or neighbour.identity != (place.device, place.inode):
+        if neighbour is None or neighbour.identity != place.identity:
             self._forget(address)
             try:
                 neighbour = self._neighbours[address] = Neighbour(place)

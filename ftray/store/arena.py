@@ -25,6 +25,7 @@ import errno
 import fcntl
 import mmap
 import os
+import re
 import resource
 import sys
 from collections.abc import Callable
@@ -109,6 +110,15 @@ def _unnamed_file(name: str, size_bytes: int, refusal: OSError) -> int:
     )
 
 
+def identity_of(fd: int) -> bytes:
+    """The 16 random bytes in the name of the arena behind a descriptor; empty if it cannot be shown to be an arena."""
+    try:
+        found = re.search("ftray-arena-([0-9a-f]{32})", os.readlink(f"/proc/self/fd/{fd}"))
+    except OSError:
+        return b""
+    return bytes.fromhex(found[1]) if found else b""
+
+
 class _ReadMap(mmap.mmap):
     """The map of one object; alive as long as anything looks into it."""
 
@@ -160,7 +170,7 @@ class Arena:
         if size_bytes <= 0:
             raise ValueError(f"an arena can't have {size_bytes} bytes")
         size_bytes = -(-size_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
-        fd = memory_file("ftray-arena", size_bytes)
+        fd = memory_file(f"ftray-arena-{os.urandom(16).hex()}", size_bytes)
         try:
             os.ftruncate(fd, size_bytes)
             try:

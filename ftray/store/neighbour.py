@@ -1,7 +1,9 @@
 """The shared memory of another node on this machine: objects are copied from there without a socket.
 
 Role: shell. The other node says where its arena is (`Place`); whether that can be opened from here is found out by
-trying, since two nodes with one address may be in different containers.
+trying, since two nodes with one address may be in different containers. The arena's random identity proves that it is
+the sender's: machines booted from one image have the same pids, descriptors and inodes. Older releases send and expect
+device and inode in those bytes, so they never match, and the transfer uses the socket.
 
 Rejected: `preadv` from the descriptor (the kernel copies at a third of the speed); slices of memoryviews (they hold the
 interpreter's lock, and with it the node's loop).
@@ -16,7 +18,9 @@ from functools import cache
 from struct import Struct
 from typing import Any, NamedTuple
 
-PLACE = Struct("<IIQQQQ")
+from ftray.store.arena import identity_of
+
+PLACE = Struct("<II16sQQ")
 
 
 class Place(NamedTuple):
@@ -24,16 +28,25 @@ class Place(NamedTuple):
 
     pid: int
     fd: int
-    device: int
-    inode: int
+    identity: bytes
     arena_bytes: int
     offset: int
 
 
 def place_in(fd: int, offset: int) -> bytes:
     """What to tell a neighbour of an object in this process's arena."""
-    found = os.fstat(fd)
-    return PLACE.pack(os.getpid(), fd, found.st_dev, found.st_ino, found.st_size, offset)
+    return PLACE.pack(os.getpid(), fd, identity_of(fd), os.fstat(fd).st_size, offset)
+
+
+def _open(place: Place) -> int:
+    # O_PATH has no side effects: that descriptor may be a pipe or a device of an unrelated process.
+    handle = os.open(f"/proc/{place.pid}/fd/{place.fd}", os.O_PATH | os.O_CLOEXEC)
+    try:
+        if identity_of(handle) != place.identity or os.fstat(handle).st_size < place.arena_bytes:
+            raise OSError("that descriptor is not the sender's arena")
+        return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_CLOEXEC)
+    finally:
+        os.close(handle)
 
 
 @cache
@@ -50,13 +63,10 @@ class Neighbour:
     """Another node's arena, mapped read-only. Raises OSError if it can't be had."""
 
     def __init__(self, place: Place) -> None:
-        self.identity = (place.device, place.inode)
+        self.identity = place.identity
         self._size = place.arena_bytes
-        fd = os.open(f"/proc/{place.pid}/fd/{place.fd}", os.O_RDONLY | os.O_CLOEXEC)
+        fd = _open(place)
         try:
-            found = os.fstat(fd)
-            if (found.st_dev, found.st_ino) != self.identity or found.st_size < self._size:
-                raise OSError("another process has that number here")
             address = _libc().mmap(None, self._size, mmap.PROT_READ, mmap.MAP_SHARED, fd, 0)
             if address in (None, ctypes.c_void_p(-1).value):
                 raise OSError(ctypes.get_errno(), "it can't be mapped")

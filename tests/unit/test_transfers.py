@@ -23,6 +23,7 @@ from ftray.raylet import transfers
 from ftray.raylet.pieces import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.arena import Arena
+from ftray.store.neighbour import PLACE, Place
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
 
 TOKEN = b"token" * 8
@@ -158,12 +159,57 @@ def test_a_neighbour_whose_memory_is_not_to_be_had_sends(here: Node, monkeypatch
     near.close()
 
 
+@pytest.mark.parametrize("found", ["another arena", "a mapped arena", "an inode of an older release", "a pipe"])
+def test_a_twin_machine_sends_over_the_socket(here: Node, monkeypatch: pytest.MonkeyPatch, found: str) -> None:
+    """The sender's pid and descriptor lead to something else on this machine."""
+    twin, real = Node(host="127.0.0.1"), transfers.place_in
+    pipe, writer = os.pipe()
+    os.close(writer)
+    place = Place(*PLACE.unpack(real(twin.arena.fd, 0)))._replace(fd=pipe if found == "a pipe" else here.arena.fd)
+    if found == "a mapped arena":
+        here.transfers._neighbours[twin.address] = transfers.Neighbour(Place(*PLACE.unpack(real(here.arena.fd, 0))))
+    elif found == "an inode of an older release":
+        stat = os.fstat(here.arena.fd)
+        place = place._replace(identity=stat.st_dev.to_bytes(8, "little") + stat.st_ino.to_bytes(8, "little"))
+    monkeypatch.setattr(transfers, "place_in", lambda fd, offset: PLACE.pack(*place))
+    twin.arena.write_view(0, SIZE)[:] = bytes_of(3)
+    here.fetch(twin, offset=SIZE)
+    twin.transfers.send(twin.next().number, Source(SIZE))
+    assert here.next() == Fetched(1)
+    assert here.arena.write_view(SIZE, SIZE) == bytes_of(3)
+    twin.close()
+    os.close(pipe)
+
+
+def test_only_network_failures_make_a_source_unreachable(here: Node, there: Node, tmp_path: Path) -> None:
+    resets = Node(talk=socket.socket.close)
+    here.fetch(resets)
+    assert here.next().unreachable
+    resets.close()
+    here.fetch(resets)
+    assert here.next().unreachable
+    (tmp_path / "file").touch()
+    here.fetch(there, path=str(tmp_path / "file" / "object"))
+    there.transfers.send(there.next().number, Source(SIZE))
+    failed = here.next()
+    assert failed.error and not failed.unreachable
+
+
+@pytest.mark.parametrize("name", ["missing", "truncated"])
+def test_an_unreadable_file_is_reported_as_damaged(here: Node, there: Node, tmp_path: Path, name: str) -> None:
+    (tmp_path / "truncated").write_bytes(b"x")
+    here.fetch(there)
+    there.transfers.send(there.next().number, Source(SIZE, path=str(tmp_path / name)))
+    assert there.next() == Sent(1, damaged=True)
+    assert here.next().error
+
+
 def test_what_is_not_there_is_said_and_costs_no_connection(here: Node, there: Node) -> None:
     for _ in range(3):
         here.fetch(there)
         there.transfers.send(there.next().number, None)
         news = here.next()
-        assert "no copy" in news.error
+        assert "no copy" in news.error and not news.unreachable
 
 
 def test_files_go_into_memory_and_memory_into_files(here: Node, there: Node, tmp_path: Path) -> None:
