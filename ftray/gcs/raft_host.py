@@ -32,7 +32,6 @@ from ftray.gcs.state.tables import Code, Result
 from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
 from ftray.wire.head_messages import RaftPacket
 from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
 
 log = logging.getLogger("ftray.gcs")
@@ -64,9 +63,6 @@ class _Transport:
 
 class RaftHost:
     """See the module. Everything runs under `reactor.lock`."""
-
-    address_of: Callable[[str], str | None] = staticmethod(NAMES.endpoint)
-    """Looks names up; the simulator has none."""
 
     def __init__(
         self,
@@ -268,11 +264,7 @@ class RaftHost:
             self._opened(link, dialled=True)
 
         try:
-            address = self.address_of(endpoint)
-            if address is None:
-                self._unreached.setdefault(endpoint, "its name is being looked up")
-            else:
-                self._dialled[endpoint] = self.reactor.connect(address, ROLE_HEAD, self, on_open=opened)
+            self._dialled[endpoint] = self.reactor.connect(endpoint, ROLE_HEAD, self, on_open=opened)
         except (OSError, ValueError) as error:
             self._unreached[endpoint] = str(error)
 

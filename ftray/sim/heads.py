@@ -78,8 +78,6 @@ class Hooks:
 class SimHost(RaftHost):
     """The production host, with the journal on a simulated disk and a replica that is checked."""
 
-    address_of = staticmethod(lambda endpoint: endpoint)
-
     def __init__(self, head: Head, reactor: SimReactor) -> None:
         hooks = head.hooks
         # The checks are told of entries that are applied in the constructor, too.

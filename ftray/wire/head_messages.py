@@ -82,6 +82,8 @@ class GcsChanges(Message, tag=65):
 class GcsHeartbeat(Message, tag=66):
     node_id: bytes
     available: dict[str, float]
+    avoided: bool = False
+    """The node asks for no new work that other nodes can take."""
 
 
 # --- which head leads -----------------------------------------------------------------------------------------------

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import socket
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +22,6 @@ from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.memory import BOOTS_KEPT, Memory
 from ftray.wire import strangers
-from ftray.wire.names import Names, is_name
 from ftray.wire.strangers import Strangers
 
 
@@ -302,52 +300,6 @@ def test_the_oldest_stranger_goes_first(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
-
-
-def test_names_are_looked_up_aside_and_faults_are_said() -> None:
-    import threading
-
-    answer, asked = threading.Event(), []
-
-    def look_up(host: str) -> str:
-        asked.append(host)
-        answer.wait(20)
-        if host == "nobody":
-            raise socket.gaierror(-2, "Name or service not known")
-        return "10.0.0.7"
-
-    names = Names(look_up)
-    assert names.endpoint("tcp:10.0.0.1:6380") == "tcp:10.0.0.1:6380"
-    assert names.endpoint("tcp:[::1]:6380") == "tcp:[::1]:6380"
-    assert names.endpoint("unix:/head") == "unix:/head"
-    assert [names.endpoint("tcp:a:6380") for _ in range(3)] == [None] * 3
-    assert names.endpoint("tcp:nobody:6380") is None
-    answer.set()
-    for thread in threading.enumerate():
-        if thread.name.startswith("look-up of"):
-            thread.join(20)
-    assert sorted(asked) == ["a", "nobody"]
-    assert names.endpoint("tcp:a:6380") == "tcp:10.0.0.7:6380"
-    with pytest.raises(OSError, match="nobody can't be looked up: Name or service not known"):
-        names.endpoint("tcp:nobody:6380")
-    with pytest.raises(ValueError, match="not an endpoint"):
-        names.endpoint("tcp:a")
-    assert is_name("localhost") and not is_name("127.0.0.1")
-
-
-def test_a_head_with_a_name_that_leads_nowhere_is_named(heads: HeadsWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    leader = heads.leader()
-    host = leader.host
-    assert host is not None
-
-    def address_of(endpoint: str) -> str | None:
-        raise OSError("head9 can't be looked up: Name or service not known")
-
-    monkeypatch.setattr(host, "address_of", address_of)
-    monkeypatch.setattr(host.replica, "wanted", lambda: ["tcp:head9:1"])
-    monkeypatch.setattr(host, "endpoints", lambda: (host.endpoint, "tcp:head9:1"))
-    heads.settle(2000)
-    assert "tcp:head9:1 (head9 can't be looked up: Name or service not known)" in host.why_no_leader()
 
 
 def test_a_greeting_that_is_cut_short_is_waited_for_and_then_given_up(heads: HeadsWorld, clock: Clock) -> None:
