@@ -155,8 +155,7 @@ def run() -> int:
     except BaseException:
         log.exception("the node failed")
         node.exit_code = 1
-    for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Not SIGTERM: a duplicate of the first may still arrive.
     node.close()
     return node.exit_code
 

@@ -33,10 +33,12 @@ from ftray.raylet.hosting import Hosting
 from ftray.raylet.membership import Membership
 from ftray.raylet.own_address import reachable
 from ftray.raylet.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
+from ftray.raylet.template import Terminating
 from ftray.store.arena import Arena
 from ftray.wire.handshake import ANY_CLUSTER, ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER, cluster_id_of
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
 from ftray.wire.reactor import Handler, Link, Reactor
+from ftray.wire.termination import SIGTERM_SPREAD_S
 from ftray.wire.text import shown
 
 log = logging.getLogger("ftray.raylet")
@@ -174,7 +176,7 @@ class Node:
         self.raylet.draining.declare = lambda reason, told: self.membership.drain(reason, self._all_heads(), told)
         self.raylet.draining.stop = self.stop
         self.raylet.draining.is_needed_for = self._needed_for
-        self._leaving = False
+        self._leaving_since_ms: float | None = None
 
     def _accept(self, link: Link) -> Handler | None:
         from ftray.raylet.tools import ToolHandler
@@ -381,9 +383,14 @@ class Node:
             log.info("stopping: %s", reason)
 
     def leave(self, reason: str) -> None:
-        """The same, but for what programs on other nodes need: that is handed on before, for which there is some time.
-        Whoever asks twice wants it to stop at once."""
-        self.reactor.call_later(0, partial(self._hand_on, reason))
+        """Drains what programs on other nodes need, then stops. A second request stops the node at once, unless it is
+        a duplicate: a supervisor may signal both this process and a parent that forwards the signal."""
+        now_ms = self.reactor.now_ms()
+        if self._leaving_since_ms is None:
+            self._leaving_since_ms = now_ms
+            self.reactor.call_later(0, partial(self._hand_on, reason))
+        elif now_ms - self._leaving_since_ms > SIGTERM_SPREAD_S * 1000:
+            self.stop(reason)
 
     def _needed_for(self) -> str:
         if self.hosting is None or not self.info.head:
@@ -402,12 +409,12 @@ class Node:
         return () if host is None else tuple(each.endpoint for each in host.replica.members if each.voter)
 
     def _hand_on(self, reason: str) -> None:
+        self.raylet.processes.forker.send(Terminating())
         draining, limit_ms = self.raylet.draining, float(self.reactor.config.stop_drain_ms)
         can = limit_ms and self.membership.registered and not self._needed_for()
-        if self._leaving or not (can and draining.is_needed()):
+        if not (can and draining.is_needed()):
             self.stop(reason)
             return
-        self._leaving = True
         log.info("leaving: %s", reason)
         self.reactor.call_later(limit_ms, partial(self.stop, reason))
         draining.begin(

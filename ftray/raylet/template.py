@@ -3,7 +3,7 @@
 Role: shell. The node forks it before it starts a thread, so that a fork here is safe and takes a few milliseconds. It
 imports what workers need, then does three things only: fork on request, end on request, reap.
 
-    node -> template   Fork (with the write ends of the worker's stdout and stderr as SCM_RIGHTS), End, Kill
+    node -> template   Fork (with the write ends of the worker's stdout and stderr as SCM_RIGHTS), End, Kill, Terminating
     template -> node   Forked | ForkFailed, Reaped
 
 Rules:
@@ -13,7 +13,7 @@ Rules:
 - A worker that is to end in order gets SIGTERM first, on which it runs the user's `atexit` functions
   (`worker/ending.py`); it is killed if it does not begin within `BEGIN_MS`, or is not done within `END_MS`.
 - It ends with the node: at end-of-file, and by SIGTERM as its parent-death signal; all workers are ended first.
-  Should it be killed itself, the workers' parent-death signal ends them.
+  Should it be killed itself, the workers' parent-death signal ends them. It ignores SIGTERM while the node lives.
 
 Rejected: `multiprocessing.forkserver` (a second protocol, no descriptors of ours, no process groups); forking from
 the node (threads, sockets and a running loop would be inherited); signalfd (not in the standard library; the wake-up
@@ -39,6 +39,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from ftray.wire.termination import termination_flags
 from ftray.wire.threads import explained
 
 MESSAGE_BYTES_MAX = 1 << 16
@@ -69,6 +70,10 @@ class End(msgspec.Struct, array_like=True, tag=6):
     worker_id: bytes
 
 
+class Terminating(msgspec.Struct, array_like=True, tag=7):
+    """The node got SIGTERM: workers that get it too leave their exit to the node."""
+
+
 class Forked(msgspec.Struct, array_like=True, tag=3):
     worker_id: bytes
     pid: int
@@ -87,7 +92,7 @@ class Reaped(msgspec.Struct, array_like=True, tag=5):
     status: int
 
 
-Request = Fork | Kill | End
+Request = Fork | Kill | End | Terminating
 Report = Forked | ForkFailed | Reaped
 encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(Request).decode
@@ -124,6 +129,8 @@ class Template:
         """Workers that were asked to end -> when, by `time.monotonic`."""
         self._over = False
         self._pid = os.getpid()
+        self._node_pid = os.getppid()
+        self._termination = termination_flags()
 
     def run(self) -> NoReturn:
         """Serves until the node is gone."""
@@ -157,7 +164,8 @@ class Template:
         self._end(poll, wake_r)
 
     def _terminate(self, signum: int, frame: object) -> None:
-        self._over = True
+        if os.getppid() != self._node_pid:
+            self._over = True
 
     def _warm_up(self) -> tuple[Any, Any]:
         loaded = [getattr(importlib.import_module(path), name) for path, _, name in self._names()]
@@ -193,6 +201,8 @@ class Template:
             request = _decode_request(data)
             if isinstance(request, Fork):
                 self._queue.append((request, fds))
+            elif isinstance(request, Terminating):
+                self._termination.set_node_terminating()
             else:
                 self._stop(request.worker_id, isinstance(request, End))
 
@@ -269,6 +279,7 @@ class Template:
     def _ask_to_end(self, pid: int) -> None:
         if pid not in self._ending:
             self._ending[pid] = time.monotonic()
+            self._termination.set_exit_requested(pid, True)
             os.kill(pid, signal.SIGTERM)
 
     def _insist(self) -> None:
@@ -289,7 +300,8 @@ class Template:
                 return
             pid = found.si_pid
             worker_id = self._workers.pop(pid, None)
-            self._ending.pop(pid, None)
+            if self._ending.pop(pid, None) is not None:
+                self._termination.set_exit_requested(pid, False)
             if worker_id is not None:
                 _kill_group(pid)  # as long as it has not been reaped, its id means this group
             _, status = os.waitpid(pid, 0)

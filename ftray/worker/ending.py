@@ -8,6 +8,7 @@ at the end of a job or session.
 Rules:
 - SIGTERM ends the process wherever the main thread is in the user's code, and leaves its status: whoever looks sees a
   process that SIGTERM has ended. A handler that the user's code sets takes the place of ours.
+- In a cluster, a SIGTERM that the node gets too is ignored: the node drains first (`wire/termination.py`).
 - The handler is set before the first line of the user's code runs, so a worker that has run none dies at once.
 - `PROCESS_NAME` shows that the end has begun: a worker that does not begin, since it is in native code, may be ended
   sooner than one that is about it.
@@ -30,6 +31,8 @@ from types import CodeType, FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from ftray.wire.messages import Unregister
+from ftray.wire.places import place_of
+from ftray.wire.termination import termination_flags
 from ftray.worker.waiting import block, wait_events, wait_lock
 
 if TYPE_CHECKING:
@@ -118,6 +121,8 @@ class Ending:
                 _thread.start_new_thread(self._again, (signum,))
             except RuntimeError:  # there is no thread to be had
                 core.ask_loop(partial(self._again, signum))
+            return
+        if signum == signal.SIGTERM and place_of(core.endpoint).address and not termination_flags().should_exit():
             return
         if waits is wait_events.__code__:  # and will not go on: the functions that run now may want to read
             core.reactor.open_gate()

@@ -87,6 +87,8 @@ def worker_main(start: WorkerStart) -> None:
         os._exit(1)
     core.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
+    if start.heir:  # It runs no user code, but owns objects that must survive a drain.
+        executor.ending.install()
     try:
         executor.run()
     except BaseException as error:
