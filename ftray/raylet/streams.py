@@ -9,6 +9,7 @@ import contextlib
 import errno
 import os
 import socket
+from collections.abc import Callable
 
 from ftray.wire import tcp
 from ftray.wire.connector import Connector
@@ -26,10 +27,11 @@ SOCKET_BYTES = 4 << 20
 class Stream:
     """A socket, as a trio task uses it. Raises OSError for all that goes wrong, silence included."""
 
-    __slots__ = ("sock",)
+    __slots__ = ("on_received", "sock")
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, on_received: Callable[[], None] = lambda: None) -> None:
         self.sock = sock
+        self.on_received = on_received
 
     async def fill(self, view: memoryview) -> None:
         """Receives as many bytes as there is room for."""
@@ -43,6 +45,7 @@ class Stream:
             if not count:
                 raise OSError("the connection was closed")
             at += count
+            self.on_received()
 
     async def take(self, count: int) -> bytes:
         data = bytearray(count)

@@ -3,7 +3,7 @@
 Role: shell. The node forks it before it starts a thread, so that a fork here is safe and takes a few milliseconds. It
 imports what workers need, then does three things only: fork on request, end on request, reap.
 
-    node -> template   Fork (with the write ends of the worker's stdout and stderr as SCM_RIGHTS), End, Kill, Terminating
+    node -> template   Fork (with the worker's stdout and stderr as SCM_RIGHTS), End, Kill, Terminating
     template -> node   Forked | ForkFailed, Reaped
 
 Rules:

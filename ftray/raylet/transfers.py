@@ -167,6 +167,7 @@ class Transfers:
         self._answers: dict[int, Any] = {}
         """Questions to the raylet that are not answered: a memory channel for each."""
         self._questions = 0
+        self._progress: set[str] = set()
         self._idle: dict[str, list[Stream]] = {}
         """Connections that are open and not in use, by address."""
         self._neighbours: dict[str, Neighbour] = {}
@@ -206,6 +207,10 @@ class Transfers:
             else:
                 found.append(each)
         return found
+
+    def take_progress(self) -> set[str]:
+        """The addresses from which fetches have received bytes since the last call."""
+        return {self._progress.pop() for _ in range(len(self._progress))}  # The thread only adds.
 
     def fetch(self, fetch: Fetch) -> None:
         """A `Fetched` comes."""
@@ -472,7 +477,7 @@ class Transfers:
         except BaseException:
             sock.close()
             raise
-        return stream
+        return Stream(sock, lambda: self._progress.add(address))
 
     # --- serving -----------------------------------------------------------------------------------------------------
 

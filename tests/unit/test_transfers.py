@@ -210,6 +210,7 @@ def test_what_is_not_there_is_said_and_costs_no_connection(here: Node, there: No
         there.transfers.send(there.next().number, None)
         news = here.next()
         assert "no copy" in news.error and not news.unreachable
+        assert [here.transfers.take_progress() for _ in range(2)] == [{there.address}, set()]
 
 
 def test_files_go_into_memory_and_memory_into_files(here: Node, there: Node, tmp_path: Path) -> None:
