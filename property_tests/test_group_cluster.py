@@ -17,12 +17,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, Submit, ToNode
 from ftray.gcs.state.group_manager import GroupManager
+from ftray.gcs.state.group_repair import PREEMPT_AFTER_MS
 from ftray.gcs.state.managers import ActorManager
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import BundleState, GroupState, Result, Strategy
 from ftray.ids import group_resource
 from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken, EndLeases, NodeBundles
 from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
+from ftray.sim.groups import blocked_group
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
 CLUSTER, JOB, DRIVER = b"C" * 16, b"job1", b"D" * 16
@@ -82,8 +84,8 @@ class Node:
                 stages = {BundleToken(row.group_id, row.attempt): row.stage for row in self.bundles.rows()}
                 assert stages.get(known) != "QUEUED", "told to commit what it has not prepared"
                 self.carry_out(self.bundles.commit(group, attempt))
-            case ReturnBundles(group, attempt, reason):
-                self.carry_out(self.bundles.give_back(group, attempt, reason))
+            case ReturnBundles(group, attempt, reason, preempted):
+                self.carry_out(self.bundles.give_back(group, attempt, reason, preempted))
 
     def settle(self, now_ms: float) -> None:
         """As the raylet does at the end of each turn."""
@@ -404,9 +406,23 @@ class Cluster(RuleBasedStateMachine):
         self.as_the_tables_say()
         assert not any(node.bundles.rows() for node in self.nodes.values() if node.drained)
 
+    @precondition(lambda self: len(self.nodes) > 1)
+    @rule(number=st.integers(1, 3), turns=st.integers(0, 3))
+    def a_full_cluster_loses_a_node(self, number: int, turns: int) -> None:
+        """Stops in the middle of a preemption, for other rules to disturb it."""
+        for each in range(4):
+            self.remove(each)
+            self.create(each, Strategy.SPREAD, [1, 1, 1] if each else [1, 1])
+        self.settle()
+        self.node_ends(number, "dies")
+        self.some_turns(1)
+        self.time_passes(PREEMPT_AFTER_MS)
+        self.some_turns(turns)
+
     def teardown(self) -> None:
         if not self.nodes:
             return
+        self.all_settles()
         for number in range(1, 4):
             if NODES[number] not in self.nodes:
                 self.start_node(number)
@@ -444,6 +460,7 @@ class Cluster(RuleBasedStateMachine):
         raise AssertionError("it does not settle")
 
     def as_the_tables_say(self) -> None:
+        assert blocked_group(self.state) is None
         wanted: dict[bytes, dict[BundleToken, dict[int, dict[str, float]]]] = {node_id: {} for node_id in self.nodes}
         for group in self.state.store.placement_groups.values():
             assert not group.leftovers

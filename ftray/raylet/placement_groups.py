@@ -48,8 +48,8 @@ class PlacementGroups:
                 effects = bundles.prepare(group_id, attempt, wanted, self.raylet.reactor.now_ms())
             case CommitBundles(group_id, attempt):
                 effects = bundles.commit(group_id, attempt)
-            case ReturnBundles(group_id, attempt, reason):
-                effects = bundles.give_back(group_id, attempt, reason)
+            case ReturnBundles(group_id, attempt, reason, preempted):
+                effects = bundles.give_back(group_id, attempt, reason, preempted)
             case _:
                 return
         self._carry_out(effects)
@@ -99,11 +99,11 @@ class PlacementGroups:
         for effect in effects:
             if isinstance(effect, EndLeases):
                 for lease_id in effect.lease_ids:
-                    self._end_lease(lease_id, effect.reason)
+                    self._end_lease(lease_id, effect.reason, effect.preempted)
             else:
                 self._tell(effect)
 
-    def _end_lease(self, lease_id: int, reason: str) -> None:
+    def _end_lease(self, lease_id: int, reason: str, preempted: bool) -> None:
         leases = self.raylet.leases
         lease = leases.given.get(lease_id)
         if lease is None:
@@ -119,7 +119,8 @@ class PlacementGroups:
             end()
         else:  # it may run nothing any more, and its worker own what its tasks have returned
             holder.send(LeaseReclaim(lease_id))
-            self.raylet.reactor.call_later(RETURN_MS, end)
+            if not preempted or lease.retriable:
+                self.raylet.reactor.call_later(RETURN_MS, end)
 
     def _tell(self, said: Said) -> None:
         self.raylet.gcs.command(said, partial(self._told, said))

@@ -47,6 +47,8 @@ class EndLeases(NamedTuple):
 
     lease_ids: tuple[int, ...]
     reason: str
+    preempted: bool = False
+    """Tasks that cannot be retried may finish."""
 
 
 Said: TypeAlias = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
@@ -64,7 +66,7 @@ class Stage(enum.IntEnum):
 class Reservation:
     """What is held for one attempt of one group."""
 
-    __slots__ = ("bundles", "ends", "lease_id", "offered", "reason", "since_ms", "stage", "token")
+    __slots__ = ("bundles", "ends", "lease_id", "offered", "preempted", "reason", "since_ms", "stage", "token")
 
     def __init__(self, token: BundleToken, bundles: dict[int, dict[str, float]], now_ms: float) -> None:
         self.token = token
@@ -79,6 +81,7 @@ class Reservation:
         """While it is given back, the leases that run in these bundles and are to end before."""
         self.reason = ""
         """Why it is being given back."""
+        self.preempted = False
 
 
 class BundleRow(NamedTuple):
@@ -175,13 +178,13 @@ class NodeBundles:
             self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation))
         return [BundlesCommitted(*token, self._node_id)]
 
-    def give_back(self, group_id: bytes, attempt: int, reason: str) -> list[BundleEffect]:
+    def give_back(self, group_id: bytes, attempt: int, reason: str, preempted: bool = False) -> list[BundleEffect]:
         """Free what is held, after what runs in it has ended. Answered also if nothing is here."""
         token = BundleToken(group_id, attempt)
         reservation = self._reservations.get(token)
         if reservation is None:
             return [BundlesReturned(*token, self._node_id, reason)]
-        return self._give_back(reservation, reason)
+        return self._give_back(reservation, reason, preempted)
 
     def not_wanted(self, group_id: bytes, attempt: int, reason: str) -> list[BundleEffect]:
         """The GCS refuses what the node has said of it: the same, unless it is not here any more."""
@@ -230,10 +233,12 @@ class NodeBundles:
 
     # --- within -------------------------------------------------------------------------------------------------------
 
-    def _give_back(self, reservation: Reservation, reason: str) -> list[BundleEffect]:
-        if reservation.stage is Stage.RETURNING:
+    def _give_back(self, reservation: Reservation, reason: str, preempted: bool = False) -> list[BundleEffect]:
+        if reservation.stage is Stage.RETURNING and (preempted or not reservation.preempted):
             return []
-        reservation.reason = reason
+        reservation.reason, reservation.preempted = reason, preempted
+        if reservation.stage is Stage.RETURNING:  # The tasks that the preemption spared must end now.
+            return [_end_leases(reservation)]
         if reservation.stage is not Stage.COMMITTED:
             return self._free(reservation)
         self._scheduler.change_total(reservation.offered, -1)
@@ -242,7 +247,7 @@ class NodeBundles:
             return self._free(reservation)
         reservation.stage = Stage.RETURNING
         self._returning[reservation.token] = reservation
-        return [EndLeases(reservation.ends, f"the placement group in which it ran is gone: {reason}")]
+        return [_end_leases(reservation)]
 
     def _ends(self, reservation: Reservation) -> tuple[int, ...]:
         """The leases that run in these bundles, which are not on offer any more.
@@ -291,6 +296,12 @@ class NodeBundles:
         del group[reservation.token]
         if not group:
             del self._by_group[reservation.token.group_id]
+
+
+def _end_leases(reservation: Reservation) -> EndLeases:
+    what = "bundle" if reservation.preempted else "placement group"
+    reason = f"the {what} in which it ran is gone: {reservation.reason}"
+    return EndLeases(reservation.ends, reason, reservation.preempted)
 
 
 def _in_certain_bundles(reservation: Reservation) -> set[str]:

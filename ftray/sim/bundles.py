@@ -77,8 +77,8 @@ class BundleHost:
                 if (group, attempt) not in self._prepared:
                     problems.append(f"{name}: attempt {attempt} of {group.hex()} is to be committed, never prepared")
                 self._carry_out(self.bundles.commit(group, attempt))
-            case ReturnBundles(group, attempt, reason):
-                self._carry_out(self.bundles.give_back(group, attempt, reason))
+            case ReturnBundles(group, attempt, reason, preempted):
+                self._carry_out(self.bundles.give_back(group, attempt, reason, preempted))
         self.settle()
 
     def settle(self) -> None:

@@ -1,7 +1,8 @@
 """Placement groups in the simulator: clients that make them, and nodes that fail.
 
 Role: shell. In the end each group that is made is held once, as the table says, nothing else is held anywhere, a group
-that waits has no room, and when all groups are removed everything is free (`bundles.py` has the nodes' side).
+that waits has no room, damaged groups do not block each other, and when all groups are removed everything is free
+(`bundles.py` has the nodes' side).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.group_placement import choose_nodes
 from ftray.gcs.state.managers import ActorManager
+from ftray.gcs.state.placement import to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code, GroupRecord, GroupState, Record, Result, Strategy, Table
 from ftray.sim.bundles import SLOT
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 SLOTS = (4.0, 3.0, 2.0)
 """What the nodes have for bundles, in turn."""
+BUNDLES = (1, 4)
+BUNDLE_SLOTS = (1.0, 1.0, 2.0)
+STRATEGIES = tuple(Strategy)
 GROUPS_MAX = 3
 """A client that has made so many removes one."""
 NAMES = ("alpha", "beta")
@@ -35,6 +40,22 @@ TROUBLE_MS = 1_500.0
 """Something happens to a node so often, on average."""
 FROZEN_MS = (50.0, 5_000.0)
 """So long a node stands still now and then, which must not be taken for its death."""
+LOST_FOR_GOOD = 0.3
+"""The share of runs in which a node is killed at the end and does not return."""
+
+
+def blocked_group(state: GcsState) -> GroupRecord | None:
+    """A damaged group that would be complete if the other damaged groups gave up their bundles."""
+    damaged = [group for group in state.store.placement_groups.values() if group.state is GroupState.RESCHEDULING]
+    for group in damaged:
+        placement = ActorManager(state).placement
+        for other in state.store.placement_groups.values():
+            if other is group or other not in damaged:
+                for index, bundle in enumerate(other.bundles):
+                    placement.hold((other.group_id, index), bundle.node_id, to_units(bundle.resources))
+        if choose_nodes(placement, group) is not None:
+            return group
+    return None
 
 
 class GroupClient(Client):
@@ -56,8 +77,8 @@ class GroupClient(Client):
     def _create(self) -> None:
         group = self.rng.randbytes(16)
         name = self.rng.choice((*NAMES, "", ""))
-        bundles = [{SLOT: self.rng.choice((1.0, 1.0, 2.0))} for _ in range(self.rng.randint(1, 4))]
-        strategy = self.rng.choice([each.value for each in Strategy])
+        bundles = [{SLOT: self.rng.choice(BUNDLE_SLOTS)} for _ in range(self.rng.randint(*BUNDLES))]
+        strategy = self.rng.choice(STRATEGIES).value
         command = c.CreateGroup(group, JOB, None, b"", bundles, strategy, name, "sim", detached=True)
 
         def told(result: Result) -> None:
@@ -101,6 +122,7 @@ class Groups:
             for number in range(MAKERS if len(self.raylets) > 1 else 0)
         ]
         self._rng = world.sim.stream("nodes")
+        self._lost: Raylet | None = None
 
     def run(self) -> None:
         for raylet in self.raylets[1:]:
@@ -127,18 +149,23 @@ class Groups:
             world.network.break_between(raylet.name, rng.choice(world.heads).name)
 
     def _back(self, raylet: Raylet) -> None:
-        if not raylet.running:
+        if not raylet.running and raylet is not self._lost:
             raylet.run()
 
     def calm(self) -> None:
         """Faults have ended."""
         for raylet in self.raylets:
             self._back(raylet)
+        if self.raylets[1:] and "crash" in self.world.options.faults and self._rng.random() < LOST_FOR_GOOD:
+            self._lost = self._rng.choice(self.raylets[1:])
+            self._lost.crash(power=False)
 
     def unsettled(self, state: GcsState) -> str:
         """What is not yet as it should be."""
+        if self._lost is not None and state.store.node_alive(self._lost.node_id):
+            return f"{self._lost.name} was killed and still counts as alive"
         for raylet in self.raylets:
-            if raylet.host is None:
+            if raylet.host is None or raylet is self._lost:
                 continue
             raylet.host.calm = self.world.calm
             stuck = raylet.host.unsettled(state)
@@ -155,7 +182,8 @@ class Groups:
                     return f"{who} waits, and there is room"
             elif group.state not in (GroupState.CREATED, GroupState.REMOVED):
                 return f"{who} has not come to an end"
-        return ""
+        blocked = blocked_group(state)
+        return f"placement group {blocked.group_id.hex()} is blocked by other damaged groups" if blocked else ""
 
     def remove_all(self, state: GcsState, done: list[int]) -> int:
         """At the end: everything must become free. Returns how many answers are to come."""

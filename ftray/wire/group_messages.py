@@ -29,6 +29,8 @@ class ReturnBundles(Message, tag=76):
     group_id: bytes
     attempt: int
     reason: str
+    preempted: bool = False
+    """The group still exists, so tasks that cannot be retried finish first."""
 
 
 class BundlesHeld(Message, tag=77):

@@ -12,17 +12,24 @@ Rules
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.exceptions import TaskPlacementGroupRemoved
+from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import TaskRecord
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
+
+log = logging.getLogger("ftray.worker")
+
+WARN_INTERVAL_MS = 60_000.0
+"""One lost node can damage many groups; a process warns about the first one only."""
 
 Told = Callable[[bool], None]
 """Hears once: True when all bundles of a group are there, False when it is removed."""
@@ -44,6 +51,7 @@ class Groups:
         self.core = core
         self._watched: dict[bytes, _Watched] = {}
         self._any_removed = False
+        self._warn_after_ms = 0.0
 
     def when_settled(self, group_id: bytes, told: Told) -> None:
         """Has `told` called, at once if that is known."""
@@ -74,8 +82,19 @@ class Groups:
         watched.there = record.state is GroupState.CREATED
         if watched.there:
             self._tell(watched, self.core.submitter.group_is_there)
+        elif record.state is GroupState.RESCHEDULING and record.missing:
+            self._warn(record)
         else:
             self._if_removed(group_id, record)
+
+    def _warn(self, record: GroupRecord) -> None:
+        now_ms = self.core.reactor.now_ms()
+        if now_ms >= self._warn_after_ms:
+            self._warn_after_ms = now_ms + WARN_INTERVAL_MS
+            log.warning(
+                "placement group %s %s. Tasks and actors of the lost bundles wait until a suitable node joins.",
+                record.group_id.hex(), reason_of(record),
+            )  # fmt: skip
 
     def _if_removed(self, group_id: bytes, record: GroupRecord | None) -> None:
         if group_id not in self._watched or (record is not None and record.state is not GroupState.REMOVED):

@@ -252,3 +252,14 @@ def test_a_fenced_node_drops_all_and_answers_nobody(node: Node) -> None:
     node.scheduler.end_lease(lease)
     node.settle()
     assert node.bundles.held() == () and node.free == 4.0
+
+
+def test_removing_a_group_ends_the_tasks_that_a_preemption_spared(node: Node) -> None:
+    node.make()
+    (lease,) = node.lease(1, **{group_resource("CPU", G, 0): 1.0})
+    for preempted in (True, False):
+        (effect,) = node.bundles.give_back(G, 0, "why", preempted)
+        assert isinstance(effect, EndLeases) and (effect.lease_ids, effect.preempted) == ((lease,), preempted)
+        assert node.bundles.give_back(G, 0, "why", preempted) == []
+    node.scheduler.end_lease(lease)
+    assert node.settle()[0] == [BundlesReturned(G, 0, NODE, "why")] and node.free == 4.0

@@ -9,6 +9,7 @@ Rules
 - Within one leadership a node is asked once for the same, unless it connects anew.
 - A group that finds no room waits until there may be more, and says for what. If nodes keep refusing it, it is tried
   again after pauses that grow.
+- Groups that have lost bundles come first: `group_repair.py` chooses their nodes before any new group is considered.
 - Looking for room costs a look at all nodes, so few groups are looked at in one `plan` if there are many nodes, and
   equal ones once. Those that were not looked at are the first next time, so that none waits for ever behind others.
 """
@@ -20,7 +21,8 @@ from math import inf
 
 from ftray.gcs.state.commands import AnyCommand, GroupInfeasible, GroupPlacing
 from ftray.gcs.state.effects import Effect, Submit, ToNode
-from ftray.gcs.state.group_placement import choose_nodes, missing
+from ftray.gcs.state.group_placement import choose_nodes, missing, search_cost
+from ftray.gcs.state.group_repair import GroupRepairs
 from ftray.gcs.state.groups import WAITING_GROUP
 from ftray.gcs.state.managers import INFEASIBLE_AFTER_MS
 from ftray.gcs.state.placement import Placement, to_units
@@ -68,7 +70,7 @@ class _Watched:
         """What is entered in the picture for it."""
         self.offers: set[_Key] = set()
         self.reason = ""
-        self.kind: tuple[Hashable, int] | None = None
+        self.kind: Hashable | None = None
         """See `_kind`; None when it is to be found anew."""
 
 
@@ -76,8 +78,8 @@ class GroupManager:
     """See the module. `placement` is that of the manager of actors, who tells it of nodes."""
 
     __slots__ = (
-        "_dirty", "_due_ms", "_infeasible_after_ms", "_look", "_look_ms", "_placement", "_queued", "_seen", "_waiting",
-        "_watched",
+        "_dirty", "_due_ms", "_infeasible_after_ms", "_look", "_look_ms", "_placement", "_queued", "_repair_ms",
+        "_repairs", "_seen", "_waiting", "_watched",
     )  # fmt: skip
 
     def __init__(
@@ -98,6 +100,9 @@ class GroupManager:
         self._seen = -1
         """The `changes` of the placement when all who wait were last looked at, or about to be."""
         self._queued: list[Effect] = []
+        self._repairs = GroupRepairs(placement)
+        self._repair_ms = 0.0
+        """Repairs pause until then, because their last pass exceeded the budget of one `plan`."""
         for group in state.store.placement_groups.values():
             self._see(group.group_id, group)
 
@@ -117,9 +122,12 @@ class GroupManager:
             if watched is not None and watched.proposed == command.attempt:
                 watched.proposed = -1
                 self._see(command.group_id, state.group(command.group_id))
+        elif isinstance(command, GroupInfeasible):
+            self._repairs.on_announced(state, command, result.ok)
 
     def on_node_connected(self, state: GcsState, node_id: bytes) -> None:
         """A raylet has connected (anew): what it was told over an earlier link is told again."""
+        self._repairs.on_node_connected(node_id)
         for group in state.store.groups_on(node_id):
             watched = self._watched.get(group.group_id)
             if watched is not None:
@@ -164,6 +172,7 @@ class GroupManager:
             if group is None or (group.state is GroupState.REMOVED and not group.leftovers):
                 return
             watched = self._watched[group_id] = _Watched()
+        self._repairs.on_group(group_id, group, group is not None and watched.proposed == group.attempt)
         held: dict[_Key, tuple[bytes, int]] = {}
         offered: set[_Key] = set()
         if group is not None:
@@ -199,9 +208,18 @@ class GroupManager:
 
     # --- plan ---------------------------------------------------------------------------------------------------------
 
+    def claim_for_repairs(self, state: GcsState, now_ms: float) -> None:
+        """Sets free resources aside for groups that have lost bundles. Call it before actors are placed."""
+        resumed = self._repairs.busy
+        if self._repair_ms <= now_ms and self._repairs.advance(state, now_ms, LOOK_COST_MAX):
+            # The pause after a long pass lets new groups have a turn before the next pass starts.
+            self._repair_ms = now_ms + LOOK_AGAIN_MS if resumed or self._repairs.busy else 0.0
+            self._look.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
+
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """What is to be done now. Call it after events, and by `next_wake_ms`."""
-        effects, self._queued = self._queued, []
+        self.claim_for_repairs(state, now_ms)
+        effects, self._queued, self._repairs.effects = self._queued + self._repairs.effects, [], []
         dirty, self._dirty = self._dirty, {}
         for group_id in dirty:
             group = state.group(group_id)
@@ -222,7 +240,8 @@ class GroupManager:
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has something to do though nothing happens, or None."""
-        wake_ms = min(self._next_due_ms(), self._look_ms if self._look else inf)
+        repair_ms = self._repair_ms if self._repairs.busy else max(self._repair_ms, self._repairs.next_wake_ms())
+        wake_ms = min(repair_ms, self._next_due_ms(), self._look_ms if self._look else inf)
         return wake_ms if wake_ms < inf else None
 
     def _next_due_ms(self) -> float:
@@ -297,7 +316,7 @@ class GroupManager:
     def _place_some(self, state: GcsState, now_ms: float, effects: list[Effect]) -> None:
         """Looks for nodes, for a few of those that are to be looked at."""
         no_room: dict[Hashable, str] = {}
-        nodes_there = sum(1 for _ in self._placement.nodes())
+        claimed = self._repairs.has_claims()
         cost = 0
         self._due_ms = None
         for group_id in list(self._look):
@@ -308,15 +327,21 @@ class GroupManager:
             if watched.due_ms > now_ms:
                 del self._look[group_id]
                 continue
+            nodes = self._repairs.take(group_id)
+            if nodes is not None:
+                self._propose(group, watched, nodes, effects)
+                continue
+            if self._repairs.busy:
+                continue
             if watched.kind is None:
                 watched.kind = _kind(group)
-            kind, shapes = watched.kind
+            kind = watched.kind
             lacks = no_room.get(kind)
             if lacks is None:
                 if cost >= LOOK_COST_MAX:
                     continue
-                look = nodes_there * shapes + len(group.bundles)
-                nodes = choose_nodes(self._placement, group)
+                look = search_cost(self._placement, group)
+                nodes = None if group.made else choose_nodes(self._placement, group)
                 cost += look if nodes is not None else 3 * look
                 if nodes is not None:
                     self._propose(group, watched, nodes, effects)
@@ -325,6 +350,8 @@ class GroupManager:
             del self._look[group_id]
             watched.due_ms = 0.0
             self._say(group, watched, lacks, now_ms, effects)
+            if claimed and not lacks and not group.made:
+                watched.reason += "; placement groups that have lost bundles are repaired first"
         self._look_ms = now_ms + LOOK_AGAIN_MS if self._look else 0.0
 
     def _propose(
@@ -354,12 +381,12 @@ class GroupManager:
             effects.append(Submit(GroupInfeasible(group.group_id, group.attempt, lacks)))
 
 
-def _kind(group: GroupRecord) -> tuple[Hashable, int]:
-    """Groups of the same kind find room or don't, in the same picture. And how many different bundles it has."""
+def _kind(group: GroupRecord) -> Hashable:
+    """Groups of the same kind find room or don't, in the same picture."""
     bundles = tuple(
         (bundle.node_id, tuple(sorted(bundle.resources.items())), bundle.where) for bundle in group.bundles
     )
-    return (group.strategy, bundles), len(set(bundles))
+    return group.strategy, group.made, bundles
 
 
 def _reason(group: GroupRecord, needed: dict[Ask, Effect]) -> str:

@@ -107,6 +107,28 @@ def choose_nodes(placement: Placement, group: GroupRecord) -> dict[int, bytes] |
     return None
 
 
+def choose_some(placement: Placement, group: GroupRecord) -> dict[int, bytes]:
+    """Nodes for those unplaced bundles that fit now, chosen greedily."""
+    chosen: dict[int, bytes] = {}
+    if group.strategy is Strategy.STRICT_PACK:
+        return chosen
+    kinds, rooms = _problem(placement, group, reported=False, empty=False)
+    for room in rooms:
+        if group.strategy is not Strategy.STRICT_SPREAD:
+            _fill(room, kinds, chosen)
+        elif not room.bundles:
+            kind = next((kind for kind in kinds if kind.indices and room.holds(kind.asked)), None)
+            if kind is not None:
+                chosen[kind.indices.popleft()] = room.node_id
+    return chosen
+
+
+def search_cost(placement: Placement, group: GroupRecord) -> int:
+    """An estimate of the work in one `choose_nodes`: nodes times distinct bundles, plus bundles."""
+    shapes = {(tuple(bundle.resources.items()), bundle.where) for bundle in group.bundles}
+    return sum(1 for _ in placement.nodes()) * len(shapes) + len(group.bundles)
+
+
 def missing(placement: Placement, group: GroupRecord) -> str:
     """Why the live nodes could not hold the bundles even if nobody else held anything, or '' if they could."""
     if _choose(placement, group, empty=True) is not None:
@@ -137,9 +159,8 @@ def missing(placement: Placement, group: GroupRecord) -> str:
     )
 
 
-def _choose(
-    placement: Placement, group: GroupRecord, reported: bool = False, empty: bool = False
-) -> dict[int, bytes] | None:
+def _problem(placement: Placement, group: GroupRecord, reported: bool, empty: bool) -> tuple[list[_Kind], list[_Room]]:
+    """The bundles to place, and the free resources of each node."""
     asked = _asked(group)
     names = sorted({name for each in asked.values() for name in each})
     conditions = [name for name in names if name.startswith(CONDITION)]
@@ -160,7 +181,13 @@ def _choose(
                 for name, amount in to_units(bundle.resources).items():
                     if name in room.free:
                         room.free[name] -= amount
-    kinds = _kinds(asked, rooms)
+    return _kinds(asked, rooms), rooms
+
+
+def _choose(
+    placement: Placement, group: GroupRecord, reported: bool = False, empty: bool = False
+) -> dict[int, bytes] | None:
+    kinds, rooms = _problem(placement, group, reported, empty)
     match group.strategy:
         case Strategy.STRICT_PACK:
             return _on_one(kinds, rooms)

@@ -228,4 +228,7 @@ def reason_of(group: GroupRecord) -> str:
         return cause
     if group.state not in WAITING_GROUP:
         return "its nodes reserve its resources, as soon as tasks that run there have ended"
+    if group.state is GroupState.RESCHEDULING:
+        loss = f"lost {len(unplaced(group))} of {len(group.bundles)} bundles" + (f" ({cause})" if cause else "")
+        return f"{loss} and waits for resources" + (f": {group.missing}" if group.missing else " to become free")
     return group.missing or cause or "waits until there is room: the nodes do not have its resources free"
