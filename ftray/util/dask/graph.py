@@ -10,12 +10,13 @@ Dask has fused tasks, or the user's own) is replaced by its value in the worker:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any
 
 from dask.core import flatten, get_dependencies, istask
 
 from ftray.api.objects import get
+from ftray.util.dask.shards import ShuffleStep
 from ftray.worker.refs import ObjectRef
 
 try:
@@ -29,16 +30,26 @@ Key = Hashable
 class Node:
     """One key of a graph. `run(values by key)` computes it, or `target` is a key with its value, or it is `data`."""
 
-    __slots__ = ("data", "needs", "run", "target")
+    __slots__ = ("data", "internal", "needs", "run", "shuffle", "target")
 
     def __init__(
         self, needs: tuple[Key, ...] = (), run: Callable[[dict[Key, Any]], Any] | None = None,
-        target: Key | None = None, data: Any = None,
+        target: Key | None = None, data: Any = None, internal: bool = False,
     ) -> None:  # fmt: skip
         self.needs = needs
         self.run = run
         self.target = target
         self.data = data
+        self.internal = internal
+        """It is not in Dask's graph, so callbacks do not see it."""
+        self.shuffle: ShuffleStep | None = None
+
+    @property
+    def after(self) -> tuple[Key, ...]:
+        """The keys that must be submitted before it."""
+        if self.shuffle is None:
+            return self.needs
+        return (*self.needs, *(shard.task for shard in self.shuffle.inputs()))
 
     @property
     def task(self) -> Any:
@@ -71,11 +82,11 @@ def order_of(graph: Mapping[Key, Node]) -> list[Key]:
 
     if convert_legacy_graph is not None:
         plain: dict[Key, Any] = {
-            key: Task(key, nothing, *map(TaskRef, node.needs)) if node.needs else DataNode(key, None)
+            key: Task(key, nothing, *map(TaskRef, node.after)) if node.after else DataNode(key, None)
             for key, node in graph.items()
         }
     else:
-        plain = {key: (nothing, *node.needs) if node.needs else None for key, node in graph.items()}
+        plain = {key: (nothing, *node.after) if node.after else None for key, node in graph.items()}
     places = order(plain)
     return sorted(graph, key=places.__getitem__)
 
@@ -90,6 +101,41 @@ def nested(keys: Any, values: Mapping[Key, Any]) -> Any:
     if isinstance(keys, list):
         return tuple(nested(each, values) for each in keys)
     return values[keys]
+
+
+def calls_in(task: Any) -> Iterator[tuple[Any, tuple[Any, ...]]]:
+    """Each function call in a task with its positional arguments, including those of fused and nested tasks."""
+    ahead = [task]
+    seen: dict[int, Any] = {}
+    while ahead:
+        part = ahead.pop()
+        if id(part) in seen:
+            continue
+        seen[id(part)] = part
+        if convert_legacy_graph is not None and isinstance(part, Task):
+            yield part.func, part.args
+            ahead += [part.func, *part.args, *part.kwargs.values()]
+        elif type(part) is tuple and istask(part):
+            yield part[0], part[1:]
+            ahead += part
+        elif type(part) is list:
+            ahead += part
+        elif type(part) is dict:
+            ahead += part.values()
+
+
+def is_key(argument: Any, key: Key) -> bool:
+    """Whether an argument of a call refers to `key`, which is a tuple of strings."""
+    if convert_legacy_graph is not None and isinstance(argument, Alias):
+        argument = argument.target
+    if convert_legacy_graph is not None and isinstance(argument, TaskRef):
+        argument = argument.key
+    return type(argument) is tuple and all(type(each) is str for each in argument) and argument == key
+
+
+def literal(argument: Any) -> Any:
+    """The value of a constant argument of a call."""
+    return argument.value if convert_legacy_graph is not None and isinstance(argument, DataNode) else argument
 
 
 # --- since 2024.12 --------------------------------------------------------------------------------------------------
@@ -179,6 +225,8 @@ def resolved(run: Any) -> Any:
     part = run
     if isinstance(run, OldTask):
         swap_in, part = _swap_old, run.task
+    elif convert_legacy_graph is None:
+        return run  # the plain function of an internal node
     found: dict[ObjectRef[Any], Any] = {}
 
     def note(ref: ObjectRef[Any]) -> ObjectRef[Any]:

@@ -14,6 +14,7 @@ references to the end (all intermediate results would be in memory at once).
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Mapping
 from types import TracebackType
 from typing import Any
@@ -23,6 +24,7 @@ from dask.callbacks import local_callbacks, unpack_callbacks
 from dask.utils import key_split
 
 import ftray
+from ftray.api.context import nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
 from ftray.api.packaging import portable
@@ -31,6 +33,8 @@ from ftray.exceptions import FtrayError, TaskError
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
+from ftray.util.dask.shards import Shard, ShuffleStep
+from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
 from ftray.worker.refs import ObjectRef
 from ftray.worker.waiting import FAILED
@@ -58,16 +62,17 @@ def ftray_dask_get(
     schedulers, and have no meaning here.
 
     Raises what a task raised, with a note that names its key; KeyError for a key that the graph does not have,
-    RuntimeError for a cycle, errors of ftray as `ftray.get`.
+    RuntimeError for a cycle or for a disk shuffle that cannot work on this cluster, errors of ftray as `ftray.get`.
     """
     options = {**(ray_remote_args or {}), **(remote_args or {})}
     RemoteFunction(run_node, options)  # raises for wrong options
     options = portable(options, get_core())  # a folder is packed once, and not again for each kind of task
     dsk = mapping_of(dsk)
-    graph = nodes_of(dsk)
     wanted = flat_keys(keys)
+    graph = _needed(nodes_of(dsk), wanted)
+    _check_disk_shuffles(reroute_shuffles(graph, wanted))
     with local_callbacks() as callbacks, local_hooks() as hooks:
-        run = _Run(_needed(graph, wanted), wanted, options, _Callbacks(dsk, list(callbacks)), hooks)
+        run = _Run(graph, wanted, options, _Callbacks(dsk, list(callbacks)), hooks)
         run.one_by_one = _one_by_one
         refs, data = run.go()
         if ftray_persist or ray_persist:
@@ -98,6 +103,33 @@ def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any
 def run_watched(key: Any, run: Any, needs: tuple[Any, ...], around: list[Any], /, *values: Any) -> Any:
     """As `run_node`, between the callbacks that run with each task."""
     return run_around(around, key, list(values), lambda: run_node(key, run, needs, *values))
+
+
+def run_shuffling(
+    key: Any, run: Any, needs: tuple[Any, ...], step: ShuffleStep, around: list[Any] | None, /, *values: Any
+) -> Any:
+    """As `run_watched`, for a task of a shuffle. Input shards follow the values, output shards follow the result."""
+    values, stores = values[: len(needs)], step.open(values[len(needs) :])
+    result = run_around(
+        around or [], key, list(values), lambda: run_node(key, run, (*needs, *stores), *values, *stores.values())
+    )
+    shards = step.close(stores)
+    return (result, *shards) if shards else result
+
+
+def _check_disk_shuffles(stores: list[Key]) -> None:
+    """Refuses shuffles that could not be rerouted, unless all nodes are on one machine."""
+    if not stores:
+        return
+    live = [node for node in nodes() if node["Alive"]]
+    endpoints = [node["NodeManagerAddress"] for node in live]
+    hosts = {endpoint.rpartition(":")[0] for endpoint in endpoints if endpoint.startswith("tcp:")}
+    if len(hosts) > 1 or len({node["NodeManagerHostname"] for node in live}) > 1:
+        raise RuntimeError(
+            f"the Dask graph shuffles through local disk ({stores[0]!r}) in a way that ftray cannot reroute, which "
+            "would lose rows on several machines. Build the graph with the 'tasks' shuffle method: "
+            "dask.config.set({'dataframe.shuffle.method': 'tasks'})"
+        )
 
 
 def _note(key: Any) -> str:
@@ -140,6 +172,7 @@ class _Callbacks:
             if each[0]:
                 each[0](self.dsk)
             self.started.append(each)
+        graph = {key: node for key, node in graph.items() if not node.internal}
         waiting = {key: set(node.needs) for key, node in graph.items() if node.run is not None}
         self.state = {
             "waiting": waiting, "ready": [], "running": set(), "finished": set(), "cache": {}, "released": set(),
@@ -157,7 +190,7 @@ class _Callbacks:
                 each(key, self.dsk, self.state)
 
     def finished(self, key: Key, ref: Any) -> None:
-        if self.all:
+        if self.all and key in self.state["running"]:
             self.state["running"].discard(key)
             self.state["finished"].add(key)
             for each in self.after:
@@ -195,7 +228,9 @@ class _Run:
             for need in node.needs:
                 self.users[need] += 1
         self.places: dict[Key, int] = {}
-        self.remotes: dict[str, RemoteFunction[Any]] = {}
+        self.shards: dict[Shard, ObjectRef[Any]] = {}
+        self.shard_users = Counter(shard for node in graph.values() if node.shuffle for shard in node.shuffle.inputs())
+        self.remotes: dict[tuple[str, Any, int], RemoteFunction[Any]] = {}
         self.arrivals = Arrivals(self.core)
 
     def go(self) -> tuple[dict[Key, ObjectRef[Any]], dict[Key, Any]]:
@@ -257,24 +292,41 @@ class _Run:
 
     def submit_task(self, key: Key, node: Node, new: list[bytes]) -> None:
         needs = [self.reference(need) for need in node.needs]
-        hooks = self.hooks
-        if hooks is None:
-            ref: ObjectRef[Any] = self.remote(key).remote(key, node.run, node.needs, *needs)
-        else:
-            deps = dict(zip(node.needs, needs))
+        hooks = None if node.internal else self.hooks
+        around = None
+        if hooks is not None:
+            around, deps = hooks.around, dict(zip(node.needs, needs))
             known = hooks.before(key, node, deps)
-            if known is not None:
+            # A known result cannot replace a task whose shards others wait for.
+            if known is not None and not (node.shuffle and node.shuffle.outputs(key)):
                 self.callbacks.submitted(key)
                 (self.refs if isinstance(known, ObjectRef) else self.data)[key] = known
                 self.callbacks.finished(key, known)
                 return
-            around = (hooks.around,) if hooks.around is not None else ()
-            ref = self.remote(key).remote(key, node.run, node.needs, *around, *needs)
+        if node.shuffle is not None:
+            ref = self.submit_shuffling(key, node, node.shuffle, [around, *needs])
+        elif around is not None:
+            ref = self.remote(key, run_watched).remote(key, node.run, node.needs, around, *needs)
+        else:
+            ref = self.remote(key, run_node).remote(key, node.run, node.needs, *needs)
+        if hooks is not None:
             hooks.after(key, node, deps, ref)
         self.refs[key] = ref
         self.out[ref._id] = key
         new.append(ref._id)
-        self.callbacks.submitted(key)
+        if not node.internal:
+            self.callbacks.submitted(key)
+
+    def submit_shuffling(self, key: Key, node: Node, step: ShuffleStep, args: list[Any]) -> ObjectRef[Any]:
+        """Submits a task of a shuffle, and keeps each of its shards until all readers of it are submitted."""
+        for shard in step.inputs():
+            self.shard_users[shard] -= 1
+            args.append(self.shards[shard] if self.shard_users[shard] else self.shards.pop(shard))
+        outputs = step.outputs(key)
+        made: Any = self.remote(key, run_shuffling, 1 + len(outputs)).remote(key, node.run, node.needs, step, *args)
+        refs: list[ObjectRef[Any]] = made if outputs else [made]
+        self.shards.update((shard, ref) for shard, ref in zip(outputs, refs[1:]) if self.shard_users[shard])
+        return refs[0]
 
     def reference(self, key: Key) -> ObjectRef[Any]:
         """Data that a task needs goes to the store, once."""
@@ -293,13 +345,13 @@ class _Run:
         if ref is not None and (ref._id not in self.out or self.graph[key].target is not None):
             del self.refs[key]
 
-    def remote(self, key: Key) -> RemoteFunction[Any]:
+    def remote(self, key: Key, function: Any, returns: int = 1) -> RemoteFunction[Any]:
         """Tasks of a kind are measured together, and named in errors and in `ftray status`."""
         name = str(key_split(key)) or "dask"
-        made = self.remotes.get(name)
+        made = self.remotes.get((name, function, returns))
         if made is None:
-            function: Any = run_node if self.hooks is None or self.hooks.around is None else run_watched
-            made = self.remotes[name] = RemoteFunction(function, {"name": name, **self.options})
+            options = {"name": name, **self.options, "num_returns": returns}
+            made = self.remotes[name, function, returns] = RemoteFunction(function, options)
         return made
 
     def take(self) -> None:
@@ -377,7 +429,7 @@ class Enabled:
 def enable_dask_on_ftray(shuffle: str | None = "tasks", **others: Any) -> Enabled:
     """Makes ftray Dask's scheduler, until `disable_dask_on_ftray()` or the end of the `with` block.
 
-    `shuffle` is how DataFrames are shuffled: "tasks" works between nodes; None leaves Dask's setting. Further options
+    `shuffle` is how DataFrames are shuffled: "tasks" or "disk"; None leaves Dask's setting. Further options
     of Ray's function of this kind are accepted and change nothing.
     """
     settings: dict[str, Any] = {"scheduler": ftray_dask_get}

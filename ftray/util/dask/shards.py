@@ -1,0 +1,95 @@
+"""The data of a rerouted shuffle: shards, and the in-memory store that a task gets in place of `partd`.
+
+`shuffle.py` plans which task reads and returns which shards. Rows stay pickled between writer and reader, so
+intermediate tasks do not unpickle them, and readers get writable copies as they would from disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, NamedTuple
+
+from ftray.worker.serialization import deserialize, dump_inband
+
+Chunks = dict[int, list[bytes]]
+"""The value of a shard: pickled lists or frames, by output partition."""
+
+
+class Shard(NamedTuple):
+    """Identifies one of a task's additional return values."""
+
+    task: Hashable
+    store: Hashable
+    bucket: int
+
+
+class MemoryStore:
+    """The part of the `partd` interface that Dask's shuffle tasks use, for one attempt of one task."""
+
+    def __init__(self, shards: Iterable[Chunks] = ()) -> None:
+        self.received: Chunks = {}
+        self.appended: Chunks = {}
+        for shard in shards:
+            for partition, chunks in shard.items():
+                self.received.setdefault(partition, []).extend(chunks)
+
+    def append(self, data: Mapping[int, Any], **options: Any) -> None:
+        for partition, rows in data.items():
+            self.appended.setdefault(partition, []).append(dump_inband(rows))
+
+    def get(self, partition: int, **options: Any) -> Any:
+        chunks = [deserialize(each) for each in (*self.received.get(partition, ()), *self.appended.get(partition, ()))]
+        if not chunks or isinstance(chunks[0], list):
+            return [row for chunk in chunks for row in chunk]
+        from dask.dataframe.dispatch import concat
+
+        return concat(chunks, uniform=True).copy()
+
+    def drop(self) -> None:
+        """Dask calls this when the task fails."""
+        self.received, self.appended = {}, {}
+
+    def __reduce__(self) -> Any:
+        # A bag's writer returns the store as its result, which must not carry the rows a second time.
+        return MemoryStore, ()
+
+
+@dataclass(slots=True)
+class StoreAccess:
+    """One task's part in one shuffle."""
+
+    inputs: list[Shard] = field(default_factory=list)
+    buckets: list[list[int]] = field(default_factory=list)
+    """For each shard that it returns, the partitions in it."""
+    forwards: bool = False
+    """It returns the rows that it received, not those that it appended."""
+
+
+@dataclass(slots=True)
+class ShuffleStep:
+    """One task's part in all shuffles: a fused task can read one and write the next."""
+
+    stores: dict[Hashable, StoreAccess] = field(default_factory=dict)
+
+    def inputs(self) -> list[Shard]:
+        """The shards that it takes, in the order that `open` expects."""
+        return [shard for access in self.stores.values() for shard in access.inputs]
+
+    def outputs(self, task: Hashable) -> list[Shard]:
+        """The shards that it returns, in the order of `close`."""
+        return [Shard(task, key, number) for key, each in self.stores.items() for number in range(len(each.buckets))]
+
+    def open(self, shards: Iterable[Chunks]) -> dict[Hashable, MemoryStore]:
+        """In the worker: the stores to run the task with."""
+        rest = iter(shards)
+        return {key: MemoryStore(islice(rest, len(access.inputs))) for key, access in self.stores.items()}
+
+    def close(self, stores: Mapping[Hashable, MemoryStore]) -> list[Chunks]:
+        """In the worker: the shards to return after the task has run."""
+        shards: list[Chunks] = []
+        for key, access in self.stores.items():
+            chunks = stores[key].received if access.forwards else stores[key].appended
+            shards += [{each: chunks[each] for each in bucket if each in chunks} for bucket in access.buckets]
+        return shards
