@@ -25,6 +25,7 @@ from ftray.cli.options import json_option
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write the results to a Markdown page too, with a plot beside it, and with profiles of what fell short.",
 )
+@click.option("--update", is_flag=True, help="With --write: replace only the named benchmarks in an existing page.")
 @click.option("--list", "list_only", is_flag=True, help="List the benchmarks, and run none.")
 @json_option
 def command(
@@ -33,6 +34,7 @@ def command(
     rounds: int | None,
     quick: bool,
     page: Path | None,
+    update: bool,
     list_only: bool,
     as_json: bool,
 ) -> None:
@@ -42,7 +44,9 @@ def command(
     several times; the median is shown with the smallest and largest figure. Let the machine be idle.
 
     Ray is installed into an environment of its own in the user's cache when it is first asked for, unless
-    FTRAY_RAY_PYTHON names an interpreter that has it.
+    FTRAY_RAY_PYTHON names an interpreter that has it. It runs with a private home and without usage statistics.
+
+    The benchmarks machines-* use network namespaces, and are left out without root.
 
     \b
     Examples:
@@ -69,5 +73,6 @@ def command(
             list_only=list_only,
             quick=quick,
             page=page,
+            update_only=update,
         )
     )

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, drains, gcs, nodes
+from ftray.perf import broadcasts, drains, gcs, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -41,7 +41,9 @@ class Benchmark:
     needs: str = ""
     """A module without which it is left out, unless it is asked for by name."""
     ours_alone: bool = False
-    """No other system has what it measures."""
+    """It is not run on other systems."""
+    namespaces: bool = False
+    """It is left out where network namespaces cannot be made, unless it is asked for by name."""
 
     @property
     def limit(self) -> Limit | None:
@@ -115,7 +117,7 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     ),
     of_nodes("nodes-calls", "calls to another node, one by one", "/s", nodes.calls, True, None, ray(8)),
     of_nodes(
-        "nodes-transfer", "100 MB to a task on another node", "GB/s", nodes.transfer, True, None,
+        "nodes-transfer", "100 MB to a node on the same machine, by memory copy", "GB/s", nodes.transfer, True, None,
         ray(3, **{SOCKET: 0.6}),
     ),
     of_nodes(
@@ -128,6 +130,18 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark(
         "nodes-drain", "node with 1 GB of results drained", "ms", drains.drain, False, rounds=3, session=None,
         timeout_s=240.0, ours_alone=True,
+    ),
+    of_nodes(
+        "machines-transfer", "100 MB over TCP, between network namespaces", "GB/s", machines.transfer, True,
+        namespaces=True,
+    ),
+    of_nodes(
+        "machines-retry", "task's retry after a power loss", "ms", machines.retry, False, 2_000, namespaces=True,
+        ours_alone=True,
+    ),
+    of_nodes(
+        "machines-lost", "10 MB back after a power loss", "ms", machines.lost, False, 2_000, namespaces=True,
+        ours_alone=True,
     ),
     of_heads("gcs-write", "write to three heads, one by one", "ms", gcs.write_latency, False, 1.5),
     of_heads(

@@ -399,7 +399,7 @@ def retry(system: Any) -> Samples:
         for number in range(sys.maxsize):
             path = os.path.join(folder, str(number))
             ref = task.remote(path)
-            pid = _pid_in(path)
+            pid = pid_in(path)
             time.sleep(SETTLE_S)
             started = time.perf_counter()
             signals.kill(pid)
@@ -409,7 +409,7 @@ def retry(system: Any) -> Samples:
                 yield elapsed_ms
 
 
-def _pid_in(path: str) -> int:
+def pid_in(path: str) -> int:
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         try:

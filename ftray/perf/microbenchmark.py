@@ -15,12 +15,13 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from ftray.chaos import machines
 from ftray.exceptions import FtrayError
 from ftray.perf.definitions import BENCHMARKS, Benchmark
 from ftray.perf.environment import facts, interpreter_of
 from ftray.perf.figures import Figures, shown
 from ftray.perf.growth import GROWTH, Growth
-from ftray.perf.page import write
+from ftray.perf.page import update, write
 from ftray.perf.pools import PEERS
 from ftray.perf.results import OURS, GrowthRow, Row, as_object
 from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
@@ -43,12 +44,14 @@ def main(
     list_only: bool = False,
     quick: bool = False,
     page: Path | None = None,
+    update_only: bool = False,
 ) -> int:
     """Measures and prints; returns the exit code: 0 measured, 1 one of ours failed, 2 there is nothing of that name.
 
     `names` are benchmarks or beginnings of their names (all by default), `against` another system ("ray"), `rounds`
     how often each is measured instead of as often as its definition says, `quick` leaves the largest sizes out and
-    measures twice, `page` is a Markdown file to write, with its plot beside it.
+    measures twice, `page` is a Markdown file to write, with its plot beside it. With `update_only` the page keeps the
+    benchmarks that this run does not measure.
     """
     out, err = Console(), Console(stderr=True)
 
@@ -61,6 +64,8 @@ def main(
         if list_only:
             _list(out, chosen, grown, as_json)
             return 0
+        if update_only and (page is None or not page.is_file() or grown):
+            raise ValueError("--update needs --write with an existing page, and benchmark names other than growth-*")
         other = {} if against is None else {against: interpreter_of(against, say)}
         about = facts(other)
     except ValueError as error:
@@ -79,7 +84,10 @@ def main(
     failed = any(OURS in each for _, each in errors)
     if page is not None:
         try:
-            write(page, about, rows, growth, against)
+            if update_only:
+                update(page, about, rows, against)
+            else:
+                write(page, about, rows, growth, against)
         except OSError as error:
             return _fail(out, err, as_json, f"cannot write {error.filename}: {error.strerror}", 1)
     if as_json:
@@ -125,6 +133,8 @@ def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
         return not names or any(each == name if name in everything else each.startswith(name) for name in names)
 
     there = [each for each in BENCHMARKS if names or not each.needs or find_spec(each.needs) is not None]
+    if not names and machines.why_not():
+        there = [each for each in there if not each.namespaces]
     return [each for each in there if wanted(each.name)], [each for each in GROWTH if wanted(each.name)]
 
 

@@ -40,22 +40,25 @@ READY_S = 1.0
 
 
 class Nodes:
-    """Four nodes with a CPU each, or more, and a driver on the first."""
+    """Four nodes with a CPU each, or more, and a driver on the first. `host` is the address of the first, if it is
+    not the system's default."""
 
-    def __init__(self, system: Any, num_cpus: int = 1) -> None:
+    def __init__(self, system: Any, num_cpus: int = 1, host: str = "") -> None:
         self.system = system
         self.num_cpus = num_cpus
         self.is_ray = system.__name__ == "ray"
-        cluster_class = importlib.import_module(f"{system.__name__}.cluster_utils").Cluster
         self.nodes: dict[str, Any] = {}
         arguments = init_arguments(system.__name__, {})
         if self.is_ray:
             first = {"num_cpus": num_cpus, "resources": {"node0": PLACES}, "object_store_memory": STORE_BYTES}
             first["temp_dir"] = arguments.pop("_temp_dir", None)
             os.makedirs(os.path.join(tempfile.gettempdir(), "ray"), exist_ok=True)  # it writes its address there
+            if host:
+                first["node_ip_address"] = arguments["_node_ip_address"] = host
+            cluster_class = importlib.import_module("ray.cluster_utils").Cluster
             self.cluster = cluster_class(initialize_head=True, head_node_args=first)
         else:
-            self.cluster = cluster_class(heads=1, object_store_bytes=STORE_BYTES, fsync=False)
+            self.cluster = _our_cluster(host)
             self.add("node0")
         for number in range(1, NODES):
             self.add(f"node{number}")
@@ -64,23 +67,25 @@ class Nodes:
         else:
             self.cluster.connect(**arguments)
 
-    def add(self, name: str, offers: str = "") -> None:
+    def add(self, name: str, offers: str = "", host: str = "") -> None:
         """Starts a node, with a resource of its own name, or another one."""
         resources = {offers or name: PLACES}
+        address = {"node_ip_address" if self.is_ray else "host": host} if host else {}
         if self.is_ray:
             self.nodes[name] = self.cluster.add_node(
-                num_cpus=self.num_cpus, resources=resources, object_store_memory=STORE_BYTES
+                num_cpus=self.num_cpus, resources=resources, object_store_memory=STORE_BYTES, **address
             )
         else:
-            self.nodes[name] = self.cluster.add_node(self.num_cpus, resources=resources)
+            self.nodes[name] = self.cluster.add_node(self.num_cpus, resources=resources, **address)
 
-    def kill(self, name: str) -> None:
-        """Ends a node by SIGKILL."""
+    def kill(self, name: str) -> float:
+        """Ends a node by SIGKILL. Returns the time of the fault, by `perf_counter`."""
         node = self.nodes.pop(name)
         if self.is_ray:
             self.cluster.remove_node(node, allow_graceful=False)
         else:
             signals.kill(node.pid)
+        return time.perf_counter()
 
     def on(self, name: str, function: Any, **options: Any) -> Any:
         """A remote function or class that runs on that node."""
@@ -89,6 +94,16 @@ class Nodes:
     def shutdown(self) -> None:
         self.system.shutdown()
         self.cluster.shutdown()
+
+
+def _our_cluster(host: str) -> Any:
+    from ftray.cluster_utils import Cluster  # Ray's interpreter lacks its dependencies
+
+    class ClusterAtHost(Cluster):
+        def host_of(self, name: str) -> str:
+            return host or super().host_of(name)
+
+    return ClusterAtHost(heads=1, object_store_bytes=STORE_BYTES, fsync=False)
 
 
 @contextlib.contextmanager
@@ -141,19 +156,25 @@ def calls(system: Any) -> Samples:
 
 
 def transfer(system: Any) -> Samples:
-    """Gigabytes per second from one node to a task on another."""
+    """Gigabytes per second from one node to a task on another. On one machine, ftray copies from memory to memory."""
     with _nodes(system) as nodes:
-        make, read = nodes.on("node1", remote.make_block), nodes.on("node2", remote.block_bytes)
-        system.get(read.remote(make.remote(PUT_BYTES)))
-        while True:
-            block = make.remote(PUT_BYTES)
-            system.wait([block], num_returns=1)
-            time.sleep(SETTLE_S)
-            started = time.perf_counter()
-            size = system.get(read.remote(block))
-            elapsed = time.perf_counter() - started
-            assert size == PUT_BYTES
-            yield PUT_BYTES / 1e9 / elapsed
+        yield from transfers(nodes)
+
+
+def transfers(nodes: Nodes) -> Samples:
+    """Gigabytes per second from `node1` to a task on `node2`."""
+    system = nodes.system
+    make, read = nodes.on("node1", remote.make_block), nodes.on("node2", remote.block_bytes)
+    system.get(read.remote(make.remote(PUT_BYTES)))
+    while True:
+        block = make.remote(PUT_BYTES)
+        system.wait([block], num_returns=1)
+        time.sleep(SETTLE_S)
+        started = time.perf_counter()
+        size = system.get(read.remote(block))
+        elapsed = time.perf_counter() - started
+        assert size == PUT_BYTES
+        yield PUT_BYTES / 1e9 / elapsed
 
 
 def shuffle(system: Any) -> Samples:
@@ -174,19 +195,24 @@ def shuffle(system: Any) -> Samples:
 def lost(system: Any) -> Samples:
     """Milliseconds until an object is there again whose node was killed."""
     with _nodes(system) as nodes:
-        make = system.remote(num_cpus=0, resources={SPARE: 1})(remote.make_block)
-        nodes.add("from0", SPARE)
-        for number in itertools.count(1):
-            block = make.remote(LOST_BYTES)  # the newest node alone can make it
-            system.wait([block], num_returns=1, fetch_local=False)
-            nodes.add(f"from{number}", SPARE)
-            time.sleep(READY_S)
-            nodes.kill(f"from{number - 1}")
-            started = time.perf_counter()
-            value = system.get(block)
-            yield (time.perf_counter() - started) * 1e3
-            assert len(value.data) == LOST_BYTES
-            del value, block
+        yield from reconstructions(nodes)
+
+
+def reconstructions(nodes: Nodes) -> Samples:
+    """Milliseconds from `nodes.kill` of the node with an object's only copy until the driver has the value."""
+    system = nodes.system
+    make = system.remote(num_cpus=0, resources={SPARE: 1})(remote.make_block)
+    nodes.add("from0", SPARE)
+    for number in itertools.count(1):
+        block = make.remote(LOST_BYTES)  # the newest node alone can make it
+        system.wait([block], num_returns=1, fetch_local=False)
+        nodes.add(f"from{number}", SPARE)
+        time.sleep(READY_S)
+        started = nodes.kill(f"from{number - 1}")
+        value = system.get(block)
+        yield (time.perf_counter() - started) * 1e3
+        assert len(value.data) == LOST_BYTES
+        del value, block
 
 
 def bare_socket() -> Samples:

@@ -6,6 +6,7 @@ short is on it because the run says so, with the profile of that run.
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -23,6 +24,11 @@ PROCESSES_SHOWN, FUNCTIONS_SHOWN = 3, 6
 """Of a profile."""
 FEWEST_SAMPLES = 20
 VERDICTS = {"ok": "reached", "short": "**short**", "": ""}
+SEPARATE_RUN = "## Separate run of "
+ONE_MACHINE = (
+    "Benchmarks of several nodes have them all on this machine, where ftray copies objects from memory to memory. Only "
+    "those of TCP and of a power loss give each node a network namespace; no network card is involved."
+)
 
 
 def write(
@@ -34,6 +40,28 @@ def write(
     path.write_text(page(about, rows, growth, against, plot.name if drawn else None), encoding="utf-8")
     if drawn:
         plot.write_text(drawn, encoding="utf-8")
+
+
+def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: str | None) -> None:
+    """Replaces some benchmarks in an existing page. They move to a section with their own date, machine and commit, so
+    that no figure stands under the facts of another run. Raises OSError."""
+    text = path.read_text(encoding="utf-8", errors="replace")
+    for benchmark in (row.benchmark for row in rows):
+        title, unit = re.escape(benchmark.title), re.escape(benchmark.unit)
+        table_row = rf"\| {title}( \({unit}\))? \|.*\n"
+        shortfall = rf"#+ {title}\n((?!#).*\n)*"
+        error = rf"- {re.escape(benchmark.name)}, .*\n((?!- ).+\n)*"
+        text = re.sub(rf"(?m)^({table_row}|{shortfall}|{error})", "", text)
+    sections = [
+        section.rstrip()
+        for section in re.split(r"(?m)^(?=## )", text)
+        if not section.startswith(SEPARATE_RUN) or "---: | --- |\n|" in section  # it still has a row of figures
+    ]
+    command = _command([row.benchmark.name for row in rows], against)
+    head = [SEPARATE_RUN + about["date"], f"Measured by `{command} --update`.", "", *_facts(about)]
+    parts = [_main_table(rows, against), _peers(rows), _short(rows, [], against), _errors(rows, [])]
+    subsections = [re.sub(r"(?m)^#", "##", "\n".join(part)) for part in parts if part]
+    path.write_text("\n\n".join([*sections, "\n".join(head), *subsections]) + "\n", encoding="utf-8")
 
 
 def page(
@@ -78,21 +106,22 @@ def _spread(figures: Figures | None) -> str:
 # --- the tables -----------------------------------------------------------------------------------------------------
 
 
+def _command(names: Sequence[str], against: str | None) -> str:
+    other = ["--against", against] if against else []
+    return " ".join(["ftray microbenchmark", *names, *other, "--write docs/benchmarks.md"])
+
+
+def _facts(about: Mapping[str, str]) -> list[str]:
+    return ["| | |", "| --- | --- |", *(_cells(_name(key), value) for key, value in about.items())]
+
+
 def _head(about: Mapping[str, str], against: str | None) -> list[str]:
-    command = "ftray microbenchmark" + (f" --against {against}" if against else "") + " --write docs/benchmarks.md"
     intro = (
-        f"One run of `{command}`, which is what `make bench` does, and which has written this page. Absolute figures "
-        "are this machine's, and drift; what counts are ratios, of figures that were taken in turn in the same run. "
-        "The targets were set before anything was measured."
+        f"One run of `{_command([], against)}`, which is what `make bench` does, and which has written this page, "
+        "except for any separate runs at its end. Absolute figures are this machine's, and drift; what counts are "
+        "ratios, of figures that were taken in turn in the same run. The targets were set before anything was measured."
     )
-    return [
-        "# Benchmarks",
-        _prose(intro),
-        "",
-        "| | |",
-        "| --- | --- |",
-        *(_cells(_name(key), value) for key, value in about.items()),
-    ]
+    return ["# Benchmarks", _prose(intro), "", *_facts(about)]
 
 
 def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
@@ -120,7 +149,7 @@ def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
         cells.append("" if limit is None else f"{sign} {shown(limit.value)}")
         cells.append(VERDICTS[next((each for each in ("short", "ok") if each in verdicts), "")])
         lines.append(_cells(*cells))
-    return [*lines, "", _prose("Benchmarks of four nodes have them all on this machine.")]
+    return [*lines, "", _prose(ONE_MACHINE)]
 
 
 def _peers(rows: Sequence[Row]) -> list[str]:

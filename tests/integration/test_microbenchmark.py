@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from integration.harness import MARK, ROOT, marked, wait_for_none, wait_until
 
+from ftray.chaos import machines
 from ftray.perf.definitions import BENCHMARKS
 from ftray.perf.growth import GROWTH, Growth
 from ftray.perf.microbenchmark import main
@@ -48,6 +49,13 @@ def test_benchmarks_can_be_imported_by_an_interpreter_without_our_dependencies()
 def test_recovery_is_measured_by_real_kills() -> None:
     assert len(measure(BY_NAME["retry"], "ftray", sys.executable, 1).samples) == 1
     assert len(measure(BY_NAME["restart"], "ftray", sys.executable, 1).samples) == 1
+
+
+@pytest.mark.parametrize("name", [each.name for each in BENCHMARKS if each.namespaces])
+def test_benchmarks_between_machines_are_measured(name: str) -> None:
+    if reason := machines.why_not():
+        pytest.skip(reason)
+    assert len(measure(BY_NAME[name], "ftray", sys.executable, 1).samples) == 1
 
 
 def test_a_benchmark_that_fails_says_why() -> None:

@@ -14,13 +14,14 @@ from xml.etree import ElementTree
 import pytest
 from rich.console import Console
 
+from ftray.chaos import machines
 from ftray.perf import microbenchmark
 from ftray.perf.definitions import BENCHMARKS, Benchmark
 from ftray.perf.figures import Figures, Limit, figures, ratio, shown, verdict
 from ftray.perf.growth import GROWTH, Cost, Growth, holds
 from ftray.perf.measures import ideal_s, rates
 from ftray.perf.microbenchmark import measured, measured_growth, select, systems_for, tables
-from ftray.perf.page import page, write
+from ftray.perf.page import page, update, write
 from ftray.perf.plot import Series, log_log
 from ftray.perf.pools import PEERS
 from ftray.perf.results import GrowthRow, Profile, Row, Used, as_object
@@ -71,7 +72,8 @@ def test_benchmarks_have_names_of_their_own_and_peers_and_targets_name_existing_
 
 
 def test_benchmarks_are_chosen_by_name_or_beginning_in_our_order() -> None:
-    assert select(()) == (list(BENCHMARKS), list(GROWTH))
+    possible = [each for each in BENCHMARKS if not (each.namespaces and machines.why_not())]
+    assert select(()) == (possible, list(GROWTH))
     chosen, grown = select(["restart", "tasks", "growth-objects"])
     assert [each.name for each in chosen] == ["tasks-sync", "tasks-1000", "tasks-actors", "restart"]
     assert [each.name for each in grown] == ["growth-objects"]
@@ -319,6 +321,26 @@ def test_a_page_without_another_system_says_that_ratios_were_not_tested() -> Non
     assert "Nothing in this run. Ratios to Ray were not tested in it." in text
     assert "| title of good | ms | 2.00 (once) | ≤ 3.00 | reached |" in text
     assert "## Growth" not in text
+
+
+def test_an_update_moves_its_benchmarks_under_the_facts_of_their_own_run(tmp_path: Path) -> None:
+    def row(name: str, value: float) -> Row:
+        benchmark = fake(name, limit_value=3.0, targets={"memcpy": 1})
+        return Row(benchmark, {"ftray": Figures((value,)), "memcpy": Figures((value,))}, {"ray": f"error {value}"})
+
+    path = tmp_path / "page.md"
+    write(path, ABOUT, [row("a", 7.77), row("ab", 8.88), row("c", 1.11)], [], "ray")
+    for date, measured_again in (("Monday", row("a", 9.99)), ("Tuesday", row("c", 1.22)), ("Friday", row("a", 2.22))):
+        update(path, {**ABOUT, "date": date}, [measured_again], "ray")
+    first, tuesday, friday = path.read_text(encoding="utf-8").split("## Separate run of ")
+    assert first.count("8.88") == 4 and "7.77" not in first and "1.11" not in first
+    assert tuesday.startswith("Tuesday") and "| title of c | ms | 1.22 (once) |" in tuesday
+    assert "microbenchmark a --against ray" in friday and "| title of a | ms | 2.22 (once) |" in friday
+
+
+def test_an_update_without_a_page_measures_nothing(asked: list[tuple[str, str, int]], tmp_path: Path) -> None:
+    assert microbenchmark.main(("good",), page=tmp_path / "missing.md", update_only=True) == 2
+    assert not asked
 
 
 def test_the_plot_places_points_by_their_logarithms() -> None:

@@ -1,0 +1,92 @@
+"""Benchmarks between machines made of network namespaces: transfers over TCP, and recovery after a power loss.
+
+Role: as `nodes.py`, with default failure detection. Needs root. The packets pass the kernel's TCP stack and a virtual
+switch, but no network card, and all machines share this one's processors. The head and the driver run on the switch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from ftray.chaos.machines import Machines, MachinesError, why_not
+from ftray.perf import remote
+from ftray.perf.measures import PUT_BYTES, Samples, pid_in
+from ftray.perf.nodes import READY_S, SPARE, Nodes, reconstructions, transfers
+
+
+class NodesOnMachines(Nodes):
+    """Each node but the driver's has a machine of its own."""
+
+    def __init__(self, system: Any, machines: Machines) -> None:
+        self._machines = machines
+        self._off: set[str] = set()
+        super().__init__(system, host=machines.address(""))
+
+    def add(self, name: str, offers: str = "", host: str = "") -> None:
+        if name == "node0":
+            super().add(name, offers)
+            return
+        with self._machines.inside(name):
+            super().add(name, offers, self._machines.address(name))
+
+    def kill(self, name: str) -> float:
+        """A power loss: the machine falls silent for good before its processes die, so no peer sees a socket close."""
+        self._off.add(name)
+        started = time.perf_counter()
+        self._machines.cut(lambda sender, receiver: sender != receiver and bool({sender, receiver} & self._off))
+        super().kill(name)
+        return started
+
+    def received_bytes(self, name: str) -> int:
+        """The counter of a machine's network interface."""
+        with self._machines.inside(name):
+            return int(Path("/proc/thread-self/net/dev").read_text().partition("eth0:")[2].split()[0])
+
+
+@contextlib.contextmanager
+def _nodes(system: Any) -> Iterator[NodesOnMachines]:
+    if reason := why_not():
+        raise MachinesError(f"this benchmark needs network namespaces: {reason}")
+    with contextlib.closing(Machines()) as machines:
+        nodes = NodesOnMachines(system, machines)
+        try:
+            yield nodes
+        finally:
+            nodes.shutdown()
+
+
+def transfer(system: Any) -> Samples:
+    """Gigabytes per second from one machine to a task on another."""
+    with _nodes(system) as nodes:
+        for count, rate in enumerate(transfers(nodes), start=1):
+            assert nodes.received_bytes("node2") >= count * PUT_BYTES, "the object did not cross the network"
+            yield rate
+
+
+def retry(system: Any) -> Samples:
+    """Milliseconds from the power loss of the machine that runs a task to the result of the task's second attempt."""
+    with _nodes(system) as nodes, tempfile.TemporaryDirectory(prefix="ftray-perf-") as folder:
+        task = system.remote(num_cpus=0, resources={SPARE: 1})(remote.first_attempt_waits)
+        nodes.add("from0", SPARE)
+        for number in itertools.count(1):
+            path = os.path.join(folder, str(number))
+            result = task.remote(path)  # only the newest node can run it
+            pid_in(path)
+            nodes.add(f"from{number}", SPARE)
+            time.sleep(READY_S)
+            started = nodes.kill(f"from{number - 1}")
+            system.get(result)
+            yield (time.perf_counter() - started) * 1e3
+
+
+def lost(system: Any) -> Samples:
+    """Milliseconds from the power loss of the machine that has an object's only copy until the driver has the value."""
+    with _nodes(system) as nodes:
+        yield from reconstructions(nodes)
