@@ -43,12 +43,8 @@ ROOT = Path(__file__).resolve().parents[1]
 TOKEN = secrets.token_hex(32)
 NAMESPACES = ("--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 HAS_IPV6 = os.path.exists("/proc/net/if_inet6")
-OUTAGES = {
-    "drop": firewall.DROP,
-    "host-unreachable": firewall.HOST_UNREACHABLE,
-    "port-unreachable": firewall.PORT_UNREACHABLE,
-    "loss": firewall.loss(0.1),
-}
+OUTAGES = {"drop": firewall.DROP, **firewall.ICMP_ERRORS, "loss": firewall.loss(0.1)}
+"""Firewall actions: drop, host-unreachable, port-unreachable and loss."""
 
 FORMAT_DISK = """
 set -e

@@ -6,7 +6,8 @@ Rules
 - A fault that can't be made when it is due, since nobody is in a task just then, say, is tried again until it can be.
   Those that are late keep half of their distance: all at once they would use up the retries of one task.
 - What hits heads waits until the last such fault is over, and the same goes for nodes and workers: so a recovery
-  belongs to one fault, and a majority of heads is there again. Heads and nodes are hit side by side.
+  belongs to one fault, and a majority of heads is there again. Heads, the driver's node and the other nodes are hit
+  side by side.
 """
 
 from __future__ import annotations
@@ -29,6 +30,13 @@ FELT_MS_MAX_UNTRACED = 2_000.0
 """The same for tasks of programs that are not ours, which may well do without them."""
 AGAIN_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
+
+
+def _parts(target: str) -> set[str]:
+    """The parts of the cluster that a fault occupies. Each has one fault at a time."""
+    if target == "all":
+        return {"heads", "driver-node", "nodes"}
+    return {"heads" if target in _HEADS else "driver-node" if target == "driver-node" else "nodes"}
 
 
 class Campaign:
@@ -102,8 +110,8 @@ class Campaign:
         self._look()
 
     def _blocked(self, number: int) -> bool:
-        heads = self.faults[number].target in _HEADS
-        return any((self.faults[other].target in _HEADS) is heads for other in self._active)
+        parts = _parts(self.faults[number].target)
+        return any(parts & _parts(self.faults[other].target) for other in self._active)
 
     def _make(self, number: int) -> None:
         fault = self.faults[number]

@@ -31,6 +31,8 @@ class Condition(msgspec.Struct, frozen=True):
     """It holds for what is sent to it."""
     amount: float = 0.0
     """`late`: milliseconds. `lossy`: the share of what is written."""
+    icmp: str = ""
+    """`cut`: the ICMP error that senders get, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
 
 
 class Way(NamedTuple):
@@ -39,6 +41,7 @@ class Way(NamedTuple):
     cut: bool = False
     late_ms: float = 0.0
     lost: float = 0.0
+    icmp: str = ""
 
 
 CLEAR = Way()
@@ -62,7 +65,7 @@ class Conditions:
             if not _meets(each, sender, receiver):
                 continue
             if each.what == "cut":
-                found = found._replace(cut=True)
+                found = found._replace(cut=True, icmp=each.icmp or found.icmp)
             elif each.what == "late":
                 found = found._replace(late_ms=found.late_ms + each.amount)
             elif each.what == "lossy":

@@ -31,7 +31,7 @@ from ftray.chaos.control import Beat
 from ftray.chaos.kinds import HITS
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
-from ftray.chaos.network import CUTS
+from ftray.chaos.network import BETWEEN_MACHINES
 from ftray.chaos.program import Orders, Program
 from ftray.chaos.record import OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.scene import Scene
@@ -61,11 +61,14 @@ FORGET_MS = 30_000.0
 """What is older in the trace is of no use to any fault."""
 PRETENDED = {
     "delay": "connections are delayed by the processes themselves, not by a network",
-    "lose": "no packet is really lost: the processes hold back what they send, for as long as TCP would take",
     "fill-disk": "no disk is really full: writes of the node that is hit fail as if it were",
     "fill-memory": "memory is not really short: the node that is hit reads that it is",
 }
 """What a run says of faults that are made inside of the processes."""
+WITHOUT_FIREWALL = {
+    "lose": "no packet is really lost: the processes hold back what they send, for as long as TCP would take",
+    "reject": "no ICMP error is sent: packets are dropped silently",
+}
 
 
 class BrokenError(Exception):
@@ -186,14 +189,17 @@ class Engine:
         return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
 
     def _machines(self) -> Machines | None:
-        """Where they can be had, if somebody has to be cut off."""
-        if not any(fault.kind in CUTS for fault in self.suite.fault):
+        """Where they can be had, if the suite breaks the network."""
+        kinds = {fault.kind for fault in self.suite.fault}.intersection(BETWEEN_MACHINES)
+        if not kinds:
             return None
         why_not = "the program may need the network" if self.suite.workload.script else machines.why_not()
-        if not why_not:
-            return Machines()
-        self._note(f"processes are cut off from each other by themselves, not machines: {why_not}")
-        return None
+        if why_not and kinds != {"lose"}:
+            self._note(f"processes are cut off from each other by themselves, not machines: {why_not}")
+        if no_firewall := why_not or machines.why_no_firewall():
+            for kind in sorted(kinds & WITHOUT_FIREWALL.keys()):
+                self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
+        return None if why_not else Machines()
 
     def _driver(self, scene: Scene, number: int) -> Program:
         spec = self.suite.workload

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 DROP = "drop"
-HOST_UNREACHABLE = "reject with icmpx host-unreachable"
-PORT_UNREACHABLE = "reject with icmpx port-unreachable"
-"""`connect` reports this one as ECONNREFUSED, like a port on which nothing listens."""
+ICMP_ERRORS = {error: f"reject with icmpx {error}" for error in ("host-unreachable", "port-unreachable")}
+"""Actions by name. `connect` reports the second as ECONNREFUSED, like a port on which nothing listens."""
 
 
 def loss(share: float) -> str:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from ftray.chaos.record import OVER, Check, Run
 from ftray.chaos.suite import Suite
+from ftray.config import config_from
 
 SHOWN_MAX = 10
 BEGUN_MS = 1_000.0
@@ -102,14 +103,28 @@ def deaths(suite: Suite, run: Run) -> Check:
     """Who was given up, though no fault had hit it; and whether as many were as the suite says."""
     least, most, count = suite.checks.given_up_min, suite.checks.given_up_max, len(run.deaths)
     lines = [f"{death.what} (process {death.pid}): {death.cause}" for death in run.deaths]
-    if count < least:
+    if count + _survivable_cuts(suite, run) < least:
         return Check("deaths", "failed", f"{count} nodes were declared dead, and {least} should have been")
     if most is not None and count > most:
         text = f"{count} nodes were declared dead, and {most} should have been at most"
         return checked("deaths", "", text, lines)
     wrong = [line for death, line in zip(run.deaths, lines, strict=True) if not run.explains(death)]
+    if count < least and not wrong:
+        text = f"{count} nodes were declared dead, not {least}: the cuts ended within the heartbeat timeout"
+        advice = "To see nodes die, raise for_s, or set config = {heartbeat_timeout_ms = 1500} in [cluster]."
+        return Check("deaths", "undecided", text, [advice])
     good = f"{count} nodes were declared dead, all hit by faults" if count else "no node was declared dead"
     return checked("deaths", good, "nodes were declared dead that no fault had hit", wrong)
+
+
+def _survivable_cuts(suite: Suite, run: Run) -> int:
+    """How many cuts were long enough to make a node suspect, but too short to have it declared dead."""
+    config = config_from({}, suite.cluster.config)
+    return sum(
+        config.node_late_ms <= suite.fault[fault.line].for_s * 1000 <= config.heartbeat_timeout_ms
+        for fault in run.faults
+        if fault.kind in ("cut", "mute", "deafen", "part") and fault.at_ms is not None
+    )
 
 
 def memory(suite: Suite, used: Mapping[str, Sequence[Usage]]) -> Check:

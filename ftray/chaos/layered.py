@@ -1,7 +1,7 @@
 """A cluster whose connections and disks can be broken: its processes have the layer of `layer.py`.
 
 Role: shell. Where there may be machines (`machines.py`), each member is on one of its own, and cuts are made between
-those; all else is the layer's. The same conditions are held either way, and come to the same.
+those, as are ICMP errors and packet loss if they have a firewall; all else is the layer's.
 
     with LayeredCluster(heads=3, nodes=2) as cluster:
         cluster.board.hold("a cut", [Condition("cut", "head 0")])
@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from ftray.chaos import layer
+from ftray.chaos import firewall, layer
 from ftray.chaos.board import Board
-from ftray.chaos.conditions import Condition, Conditions
-from ftray.chaos.machines import Machines
+from ftray.chaos.conditions import Condition, Conditions, Way
+from ftray.chaos.machines import Machines, why_no_firewall
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.raylet import scratch
 
@@ -30,10 +30,19 @@ class CuttingBoard(Board):
         super().__init__(folder)
 
     def left(self, held: list[Condition]) -> list[Condition]:
-        cuts = [each for each in held if each.what == "cut"]
-        conditions = Conditions(cuts)
-        self._machines.cut(lambda sender, receiver: conditions.way(sender, receiver).cut)
-        return [each for each in held if each not in cuts]
+        has_firewall = not why_no_firewall()
+        real = [each for each in held if each.what == "cut" or (has_firewall and each.what == "lossy")]
+        silent = Conditions([each for each in real if not (has_firewall and each.icmp)])
+        self._machines.cut(lambda sender, receiver: silent.way(sender, receiver).cut)
+        if has_firewall:
+            self._machines.filter(lambda sender, receiver: _action(Conditions(real).way(sender, receiver)))
+        return [each for each in held if each not in real]
+
+
+def _action(way: Way) -> str:
+    if way.icmp:
+        return firewall.ICMP_ERRORS[way.icmp]
+    return firewall.loss(way.lost) if way.lost else ""
 
 
 class LayeredCluster(Cluster):

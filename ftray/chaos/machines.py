@@ -6,7 +6,7 @@ one.
 
 A cut is made for real: the sender takes a wrong hardware address for the receiver's, so that what it sends reaches
 nobody, and nobody is told. It works for one direction and for one pair, and needs neither a firewall nor modules of the
-kernel.
+kernel. ICMP errors and packet loss need `nft`.
 
 Rule: nothing here has a name outside. The kernel removes all of it with the last process and descriptor, however the
 program ends, and the network of this machine never hears of it.
@@ -63,7 +63,7 @@ def why_no_firewall() -> str:
         return reason
     if shutil.which("nft") is None:
         return "the command 'nft' is missing (Debian's nftables)"
-    rules = firewall.ruleset((f"{SUBNET}.1", action) for action in (firewall.HOST_UNREACHABLE, firewall.loss(0.5)))
+    rules = firewall.ruleset((f"{SUBNET}.1", action) for action in (*firewall.ICMP_ERRORS.values(), firewall.loss(0.5)))
     command = ["unshare", "--net", "nft", "-f", "-"]
     tried = subprocess.run(command, input=rules, capture_output=True, text=True, check=False)
     return f"the kernel refuses the firewall rules: {tried.stderr.strip()}" if tried.returncode else ""
@@ -78,6 +78,8 @@ class Machines:
         self._numbers: dict[str, int] = {}
         self._vacant: deque[str] = deque()
         self._cut: set[tuple[str, str]] = set()
+        self._rules: dict[int, list[tuple[str, str]]] = {}
+        """The firewall rules, by namespace."""
         self._lock = threading.Lock()
         self._closed = False
         try:
@@ -165,6 +167,20 @@ class Machines:
                 with self._in(self._spaces.get(sender, self._switch)):
                     _ip(*lines)
 
+    def filter(self, action: Callable[[str, str], str]) -> None:
+        """From now on, packets meet `action(sender, receiver)` of `firewall.py`; an empty action lets them pass."""
+        with self._lock:
+            if self._closed:
+                return
+            addresses = {name: f"{SUBNET}.{number}" for name, number in {"": OWN, **self._numbers}.items()}
+            for receiver in addresses:
+                rules = [(address, each) for sender, address in addresses.items() if (each := action(sender, receiver))]
+                space = self._spaces.get(receiver, self._switch)
+                if rules != self._rules.get(space, []):
+                    with self._in(space):
+                        _run(["nft", "-f", "-"], firewall.ruleset(rules))
+                    self._rules[space] = rules
+
     def close(self) -> None:
         """This thread is where it came from. May be repeated."""
         with self._lock:
@@ -189,6 +205,10 @@ def _call(name: str, *arguments: int) -> None:
 
 
 def _ip(*lines: str) -> None:
-    done = subprocess.run(["ip", "-batch", "-"], input="\n".join(lines), capture_output=True, text=True, check=False)
+    _run(["ip", "-batch", "-"], "\n".join(lines))
+
+
+def _run(command: list[str], script: str) -> None:
+    done = subprocess.run(command, input=script, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise MachinesError(f"ip: {done.stderr.strip()}")
+        raise MachinesError(f"{command[0]}: {done.stderr.strip()}")

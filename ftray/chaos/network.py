@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ftray.chaos.conditions import Condition
+from ftray.chaos.firewall import ICMP_ERRORS
 from ftray.chaos.making import Made, Nemesis, begun_again, busy_node, head_of, other_nodes, written_again
 from ftray.chaos.scene import Scene
 from ftray.chaos.trace import clock_ms
@@ -25,6 +26,10 @@ FLAP_MS = 200.0
 SILENT_MS = 2_500.0
 """A machine that has vanished stays away for so long at least: whoever could be told by its start would not have
 noticed."""
+SILENT_MS_MAX = 12_000.0
+"""A node's machine stays away until its tasks have started elsewhere, or for so long. Its return proves the node's
+death, which would hide a recovery that waits for the heartbeat timeout."""
+POLL_S = 0.1
 
 Conditions = Callable[[str, str], list[Condition]]
 """What is wrong when a member is hit, and another one is the nearest to it."""
@@ -38,8 +43,14 @@ FAULTS: dict[str, Conditions] = {
     "delay": lambda name, other: [Condition("late", name, amount=LATE_MS)],
     "lose": lambda name, other: [Condition("lossy", name, amount=LOST)],
 }
-CUTS = ("cut", "mute", "deafen", "part", "flap", "vanish")
+BETWEEN_MACHINES = ("cut", "mute", "deafen", "part", "flap", "vanish", "reject", "lose")
 """What can be done between machines, too."""
+GROUPS: dict[str, Callable[[Scene], list[NodeProcess]]] = {
+    "driver-node": lambda scene: [scene.home],
+    "heads": lambda scene: [head for head in scene.cluster.heads if head is not None],
+    "all": lambda scene: scene.cluster.list_all_nodes(),
+}
+"""Targets that involve no choice of a victim."""
 NO_BOARD = "the processes of this cluster were started without a layer for faults (layer.py)"
 
 
@@ -78,6 +89,24 @@ def _held(scene: Scene, process: NodeProcess, nearest: NodeProcess, conditions: 
     return Made(f"{victim} (process {process.pid})", hit, at_ms, end)
 
 
+def _group(target: str, scene: Scene, conditions: Conditions) -> Made | str:
+    board, members = scene.board, GROUPS[target](scene)
+    if board is None:
+        return NO_BOARD
+    at_ms, key = clock_ms(), object()
+    board.hold(key, [condition for member in members for condition in conditions(member.name, "")])
+    victims = ", ".join(member.name for member in members)
+    return Made(victims, [member.pid for member in members], at_ms, partial(board.hold, key, []))
+
+
+def _reject(hit: Callable[[Scene, Conditions], Made | str], scene: Scene) -> Made | str:
+    error = scene.rng.choice(sorted(ICMP_ERRORS))
+    made = hit(scene, lambda name, other: [Condition("cut", name, icmp=error)])
+    if not isinstance(made, str):
+        made.victim += f", with {error}"
+    return made
+
+
 def _flapping(scene: Scene, hold: Callable[[list[Condition]], None], held: list[Condition]) -> Callable[[], None]:
     """Ends what is held, and holds it again, by turns. Returns what ends that."""
     over = threading.Event()
@@ -110,14 +139,16 @@ def _vanish_node(scene: Scene) -> Made | str:
     at_ms = clock_ms()
     board.hold(node.name, [Condition("cut", node.name)])
     scene.kill(node.pid)
+    recovered = begun_again(scene, workers, at_ms, unheard=True)
 
     def come_back() -> None:
         scene.replace_node(node)
         _wait_until(at_ms + SILENT_MS)
+        _wait_while(scene, lambda: bool(scene.tasks_of(workers)) and not recovered(), at_ms + SILENT_MS_MAX)
         board.hold(node.name, [])
+        _wait_while(scene, lambda: _counts_as_alive(scene, node), clock_ms() + SILENT_MS_MAX)
 
     victim = f"node {node.node_id[:6]} (process {node.pid})"
-    recovered = begun_again(scene, workers, at_ms, unheard=True)
     return Made(victim, [node.pid], at_ms, comes_back=scene.again(come_back), recovered=recovered, workers=workers)
 
 
@@ -147,6 +178,16 @@ def _wait_until(at_ms: float) -> None:
     time.sleep(max(0.0, at_ms - clock_ms()) / 1000)
 
 
+def _wait_while(scene: Scene, holds: Callable[[], bool], deadline_ms: float) -> None:
+    while not scene.over and clock_ms() < deadline_ms and holds():
+        time.sleep(POLL_S)
+
+
+def _counts_as_alive(scene: Scene, node: NodeProcess) -> bool:
+    status = scene.ask(scene.home, "status")
+    return status is None or any(row["pid"] == node.pid and row["state"] != "DEAD" for row in status["gcs"]["nodes"])
+
+
 def _on_nodes(conditions: Conditions) -> Nemesis:
     return lambda scene: _node(scene, conditions)
 
@@ -158,6 +199,9 @@ def _on_heads(conditions: Conditions, leads: bool) -> Nemesis:
 NETWORK: dict[tuple[str, str], Nemesis] = {
     **{(kind, "node"): _on_nodes(conditions) for kind, conditions in FAULTS.items()},
     **{(kind, "leader"): _on_heads(conditions, leads=True) for kind, conditions in FAULTS.items()},
+    **{(kind, each): partial(_group, each, conditions=FAULTS[kind]) for kind in ("cut", "lose") for each in GROUPS},
+    **{("reject", each): partial(_reject, partial(_group, each)) for each in GROUPS},
+    ("reject", "node"): partial(_reject, _node),
     ("cut", "follower"): _on_heads(FAULTS["cut"], leads=False),
     ("vanish", "node"): _vanish_node,
     ("vanish", "leader"): _vanish_head,

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import errno
+import socket
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 from ftray.chaos import machines
 from ftray.chaos.conditions import Condition
 from ftray.chaos.control import Client, NoAnswerError
-from ftray.chaos.layered import LayeredCluster
+from ftray.chaos.layered import CuttingBoard, LayeredCluster
 from ftray.gcs.state.commands import KvPut
 
 LIMIT_S = 20.0
@@ -30,6 +35,26 @@ def test_a_head_that_is_cut_off_in_one_direction_answers_nobody_until_that_is_ov
             assert client.read("test", b"second", LIMIT_S) == b"2"  # it was under way all the time
         finally:
             client.close()
+
+
+def test_icmp_errors_and_packet_loss_are_real_between_machines(tmp_path: Path) -> None:
+    if why_not := machines.why_no_firewall():
+        pytest.skip(why_not)
+    with closing(machines.Machines()) as made:
+        board = CuttingBoard(str(tmp_path), made)
+        with made.inside("node 0"):
+            server = socket.create_server((made.address("node 0"), 0))
+
+        def connect(timeout_s: float, *conditions: Condition) -> int:
+            board.hold("fault", list(conditions))
+            with socket.socket() as client:
+                client.settimeout(timeout_s)
+                return client.connect_ex(server.getsockname())
+
+        with server:
+            assert connect(LIMIT_S, Condition("cut", "node 0", icmp="host-unreachable")) == errno.EHOSTUNREACH
+            assert connect(0.1, Condition("lossy", "node 0", amount=1.0)) == errno.EAGAIN
+            assert connect(LIMIT_S) == 0
 
 
 def test_machines_of_members_that_are_gone_are_used_again() -> None:

@@ -355,7 +355,8 @@ def test_who_can_not_join_is_told_why_and_nobody_suffers(machines: list[Machine]
     said = refused(other, "--address", "no-such-machine:6380", "--wait", "0.5", code=3)
     assert "no head answers (no-such-machine:6380" in said
     assert "at least 0" in refused(other, *joins, "--num-cpus", "-1", code=2)
-    assert "--advertise no-such-machine can't be looked up" in refused(other, *joins, "--advertise", "no-such-machine")
+    said = refused(other, *joins, "--advertise", "no-such-machine", "--wait", "0")
+    assert "--advertise no-such-machine can't be looked up" in said
     assert "cannot listen on 192.0.2.7" in refused(other, *joins, "--host", "192.0.2.7")
     assert head.python(BEGIN + "print(ftray.get(where.remote()))").splitlines()[-1] == "machine-1"
 

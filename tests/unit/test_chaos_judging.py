@@ -169,3 +169,16 @@ def test_workers_that_were_asked_to_end_are_no_deaths() -> None:
     assert [how_it_died(cause) for cause in heard if not ended_in_order(cause)] == [
         "killed by SIGTERM", "exit code 3: a reason: two",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("for_s", "config", "verdict"),
+    [(0.5, "", "failed"), (3, "", "undecided"), (13, "", "failed"), (3, "heartbeat_timeout_ms = 1500", "failed")],
+)
+def test_a_cut_within_the_heartbeat_timeout_cannot_show_a_death(for_s: float, config: str, verdict: str) -> None:
+    suite = read(f"""
+        cluster.config = {{{config}}}
+        fault = [{{kind = "cut", target = "node", for_s = {for_s}}}]
+        checks.given_up_min = 1
+    """.encode())
+    assert judging.deaths(suite, run_with(Fault(0, 0, "cut", "node", 1.0, at_ms=2.0))).verdict == verdict

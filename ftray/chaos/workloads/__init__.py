@@ -19,6 +19,8 @@ class Offered(NamedTuple):
     """Whether it has tasks, so that workers can be hit in the middle of one."""
     sized: bool = False
     """Whether it can be told how much data a round is about."""
+    recovers: bool = True
+    """Whether it survives the death of its workers and nodes."""
 
 
 SCRIPT = "script"
@@ -53,5 +55,9 @@ WORKLOADS: dict[str, Offered] = {
         tasks=False,
     ),
     "groups": Offered("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
-    "mixed": Offered("ftray.chaos.workloads.mixed", "all of these, one after the other", actors=True, sized=True),
+    "mixed": Offered("ftray.chaos.workloads.mixed", "all of the above, one after the other", actors=True, sized=True),
+    "fragile": Offered(
+        "ftray.chaos.workloads.fragile", "actors, tasks and objects that cannot be recovered; any loss fails it",
+        actors=True, recovers=False,
+    ),
 }  # fmt: skip

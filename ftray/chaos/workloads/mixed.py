@@ -1,4 +1,4 @@
-"""All other workloads, one after the other, in another order in each round.
+"""All other workloads that recover from deaths, one after the other, in another order in each round.
 
 Role: an ordinary program on ftray, with numpy. With several drivers, different ones run at the same time.
 """
@@ -20,7 +20,7 @@ class Mixed:
     def __init__(self, place: Place) -> None:
         self._rng = place.rng
         sized = replace(place, size_mb=place.size_mb or SIZE_MB)
-        modules = [offered.module for offered in WORKLOADS.values() if offered.module != __name__]
+        modules = [offered.module for offered in WORKLOADS.values() if offered.recovers and offered.module != __name__]
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
 
     def round(self, number: int) -> None:
