@@ -20,7 +20,7 @@ from ftray.runtime_env import THREAD_VARIABLES, decode
 from ftray.store.arena import Arena
 from ftray.wire.descriptors import fetch_memory
 from ftray.wire.handover import Arrivals
-from ftray.wire.handshake import ROLE_PEER
+from ftray.wire.handshake import ROLE_PEER, python_mismatch
 from ftray.wire.messages import RegisterClient, Unregister
 from ftray.wire.paths import sendable
 from ftray.wire.places import place_of
@@ -53,6 +53,8 @@ def join(
     AuthenticationError, ClusterNotFoundError, GcsUnavailableError, FtrayError, and for `runtime_env` as
     `packaging.pack_environment` does.
     """
+    if mismatch := python_mismatch("this program", "its node", info.get("python_minor", 0)):
+        raise FtrayError(mismatch)
     worker_id = os.urandom(16)
     session_dir: str = info["session_dir"]
     endpoint = f"unix:{session_dir}/sockets/d-{worker_id.hex()[:12]}.sock"

@@ -15,15 +15,26 @@ from typing import Any
 
 from ftray.cli.output import NOT_FOUND, USAGE, Failure
 from ftray.cli.tool import ToolClient
-from ftray.exceptions import AuthenticationError, FtrayError, ProtocolError, ProtocolVersionError
+from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, ProtocolVersionError
+from ftray.raylet.own_address import listen_address
 from ftray.raylet.starting import FOLDERS, NodeProcess, NotStartedError
+from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
 from ftray.wire.handshake import ROLE_GCS
+from ftray.wire.names import look_up
 from ftray.wire.text import is_text
 
-READY_TIMEOUT_S = 60.0
+READY_TIMEOUT_S = 90.0
 PROBE_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 0.25
 STDERR_LINES = 15
+
+
+def check_text(spec: dict[str, Any]) -> None:
+    """Raises Failure for an option that cannot be sent to the node."""
+    for name, value in spec.items():
+        if name not in FOLDERS and not is_text(json.dumps(value, ensure_ascii=False)):
+            option = f"--{name.replace('_', '-')}"
+            raise Failure(f"{option} must be text that UTF-8 can hold, not {value!r}", exit_code=USAGE)
 
 
 def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
@@ -31,10 +42,6 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
 
     With `lifeline` in the spec, the node lives as long as the process's `stdin` is open.
     """
-    for name, value in spec.items():
-        if name not in FOLDERS and not is_text(json.dumps(value, ensure_ascii=False)):
-            option = f"--{name.replace('_', '-')}"
-            raise Failure(f"{option} must be text that UTF-8 can hold, not {value!r}", exit_code=USAGE)
     try:
         node = NodeProcess()
     except FtrayError as error:
@@ -44,7 +51,7 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
         return node, node.ready(READY_TIMEOUT_S)
     except NotStartedError as error:
         if error.said:
-            raise explained(error.said, spec) from None
+            raise explained(error.said, error.kind, spec) from None
         lines = error.last_words.splitlines()[-STDERR_LINES:]
         words = "its last words were:\n    " + "\n    ".join(lines) if lines else "it printed nothing"
         raise Failure(error.how, words, exit_code_of_node=error.exit_code) from None
@@ -53,14 +60,13 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
         raise
 
 
-def explained(error: str, spec: dict[str, Any]) -> Failure:
+def explained(error: str, kind: str, spec: dict[str, Any]) -> Failure:
     """A failure that the node itself reported, with a remedy where there is a known one."""
-    lowered = error.lower()
-    if "address already in use" in lowered or "address in use" in lowered:
-        return port_in_use(spec.get("host", "127.0.0.1"), spec.get("port") or 0)
-    if "token" in lowered:
+    if kind == "EADDRINUSE":
+        return port_in_use(spec.get("host") or "this machine", spec.get("port") or 0)
+    if kind == AuthenticationError.__name__:
         return Failure(error, TOKEN_REMEDY)
-    if "the gcs does not answer" in lowered:
+    if kind == GcsUnavailableError.__name__:
         return Failure(error, "start the heads that do not answer, each with its directory; see `ftray heads list`")
     return Failure(error)
 
@@ -68,24 +74,54 @@ def explained(error: str, spec: dict[str, Any]) -> Failure:
 TOKEN_REMEDY = "set FTRAY_TOKEN to the content of the token file of the head node (`ftray start --head` names it)"
 
 
+class NotYet(Failure):
+    """A failure that may pass while machines and their DNS records come up."""
+
+
+def retry(check: Callable[[], None], wait_s: float, tell: Callable[[str], object]) -> None:
+    """Repeats a check for up to `wait_s` while it raises NotYet, and reports once that it waits."""
+    deadline = time.monotonic() + wait_s
+    told = False
+    while True:
+        try:
+            return check()
+        except NotYet as failure:
+            left_s = deadline - time.monotonic()
+            if left_s <= 0:
+                raise
+            if not told:
+                told = True
+                tell(f"{failure.message}: this node waits for it, {wait_s:g} s at most")
+        time.sleep(min(ASK_AGAIN_S, left_s))
+
+
+def _lookup_failure(option: str, host: str, error: OSError) -> Failure:
+    kind = NotYet if isinstance(error, socket.gaierror) else Failure
+    return kind(
+        f"{option} {host} can't be looked up: {error.strerror or error}",
+        "give an address, or a name that all machines of the cluster know",
+    )
+
+
 def check_port_free(host: str, port: int) -> None:
-    """Raises Failure, naming the holder, if the head could not listen there."""
+    """Raises Failure, naming the holder, if the node could not listen there."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        address = listen_address(host)
     except OSError as error:
-        raise Failure(f"--host {host} is not an address of this machine: {error.strerror or error}") from None
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        raise _lookup_failure("--host", host, error) from None
+    with socket.socket(family_of(address), socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(address)
+            probe.bind((address, port))
             probe.listen(1)
         except PermissionError:
             raise Failure(f"port {port} is reserved for root", "choose a port above 1023 with --port") from None
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise port_in_use(host, port) from None
-            raise Failure(
-                f"cannot listen on {host}:{port}: {error.strerror}",
+            where = tcp_endpoint(host, port).removeprefix("tcp:") + (f" ({address})" if is_name(host) else "")
+            raise (NotYet if is_name(host) else Failure)(  # A name may still lead to the machine that this replaces.
+                f"cannot listen on {where}: {error.strerror}",
                 "give --host an address of this machine (0.0.0.0 for all of them)",
             ) from None
 
@@ -93,12 +129,9 @@ def check_port_free(host: str, port: int) -> None:
 def check_name(host: str) -> None:
     """Raises Failure if what others are to use for this machine is no name or address."""
     try:
-        socket.getaddrinfo(host, None)
+        look_up(host)
     except OSError as error:
-        raise Failure(
-            f"--advertise {host} can't be looked up: {error.strerror or error}",
-            "give an address, or a name that all machines of the cluster know",
-        ) from None
+        raise _lookup_failure("--advertise", host, error) from None
 
 
 def port_in_use(host: str, port: int) -> Failure:
@@ -133,29 +166,16 @@ def check_heads(
 ) -> None:
     """Waits until one of the heads answers, and says once that it does. Raises Failure if none has after `wait_s`, or
     if one refuses us for good."""
-    deadline = time.monotonic() + wait_s
-    told = False
-    while True:
-        failure = _ask_heads(endpoints, token)
-        if failure is None:
-            return
-        left_s = deadline - time.monotonic()
-        if left_s <= 0:
-            raise failure
-        if not told:
-            told = True
-            tell(f"{failure.message} yet: this node waits for it, {wait_s:g} s at most")
-        time.sleep(min(ASK_AGAIN_S, left_s))
+    retry(lambda: _ask_heads(endpoints, token), wait_s, tell)
 
 
-def _ask_heads(endpoints: list[str], token: bytes) -> Failure | None:
-    """None if one of the heads answers, or else who has said what."""
+def _ask_heads(endpoints: list[str], token: bytes) -> None:
     tried = []
     for endpoint in endpoints:
         where = endpoint.removeprefix("tcp:")
         try:
             ToolClient(endpoint, token, role=ROLE_GCS, timeout_s=PROBE_TIMEOUT_S).close()
-            return None
+            return
         except AuthenticationError:
             raise Failure(f"the head at {where} does not accept the token", TOKEN_REMEDY) from None
         except ProtocolVersionError as error:
@@ -164,7 +184,7 @@ def _ask_heads(endpoints: list[str], token: bytes) -> Failure | None:
             tried.append(f"{where}: something answers there that is not an ftray head")
         except OSError as error:
             tried.append(f"{where}: {error.strerror or error}")
-    return Failure(
+    raise NotYet(
         f"no head answers ({'; '.join(tried)})",
         "check the address that `ftray start --head` printed, and that its --host is one that this machine can reach; "
         "`ftray heads list` on a machine of the cluster shows where its heads are now",

@@ -128,10 +128,12 @@ def address_option(function: F) -> F:
 
 def addresses(text: str) -> list[str]:
     """`HOST:PORT[,HOST:PORT..]` as endpoints. Raises ValueError with what is wrong."""
+    from ftray.wire.endpoints import is_name
+
     endpoints = []
     for part in text.split(","):
         host, _, port = part.strip().removeprefix("tcp:").rpartition(":")
-        if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-            raise ValueError(f"{part.strip()!r} is not HOST:PORT (for instance 10.0.0.5:6380)")
+        if not host or (":" in host and is_name(host)) or not port.isdecimal() or not 0 < int(port) < 65536:
+            raise ValueError(f"{part.strip()!r} is not HOST:PORT (for instance 10.0.0.5:6380 or [fd00::5]:6380)")
         endpoints.append(f"tcp:{host}:{port}")
     return endpoints

@@ -6,6 +6,7 @@ one), starts the node, and says how to use and stop it.
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import sys
@@ -15,12 +16,15 @@ import click
 
 from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, addresses, json_option, session_root_option
 from ftray.cli.output import FAILED, Failure, finish, report
-from ftray.raylet.own_address import towards
-from ftray.raylet.session import default_root, find_sessions
+from ftray.raylet.addresses import sessions_at
+from ftray.raylet.own_address import ANYWHERE, interface_addresses, towards
+from ftray.raylet.session import default_root
 from ftray.raylet.starting import NodeProcess
+from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
+from ftray.wire.names import NAMES
 
 DEFAULT_PORT = 6380
-WAIT_S = 30
+WAIT_S = 45
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
 """As in `gcs/raft_host.py`, which would be slow to import."""
@@ -51,7 +55,7 @@ HEADS_JOURNAL = "heads.journal"
 )
 @click.option(
     "--advertise",
-    metavar="HOST",
+    metavar="HOST[:PORT]",
     help="Address under which other machines reach this node, if it is not the one it listens on (containers).",
 )
 @click.option(
@@ -59,7 +63,7 @@ HEADS_JOURNAL = "heads.journal"
     type=Amount(),
     default=WAIT_S,
     metavar="SECONDS",
-    help=f"How long a node that joins waits for a head that does not answer yet.  [default: {WAIT_S}]",
+    help=f"How long to wait for a head to answer, and for this node's own name to resolve.  [default: {WAIT_S}]",
 )
 @click.option("--num-cpus", type=Amount(), help="CPUs to offer.  [default: those it may use]")
 @click.option("--num-gpus", type=Amount(), help="GPUs to offer.  [default: those found]")
@@ -119,6 +123,11 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
             "say either --head (a new cluster) or --address (join one), not both; or, for a new head of the cluster at "
             "--address, with --host and --port where the other heads reach it"
         )
+    if options["advertise"]:
+        try:
+            split_advertised(options["advertise"])
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--advertise") from None
     address = _addresses(address, "--address")
     listed = _addresses(heads, "--heads")
     return {
@@ -147,27 +156,30 @@ def _addresses(text: str | None, option: str) -> list[str]:
 def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) -> dict[str, Any]:
     """Where this node listens, and which of several heads it is."""
     host, port = options["host"], options["port"]
+    public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
-        return {"host": host, "port": port or 0}  # without one, the address on the way to the head
+        return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
     directory = options["gcs_dir"] or None
     # A head that goes on with its directory needs no list.
     again = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
     if not heads and not address and not again:
         return {
             "host": host or DEFAULT_HOST,
-            "port": DEFAULT_PORT if port is None else port,
+            "port": (public_port or DEFAULT_PORT) if port is None else port,
             **({"gcs_dir": directory} if directory is not None else {}),
         }
-    if heads:
-        mine = _which_one(heads, host, port)
+    if heads and public_host and (public_port or normal_host(public_host) in dict(map(split_address, heads))):
+        mine = _which_one(heads, public_host, public_port or port, "--advertise names")
+    elif heads:
+        mine = _which_one(heads, host, port, "--host and --port name")
     else:
-        mine = f"tcp:{host or DEFAULT_HOST}:{DEFAULT_PORT if port is None else port}"
+        mine = f"tcp:{host or DEFAULT_HOST}:{(public_port or DEFAULT_PORT) if port is None else port}"
     own_host, _, own_port = mine.removeprefix("tcp:").rpartition(":")
     if directory is None:
         directory = os.path.join(options["session_root"] or default_root(), f"gcs-{own_host}-{own_port}")
     return {
-        "host": host or own_host,
-        "port": int(own_port),
+        "host": host or (own_host if heads else None),
+        "port": port or int(own_port),
         "heads": heads or address,
         "head_endpoint": mine,
         "join": bool(address),
@@ -175,24 +187,52 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
     }
 
 
-def _which_one(heads: list[str], host: str | None, port: int | None) -> str:
+def _which_one(heads: list[str], host: str | None, port: int | None, subject: str) -> str:
     """The one of the heads that is started here."""
-    if len(set(heads)) != len(heads):
+    if len(set(map(split_address, heads))) != len(heads):
         raise click.BadParameter("the same head is named twice", param_hint="--heads")
     found = [
         head
         for head in heads
-        if host in (None, "0.0.0.0", "::", head.removeprefix("tcp:").rpartition(":")[0])
-        and port in (None, int(head.rpartition(":")[2]))
+        if normal_host(host or "") in (*ANYWHERE, split_address(head)[0]) and port in (None, split_address(head)[1])
     ]
     if len(found) != 1:
         named = ", ".join(head.removeprefix("tcp:") for head in heads)
         if host is None and port is None:
             what = f"several heads are listed ({named})"
         else:
-            what = f"--host and --port name {'more than one' if found else 'none'} of the heads ({named})"
+            what = f"{subject} {'more than one' if found else 'none'} of the heads ({named})"
         raise click.UsageError(f"{what}: say with --host, --port or both which of them this one is")
     return found[0]
+
+
+def _name_unlisted_head(spec: dict[str, Any]) -> None:
+    """Completes the endpoint and host of a head that joins or restarts without --heads."""
+    host, port = spec["host"] or "", spec["port"]
+    public_host, public_port = split_advertised(spec["advertise"]) if spec["advertise"] else (host, None)
+    automatic = normal_host(public_host) in ANYWHERE
+    hosts = interface_addresses() if automatic else [public_host]
+    candidates = [tcp_endpoint(each, public_port or port) for each in hosts]
+    # The endpoint is a member's identity, so the journal's spelling wins, also that of an older release.
+    mine = _first_in_journal(spec["gcs_dir"], [*candidates, spec["head_endpoint"]])
+    if mine is None and automatic:
+        peers = NAMES.wait([split_address(each)[0] for each in spec["heads"]])
+        mine = tcp_endpoint(towards(peers, ipv6=host != "0.0.0.0"), port)
+    spec["head_endpoint"] = mine or candidates[0]
+    spec["host"] = host or split_address(spec["head_endpoint"])[0]
+
+
+def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
+    from msgspec.msgpack import encode
+
+    path = os.path.join(directory, HEADS_JOURNAL)
+    if not os.path.isfile(path):
+        return None
+    try:
+        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as journal:
+            return next((each for each in endpoints if journal.find(encode(each)) >= 0), None)
+    except (OSError, ValueError):  # The node reports what is wrong with its journal.
+        return None
 
 
 def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProcess, dict[str, Any]]:
@@ -202,28 +242,30 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         if not as_json:
             click.echo(text, err=True)
 
+    launch.check_text(spec)
     if spec["advertise"]:
-        launch.check_name(spec["advertise"])
+        launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s, tell)
+    if spec["host"]:
+        launch.retry(lambda: launch.check_port_free(spec["host"], spec["port"]), wait_s, tell)
     if spec["head"]:
-        if spec["port"]:
-            launch.check_port_free(spec["host"], spec["port"])
         if spec.get("gcs_dir"):
             spec["token"] = _token_for(spec).hex()
         new = bool(spec.get("join")) and not os.path.exists(os.path.join(spec["gcs_dir"], HEADS_JOURNAL))
         if new:
             # One that has been a member goes on with what it knows, whoever answers at this moment.
             launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, tell)
+        if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
+            _name_unlisted_head(spec)
     else:
         new = False
         spec["token"] = _token_for(spec).hex()
         heads = spec["address"].split(",")
         launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, tell)
-        if spec["host"]:
-            launch.check_port_free(spec["host"], spec["port"])
-        spec["host"] = spec["host"] or towards(heads[0].removeprefix("tcp:").rpartition(":")[0].strip("[]"))
     node, ready = launch.spawn(spec)
     if not spec["lifeline"]:
         node.let_go()
+    if ready["warning"]:
+        click.secho(f"Warning: {ready['warning']}", err=True, fg="yellow")
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]
     mine = spec.get("head_endpoint", "").removeprefix("tcp:")
     answer = {
@@ -239,6 +281,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         "token_file": os.path.join(ready["session_dir"], "token"),
         "raylet_endpoint": ready["raylet_endpoint"],
         "gcs_endpoints": ready["gcs_endpoints"],
+        **({"warning": ready["warning"]} if ready["warning"] else {}),
     }
     return node, answer
 
@@ -247,11 +290,9 @@ def _token_for(spec: dict[str, Any]) -> bytes:
     """The token of the cluster to join: FTRAY_TOKEN, or that of a node of it that runs here."""
     text = os.environ.get("FTRAY_TOKEN", "").strip()
     if not text:
-        wanted = set(spec["address"].split(",")) | set(spec.get("heads", ()))
-        for session in find_sessions(spec["session_root"]):
-            if wanted & set(session.get("gcs_endpoints", ())):
-                text = session["token"]
-                break
+        address = spec["address"] or ",".join(spec.get("heads", ()))
+        if sessions := sessions_at(address, spec["session_root"]) if address else []:
+            text = sessions[0]["token"]
         else:
             from ftray.cli.launch import TOKEN_REMEDY
 

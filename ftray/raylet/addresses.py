@@ -16,7 +16,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from ftray.raylet.claims import State
+from ftray.raylet.own_address import is_local
 from ftray.raylet.session import find_sessions, read_session
+from ftray.wire.endpoints import split_address
+from ftray.wire.names import NAMES
 
 AUTO = "auto"
 FORMS = "'auto', 'host:port' (of each head, with commas), or a session's folder"
@@ -43,7 +46,7 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     wanted = set() if address == AUTO else {_head(part.strip()) for part in address.split(",")}
     sessions = find_sessions(root, state)
     if address != AUTO:
-        sessions = [each for each in sessions if wanted.intersection(map(_by_number, each.get("gcs_endpoints", ())))]
+        sessions = _with_head(sessions, wanted)
     started = [each for each in sessions if started_by_command(each)]
     if not started:
         return sessions[:1]
@@ -65,13 +68,35 @@ def _folder(address: str) -> str:
     return os.path.abspath(path.removesuffix(_HEAD_SOCKET))
 
 
-def _head(part: str) -> str:
+def _head(part: str) -> tuple[str, int]:
     host, _, port = part.removeprefix("tcp:").rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ValueError(f"{part!r} is no address: it must be {FORMS}")
-    return _by_number(f"tcp:{host}:{port}")
+    return split_address(part)
 
 
-def _by_number(endpoint: str) -> str:
-    """People say `localhost` where the head says 127.0.0.1, or the other way round."""
-    return endpoint.replace("tcp:localhost:", "tcp:127.0.0.1:", 1)
+def _with_head(sessions: list[dict[str, Any]], wanted: set[tuple[str, int]]) -> list[dict[str, Any]]:
+    """The sessions that know one of these heads: by the same name, or else by another name of the same machine."""
+    pairs = [
+        (session, host, known)
+        for session in sessions
+        for known, known_port in _heads_of(session)
+        for host, port in wanted
+        if port == known_port
+    ]
+    found = [session for session, host, known in pairs if host == known]
+    if not found:
+        addresses = NAMES.wait([host for _, *hosts in pairs for host in hosts])
+        found = [session for session, host, known in pairs if _same_host(addresses[host], addresses[known])]
+    return [session for session in sessions if session in found]
+
+
+def _heads_of(session: Mapping[str, Any]) -> list[tuple[str, int]]:
+    try:
+        return [split_address(each) for each in session.get("gcs_endpoints", ()) if each.startswith("tcp:")]
+    except ValueError:
+        return []
+
+
+def _same_host(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
+    return bool(set(one) & set(other)) or (any(map(is_local, one)) and any(map(is_local, other)))

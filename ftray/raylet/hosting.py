@@ -50,7 +50,8 @@ class _FormerHead:
 
 class Hosting:
     """See the module. `parts` gets what is to be undone; `on_failed` is told why this head has stopped by itself.
-    `address` is the host that others use. Connections that are not for the head go to `others`: one port serves all."""
+    `listen(port, accept)` opens the node's TCP port and returns the advertised endpoint. Connections that are not for
+    the head go to `others`: one port serves all."""
 
     def __init__(
         self,
@@ -59,11 +60,11 @@ class Hosting:
         session_dir: str,
         parts: list[Callable[[], None]],
         on_failed: Callable[[Exception], None],
-        address: str,
+        listen: Callable[[int, Callable[[Link], Handler | None]], str],
         others: Callable[[Link], Handler | None],
     ) -> None:
         self.host: RaftHost | None = None
-        self._address = address
+        self._listen = listen
         self._others = others
         self.listens = ""
         """Where other machines reach this node; empty if it listens for none."""
@@ -97,10 +98,7 @@ class Hosting:
         parts.append(server.close)
         self.endpoints.append(reactor.listen(endpoint, server.accept))
         if spec.port is not None:
-            listens = reactor.listen(
-                f"tcp:{spec.host}:{spec.port}", lambda link: server.accept(link) or self._others(link)
-            )
-            self.listens = f"tcp:{self._address}:{listens.rpartition(':')[2]}"
+            self.listens = self._listen(spec.port, lambda link: server.accept(link) or self._others(link))
             self.endpoints.append(self.listens)
 
     def _host_with_others(
@@ -115,7 +113,7 @@ class Hosting:
         parts.append(host.close)
         host.other_tools = self._others
         _, (_, port) = parse_endpoint(endpoint)
-        reactor.listen(f"tcp:{spec.host}:{port}", lambda link: self._accept(link) or self._others(link))
+        self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))
         self.listens = endpoint
         self.endpoints += [endpoint, *(each for each in host.endpoints() if each != endpoint)]
 

@@ -10,6 +10,7 @@ ready line is the last thing on the starter's pipes: from then on, output goes t
 
 from __future__ import annotations
 
+import errno
 import gc
 import json
 import logging
@@ -58,6 +59,14 @@ def say(answer: dict[str, Any]) -> None:
         os.write(1, json.dumps(answer).encode() + b"\n")
     except OSError:
         pass  # the starter is gone; the lifeline will tell
+
+
+def say_failure(error: Exception) -> None:
+    """Reports a failed start. `kind` is the name of the errno or of the exception's class."""
+    from ftray.wire.threads import explained
+
+    kind = errno.errorcode.get(getattr(error, "errno", 0), type(error).__name__)
+    say({"ok": False, "error": explained(error) if isinstance(error, OSError) else str(error), "kind": kind})
 
 
 def set_descriptor_limit() -> None:
@@ -124,7 +133,6 @@ def run() -> int:
     from ftray.raylet.template import name_process
     from ftray.raylet.terminal import leave_terminal
     from ftray.wire.loop import serve
-    from ftray.wire.threads import explained
 
     leave_terminal()
     name_process("ftray:node")
@@ -134,18 +142,20 @@ def run() -> int:
         run_hooks(spec.hooks)
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
-        say({"ok": False, "error": explained(error) if isinstance(error, OSError) else str(error)})
+        say_failure(error)
         return 1
     try:
         node.join()
     except (FtrayError, OSError) as error:
-        say({"ok": False, "error": str(error)})
+        say_failure(error)
         node.exit_code = 1
         node.close()
         return 1
     noted = note_stop_signals()  # a member stops in order, also one that has just begun
-    say({"ok": True, **node.ready(), "token": node.info.token.hex()})
+    say({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning})
     to_log(node.log_path)
+    if node.warning:
+        log.warning("%s", node.warning)
     gc.freeze()
     gc.enable()
     try:

@@ -23,19 +23,30 @@ from typing import Any
 import msgspec
 
 from ftray.config import Config, config_from, settings_of_cluster
+from ftray.exceptions import AuthenticationError, ProtocolVersionError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut, RegisterNode
-from ftray.gcs.state.tables import KvRecord, Record, Result, Table, kv_key
+from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Result, Table, kv_key
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet import claims, scratch, session
+from ftray.raylet.admission import Admission, reachability_warning
 from ftray.raylet.forking import TemplateSpec, fork_template
 from ftray.raylet.hosting import Hosting
 from ftray.raylet.membership import Membership
-from ftray.raylet.own_address import reachable
+from ftray.raylet.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
 from ftray.raylet.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
 from ftray.raylet.template import Terminating
 from ftray.store.arena import Arena
-from ftray.wire.handshake import ANY_CLUSTER, ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER, cluster_id_of
+from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
+from ftray.wire.handshake import (
+    ANY_CLUSTER,
+    PYTHON_MINOR,
+    ROLE_CLIENT,
+    ROLE_RAYLET,
+    ROLE_TOOL,
+    ROLE_TRANSFER,
+    cluster_id_of,
+)
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.termination import SIGTERM_SPREAD_S
@@ -44,10 +55,13 @@ from ftray.wire.text import shown
 log = logging.getLogger("ftray.raylet")
 
 JOIN_TIMEOUT_MS = 10_000.0
+"""For each answer of the GCS while the node joins."""
 HEADS_TIMEOUT_MS = 50_000.0
 """The same for one of several heads: the others may be started by hand."""
 ACQUAINT_MS = 500.0
 """How long a node that has joined waits for the others to know it before it says that it is ready."""
+REACHED_MS = 5_000.0
+"""How long it then waits for a first connection in each direction before it warns."""
 LEAVE_TIMEOUT_MS = 100.0
 GRACE_MS = 300
 """How long workers may take to exit by themselves when the node stops."""
@@ -60,8 +74,6 @@ HEADS_BEAT_SHARE = 0.2
 TASKS_SHARE = 0.5
 """Of the time in which a node that is told to stop hands on what it has, tasks that run may use such a part."""
 CLUSTER_NAMESPACE = "ftray.cluster"
-_HOPELESS = ("cluster token", "protocol version", "another cluster")
-"""What the handshake's errors say when it is not a matter of time."""
 
 
 def _is_deserted() -> bool:
@@ -128,18 +140,18 @@ class Node:
         self._started = time.time()
         self._failure = ""
         heads = endpoints_of(self.spec.address) if self.spec.address and not self.spec.head else []
-        others = not self.spec.head or self.spec.port is not None
-        own_host = reachable(self.spec.host, self.spec.advertise, heads) if others else ""
+        self.warning = ""
+        """For the user who starts the node."""
+        self._bind = listen_address(self.spec.host) if self.spec.host else ""
         if self.spec.head:
             self.hosting = Hosting(
-                self.spec, self.reactor, session_dir, self._parts, self._head_failed, own_host, self._accept
+                self.spec, self.reactor, session_dir, self._parts, self._head_failed, self._listen, self._accept
             )
             address = self.hosting.listens
             if self.spec.gcs_dir is not None:
                 claims.spare(self.spec.gcs_dir)  # the journal of an idle cluster is old, and needed
         else:
-            listens = self.reactor.listen(f"tcp:{self.spec.host}:{self.spec.port or 0}", self._accept)
-            address = f"tcp:{own_host}:{listens.rpartition(':')[2]}"
+            address = tcp_endpoint(LOOPBACK, 0)  # `_admit` chooses it, once the other members are known.
         endpoints = heads if self.hosting is None else self.hosting.endpoints
         self.several = self.hosting is not None and self.hosting.host is not None
         """This is one of several heads."""
@@ -178,6 +190,17 @@ class Node:
         self.raylet.draining.is_needed_for = self._needed_for
         self._leaving_since_ms: float | None = None
 
+    def _listen(self, port: int, accept: Callable[[Link], Handler | None], admission: Admission | None = None) -> str:
+        """Opens the node's TCP port; returns the endpoint to advertise. Raises OSError."""
+        host, ipv6 = self.spec.host or LOOPBACK, self._bind != "0.0.0.0"
+        if admission is not None and self._bind in ANYWHERE:
+            host = towards(admission.peers(), ipv6)
+        elif host.strip("[]") in ANYWHERE:
+            host = outwards(ipv6)
+        _, port = split_address(self.reactor.listen(tcp_endpoint(self._bind or host, port), accept))
+        host, public_port = split_advertised(self.spec.advertise) if self.spec.advertise else (host, None)
+        return tcp_endpoint(host, public_port or port)
+
     def _accept(self, link: Link) -> Handler | None:
         from ftray.raylet.tools import ToolHandler
 
@@ -196,32 +219,69 @@ class Node:
     # --- joining ------------------------------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Becomes a member of the cluster. Drives the reactor until then. Raises SpecError if that fails."""
+        """Becomes a member of the cluster. Drives the reactor until then. Raises FtrayError, OSError."""
+        alone = self.spec.head and not self.several
+        if self.spec.head:
+            value = msgspec.msgpack.encode((self.info.cluster_id, msgspec.structs.asdict(self.reactor.config)))
+            with self.reactor.lock:  # Of several heads the first one's settings count.
+                self.gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, alone), lambda result: None)
+        if not alone:
+            record = self._ask_gcs(partial(self.gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
+            with self.reactor.lock:
+                self._adopt_cluster(record)
+        if self.info.address and (not alone or self.spec.gcs_dir):
+            self._admit(self._ask_gcs(partial(self.gcs.read_all, Table.NODES)))
         with self.reactor.lock:
-            if self.spec.head:
-                value = msgspec.msgpack.encode((self.info.cluster_id, msgspec.structs.asdict(self.reactor.config)))
-                # Of several heads the first one's settings count.
-                self.gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, not self.several), lambda result: None)
-            if self.spec.head and not self.several:
-                self.membership.register()
-                self.raylet.leases.settle_soon()
-            else:
-                self.gcs.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), self._cluster_known, wait=True)
-            self.reactor.flush_dirty()
-        limit_ms = self.spec.join_timeout_ms or (HEADS_TIMEOUT_MS if self.several else JOIN_TIMEOUT_MS)
-        self._pump(
-            limit_ms, lambda: self.membership.registered or bool(self._failure) or self._hopeless() or _is_deserted()
-        )
-        if _is_deserted():
-            raise SpecError("the program that was starting this node is gone")
-        if not self.membership.registered:
-            raise SpecError(self._failure or str(self.gcs.unavailable()))
+            self.membership.register()
+            self.raylet.leases.settle_soon()
+        self._wait_for_gcs(lambda: self.membership.registered)
         with self.reactor.lock:
             self.reactor.call_later(TIDY_PERIOD_MS, self._tidy)
             self.reactor.call_later(SIGN_PERIOD_MS, self._show_life)
-        if self.info.address:
-            self._pump(ACQUAINT_MS, lambda: self.raylet.cluster.is_known)
+        if self.info.address and not self._pump(ACQUAINT_MS, lambda: self.raylet.cluster.is_known):
+            self._pump(REACHED_MS, lambda: self.raylet.cluster.is_known or self._is_linked())
+            self.warning = self._reachability()
         self._announce()
+
+    def _ask_gcs(self, read: Callable[[Callable[[Any], None]], object]) -> Any:
+        answers: list[Any] = []
+        with self.reactor.lock:
+            read(answers.append)
+        self._wait_for_gcs(lambda: bool(answers))
+        return answers[0]
+
+    def _wait_for_gcs(self, done: Callable[[], bool]) -> None:
+        with self.reactor.lock:
+            self.reactor.flush_dirty()
+        limit_ms = self.spec.join_timeout_ms or (HEADS_TIMEOUT_MS if self.several else JOIN_TIMEOUT_MS)
+        self._pump(limit_ms, lambda: done() or bool(self._failure or self._refusal()) or _is_deserted())
+        if _is_deserted():
+            raise SpecError("the program that was starting this node is gone")
+        if self._failure:
+            raise SpecError(self._failure)
+        if not done():
+            raise self._refusal() or self.gcs.unavailable()
+
+    def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
+        info, spec = self.info, self.spec
+        heads = [] if spec.head and not self.several else [each for each in self.gcs.endpoints if each != info.address]
+        alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
+        admission = Admission(self.reactor, self._pump, heads, [each for each in alive if each != info.address])
+        admission.check_python(spec.head)
+        if not spec.head:
+            info.address = self._listen(spec.port or 0, self._accept, admission)
+        if not (spec.advertise and split_advertised(spec.advertise)[1]):  # A tunnel may end at a loopback port.
+            admission.check_address(info.address, spec.head)
+
+    def _is_linked(self) -> bool:
+        return bool(self.raylet.cluster.others) and not self._reachability()
+
+    def _reachability(self) -> str:
+        others = self.raylet.cluster.others.values()
+        reached, reaches = bool(self.raylet.visitors.links), any(each.link is not None for each in others)
+        if self.spec.head and not (reached or reaches):
+            return ""  # After a restart, all nodes on record may be gone.
+        return reachability_warning(self.info.address, [each.address for each in others], reached, reaches)
 
     def _announce(self) -> None:
         """Others find this node by what is in its session's folder."""
@@ -234,12 +294,11 @@ class Node:
         except OSError as error:
             log.error("node.json could not be written, so that it is not up to date: %s", error)
 
-    def _hopeless(self) -> bool:
-        """Whether every head has refused this node for what trying again does not change."""
-        failures = self.gcs.failures
-        return len(failures) >= len(self.gcs.endpoints) and all(
-            any(words in text for words in _HOPELESS) for text in failures.values()
-        )
+    def _refusal(self) -> Exception | None:
+        """The error, if every head has refused this node for a reason that retries do not change."""
+        errors = [self.gcs.errors.get(endpoint) for endpoint in self.gcs.endpoints]
+        final = all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in errors)
+        return errors[0] if errors and final else None
 
     def ready(self) -> dict[str, Any]:
         """What the starter is told, and the session's `node.json`; the token is not in it."""
@@ -252,13 +311,13 @@ class Node:
             "gcs_endpoints": list(info.gcs_endpoints),
             "session_dir": info.session_dir,
             "head": info.head,
+            "python_minor": PYTHON_MINOR,
         }
 
-    def _cluster_known(self, record: Record | None) -> None:
+    def _adopt_cluster(self, record: Record | None) -> None:
         """A node that joins learns the cluster's id and settings, so that all agree."""
         if not isinstance(record, KvRecord):
-            self._failure = "the head does not say which cluster it is: is it another version of ftray?"
-            return
+            raise SpecError("the head does not say which cluster it is: is it another version of ftray?")
         cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
         self.info.cluster_id = self.reactor.cluster_id = cluster_id
         own = {**settings_of_cluster(settings), **self.spec.config}
@@ -267,8 +326,6 @@ class Node:
         if self.hosting is not None:
             self.hosting.adopt_config(config)
         self.raylet.adopt_config(config)
-        self.membership.register()
-        self.raylet.leases.settle_soon()
 
     def _about(self, incarnation: int) -> RegisterNode:
         info = self.info

@@ -1,47 +1,99 @@
-"""Under which address other machines reach this one, where nobody has said it.
+"""Chooses the address that a node listens on and the one that it advertises.
 
-Role: shell. Nothing is sent: a UDP socket that is "connected" only asks the kernel which way it would go.
+Role: shell. Nothing is sent: "connecting" a UDP socket only asks the kernel for a route. Only `listen_address` looks
+names up; the other functions take numeric addresses.
 
-Rejected: looking up the machine's own name (often 127.0.1.1, or nothing).
+Rejected: looking up the machine's own name as a default (often 127.0.1.1, or nothing).
 """
 
 from __future__ import annotations
 
+import ipaddress
+import os
 import socket
+from collections.abc import Iterable
+
+from ftray.wire.endpoints import family_of, is_name
+from ftray.wire.names import look_up
 
 ANYWHERE = ("0.0.0.0", "::", "")
 LOOPBACK = "127.0.0.1"
+OWN_NAME_ADDRESS = "127.0.1.1"
+"""What /etc/hosts of Debian and Ubuntu gives for the machine's own name."""
 
 
-def towards(host: str) -> str:
-    """The address of this machine on the way to another one; that of the loopback interface if there is none."""
+def is_loopback(host: str) -> bool:
+    """Whether a host means the local machine wherever it is used."""
+    if is_name(host):
+        return bool({"localhost", "ip6-localhost"}.intersection(host.lower().split(".")))
+    return ipaddress.ip_address(host.strip("[]")).is_loopback
+
+
+def source_for(address: str) -> str | None:
+    """This machine's address on the route to another one; None without a route."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)
+        with socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
+            probe.connect((address, 9))
             return str(probe.getsockname()[0])
     except OSError:
-        return LOOPBACK
+        return None
 
 
-def outwards() -> str:
-    """That of the interface by which this machine reaches others in general, or of any that is not the loopback one."""
-    found = towards("192.0.2.1")  # set aside for documentation: it is nobody's
-    if found != LOOPBACK:
-        return found
+def interface_addresses() -> list[str]:
+    """This machine's addresses except loopback and IPv6 link-local ones, IPv4 first."""
     import psutil
 
-    for addresses in psutil.net_if_addrs().values():
-        for each in addresses:
-            if each.family == socket.AF_INET and not each.address.startswith("127."):
-                return str(each.address)
+    found = [each for addresses in psutil.net_if_addrs().values() for each in addresses]
+    usable = [each.address for family in (socket.AF_INET, socket.AF_INET6) for each in found if each.family == family]
+    return [address for address in usable if "%" not in address and not is_loopback(address)]
+
+
+def is_local(address: str) -> bool:
+    """Whether an address belongs to this machine."""
+    if address in ANYWHERE or is_loopback(address) or source_for(address) == address:
+        return True
+    return address in interface_addresses()
+
+
+def _is_own_name(host: str, addresses: tuple[str, ...]) -> bool:
+    """Whether a name is loopback here only, and leads other machines to this one."""
+    if not is_name(host) or is_loopback(host) or not addresses or not is_loopback(addresses[0]):
+        return False
+    return OWN_NAME_ADDRESS in addresses or host.lower().split(".")[0] == os.uname().nodename.lower().split(".")[0]
+
+
+def listen_address(host: str) -> str:
+    """The numeric address to bind for a host. Blocks for a name. Raises OSError."""
+    if not is_name(host):
+        return host.strip("[]")
+    addresses = look_up(host)
+    if _is_own_name(host, addresses):
+        return "::" if ":" in outwards() else "0.0.0.0"
+    return next(filter(is_local, addresses), addresses[0])
+
+
+def outwards(ipv6: bool = True) -> str:
+    """The address on the default route, else that of any interface, else loopback."""
+    for target in ("192.0.2.1", "2001:db8::1")[: 1 + ipv6]:  # Both are reserved for documentation.
+        source = source_for(target)
+        if source and source not in ANYWHERE and not is_loopback(source) and not source.startswith("fe80:"):
+            return source
+    return next((each for each in interface_addresses() if ipv6 or ":" not in each), LOOPBACK)
+
+
+def towards(peers: dict[str, tuple[str, ...]], ipv6: bool = True) -> str:
+    """The address at which these hosts, given with their addresses, reach this machine. It is loopback only if they all
+    are."""
+    for addresses in peers.values():
+        for source in map(source_for, addresses):
+            if source and not is_loopback(source) and (ipv6 or ":" not in source):
+                return source
+    for host, addresses in peers.items():
+        if not addresses or not all(map(is_loopback, addresses)) or _is_own_name(host, addresses):
+            return outwards(ipv6)
     return LOOPBACK
 
 
-def reachable(host: str, advertised: str | None, heads: list[str]) -> str:
-    """What others are told, of a node that listens on `host`. `heads` are those that it joins."""
-    if advertised:
-        return advertised
-    if host not in ANYWHERE:
-        return host
-    return towards(heads[0].removeprefix("tcp:").rpartition(":")[0].strip("[]")) if heads else outwards()
+def is_remote(addresses: Iterable[str]) -> bool:
+    """Whether the host with these addresses is known to be another machine."""
+    return set(map(is_local, addresses)) == {False}

@@ -22,6 +22,7 @@ from ftray.raylet.forking import WORKER_ENTRY, WORKER_START
 from ftray.raylet.gpus import NO_GPUS, Gpus, find_gpus
 from ftray.raylet.machine import mapping_limit, memory_limit, usable_cpus
 from ftray.scheduling.resources import parse_resources
+from ftray.wire.endpoints import split_advertised
 from ftray.wire.paths import received
 
 TOKEN_BYTES = 32
@@ -50,9 +51,10 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     labels: dict[str, str] | None = None
     object_store_bytes: int | None = None
     session_root: str | None = None
-    host: str = "127.0.0.1"
+    host: str | None = "127.0.0.1"
+    """Where to listen. None, for a node that joins: where the other members reach this machine."""
     advertise: str | None = None
-    """The host or address that others use, where it is not the one that is listened on."""
+    """The `HOST` or `HOST:PORT` that others use, where it is not the one that is listened on."""
     port: int | None = None
     """TCP port of the node, and of the GCS of a head; 0 is any. None: of a head that nobody joins; any, if it is
     none."""
@@ -124,6 +126,11 @@ def parse_spec(line: bytes) -> NodeSpec:
         raise SpecError("a node that is no head needs the address of one: host:port")
     if spec.address:
         endpoints_of(spec.address)
+    if spec.advertise:
+        try:
+            split_advertised(spec.advertise)
+        except ValueError as error:
+            raise SpecError(f"advertise: {error}") from None
     if (spec.heads or spec.join) and spec.head_endpoint is None:
         raise SpecError("one of several heads must be told which one it is: head_endpoint")
     if not spec.head and spec.head_endpoint is not None:

@@ -39,10 +39,12 @@ _forks_watched = False
 class NotStartedError(Exception):
     """A process has become no node. `said` is the reason if it gave one, or else `last_words` is what it printed."""
 
-    def __init__(self, how: str, node: NodeProcess, said: str = "") -> None:
+    def __init__(self, how: str, node: NodeProcess, said: str = "", kind: str = "") -> None:
         super().__init__(said or ": ".join(filter(None, (how, node.last_words))))
         self.how = how
         self.said = said
+        self.kind = kind
+        """The name of the errno or exception class behind `said`."""
         self.last_words = node.last_words
         self.exit_code = node.process.returncode
 
@@ -111,11 +113,11 @@ class NodeProcess:
             if answer["ok"]:
                 self._hear_no_more()
                 return answer
-            said = str(answer.get("error", "the node did not say why it failed"))
+            said, kind = str(answer.get("error", "the node did not say why it failed")), str(answer.get("kind", ""))
         except (LookupError, TypeError, ValueError):
-            said = f"the node answered with what is no ready line: {line[:200]!r}"
+            said, kind = f"the node answered with what is no ready line: {line[:200]!r}", ""
         self.stop()
-        raise NotStartedError("the node process could not start", self, said)
+        raise NotStartedError("the node process could not start", self, said, kind)
 
     def _read_line(self, timeout_s: float) -> bytes | None:
         """Its answer; empty if it has ended without one, None if that takes too long."""

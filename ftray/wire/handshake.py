@@ -4,7 +4,7 @@ Role: pure state machines of both sides; bytes in, bytes out. Everything has a f
 the peer has shown that it knows the cluster token:
 
     client -> server   magic(4) version(u16) role(u8) for_process(u8) cluster(16) nonce(32)              56 bytes
-    server -> client   status(u8) version(u16) pad(u8) nonce(32) proof(32)                               68 bytes
+    server -> client   status(u8) version(u16) python_minor(u8) nonce(32) proof(32)                      68 bytes
     client -> server   proof(32), and the worker id (16) if it is for a process of the node that listens here
     server -> client   status(u8), in that case by the process, which has been handed the socket (`handover.py`)
 
@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import sys
 from struct import Struct
 
 from ftray.config import PROTOCOL_VERSION
@@ -31,6 +32,7 @@ HELLO = Struct("<4sHBB16s32s")
 CHALLENGE = Struct("<BHB32s32s")
 PROOF_BYTES = 32
 NONCE_BYTES = 32
+PYTHON_MINOR = sys.version_info.minor
 
 ACCEPTED, WRONG_TOKEN, WRONG_VERSION, WRONG_CLUSTER, NO_PROCESS = 0, 1, 2, 3, 4
 
@@ -63,6 +65,16 @@ def cluster_id_of(token: bytes) -> bytes:
     return hmac.digest(token, b"ftray cluster id", hashlib.sha256)[: len(ANY_CLUSTER)]
 
 
+def python_mismatch(this: str, other: str, minor: int) -> str:
+    """Why `this` process cannot work with `other`, or ''. `minor` is 0 if an older release did not state it."""
+    if minor in (0, PYTHON_MINOR):
+        return ""
+    return (
+        f"{this} runs Python 3.{PYTHON_MINOR}, but {other} runs Python 3.{minor}, and functions cannot be sent between "
+        f"minor versions. Use Python 3.{minor} here, or stop all heads and nodes and start them with the same version"
+    )
+
+
 def _proof(
     token: bytes, direction: bytes, client_nonce: bytes, server_nonce: bytes, role: int, cluster: bytes
 ) -> bytes:
@@ -77,7 +89,8 @@ class ClientHandshake:
     """
 
     __slots__ = (
-        "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_waits_verdict", "done", "hello", "rest",
+        "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_waits_verdict", "done", "hello",
+        "python_minor", "rest",
     )  # fmt: skip
 
     def __init__(self, token: bytes, role: int, cluster: bytes, nonce: bytes, process: bytes = b"") -> None:
@@ -86,6 +99,7 @@ class ClientHandshake:
         self.hello = HELLO.pack(MAGIC, PROTOCOL_VERSION, role, bool(process), cluster, nonce)
         self._buffer = b""
         self._waits_verdict = False
+        self.python_minor = 0
         self.done = False
         self.rest = b""
 
@@ -96,7 +110,7 @@ class ClientHandshake:
             if len(self._buffer) < CHALLENGE.size:
                 # A refusal is one status byte followed by the version and zeros: the same size, so just wait.
                 return b""
-            status, version, _, server_nonce, proof = CHALLENGE.unpack_from(self._buffer)
+            status, version, self.python_minor, server_nonce, proof = CHALLENGE.unpack_from(self._buffer)
             self._buffer = self._buffer[CHALLENGE.size :]
             if status == WRONG_VERSION:
                 raise ProtocolVersionError(
@@ -173,7 +187,7 @@ class ServerHandshake:
             self._process_bytes = WORKER_ID_BYTES if for_process else 0
             self._hello = (client_nonce, cluster)
             proof = _proof(self._token, b"server", client_nonce, self._nonce, role, cluster)
-            out = CHALLENGE.pack(ACCEPTED, PROTOCOL_VERSION, 0, self._nonce, proof)
+            out = CHALLENGE.pack(ACCEPTED, PROTOCOL_VERSION, PYTHON_MINOR, self._nonce, proof)
         end = PROOF_BYTES + self._process_bytes
         if len(self._buffer) >= end:
             client_nonce, cluster = self._hello

@@ -16,13 +16,14 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from ftray.wire.endpoints import is_name, parse_endpoint
+from ftray.wire.endpoints import is_name
 from ftray.wire.threads import start_thread
 
 REFRESH_S = 1.0
+WAIT_S = 3.0
 
 
 class Resolution(NamedTuple):
@@ -48,7 +49,7 @@ def look_up(host: str) -> tuple[str, ...]:
 
 
 class Names:
-    """A cache of lookups that never blocks. Thread-safe."""
+    """A cache of lookups. Thread-safe."""
 
     def __init__(self, look_up: Callable[[str], tuple[str, ...]] = look_up) -> None:
         self._look_up = look_up
@@ -73,15 +74,14 @@ class Names:
                 known = self._hosts[host] = known._replace(pending_since=now)
             return known
 
-    def endpoint(self, endpoint: str) -> str | None:
-        """The endpoint with a numeric address, or None during the first lookup. Raises OSError, ValueError."""
-        family, address = parse_endpoint(endpoint)
-        if family == socket.AF_UNIX or not is_name(address[0]):
-            return endpoint
-        known = self.resolve(address[0])
-        if known.error and not known.addresses:
-            raise OSError(known.error)
-        return f"tcp:{known.addresses[0]}:{address[1]}" if known.addresses else None
+    def wait(self, hosts: Sequence[str], sleep: Callable[[float], object] = time.sleep) -> dict[str, tuple[str, ...]]:
+        """Waits up to `WAIT_S` for the addresses of these hosts; empty for a host that has none by then."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            known = {host: self.resolve(host) for host in hosts}
+            if all(each.addresses or each.error for each in known.values()) or time.monotonic() >= deadline:
+                return {host: each.addresses for host, each in known.items()}
+            sleep(0.005)
 
     def _refresh(self, host: str) -> None:
         try:

@@ -34,6 +34,7 @@ from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersion
 from ftray.wire import tcp
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import parse_endpoint as parse_endpoint
+from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.frames import PREFIX, FrameDecoder
 from ftray.wire.handshake import (
     ACCEPTED,
@@ -89,8 +90,8 @@ class Link:
 
     __slots__ = (
         "accept_handler", "closed", "decoder", "dirty", "error", "fd", "handler", "handshake", "incoming",
-        "on_drained", "on_failed", "on_open", "out", "peer", "process", "reached", "reactor", "refused", "role",
-        "sock", "tag", "watchdog", "writing",
+        "on_drained", "on_failed", "on_open", "out", "peer", "process", "python_minor", "reached", "reactor",
+        "refused", "role", "sock", "tag", "watchdog", "writing",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket | None, handler: Handler | None, role: int) -> None:
@@ -107,6 +108,8 @@ class Link:
         """The process for which the connection is, if it goes to a node that is to hand it over (`handover.py`)."""
         self.reached = False
         """The kernel at the other end has taken the connection, which it does for a stopped process too."""
+        self.python_minor = 0
+        """Of the listener that an open link was made to; 0 if it did not state it."""
         self.refused = False
         """The last attempt to connect proved that nothing listens there: a TCP reset, a dead unix socket, or a node
         that has no such process. ICMP errors and timeouts prove nothing."""
@@ -320,7 +323,7 @@ class Reactor:
         if family == socket.AF_UNIX:
             return endpoint
         host, port = sock.getsockname()[:2]
-        return f"tcp:{host}:{port}"
+        return tcp_endpoint(host, port)
 
     def connect(
         self, endpoint: str, role: int, handler: Handler, on_open: Callable[[Link], None] | None = None
@@ -554,9 +557,11 @@ class Reactor:
                 self.refused += 1
                 self.drop(link, f"nothing here serves role {link.role}")
                 return b""
-        elif link.on_open is not None:
+        else:
+            link.python_minor = handshake.python_minor
             on_open, link.on_open = link.on_open, None
-            on_open(link)
+            if on_open is not None:
+                on_open(link)
         link.flush()
         return handshake.rest
 

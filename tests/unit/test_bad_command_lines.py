@@ -21,6 +21,11 @@ WRONG: list[tuple[list[str], str]] = [
     ([*START, ","], "HOST:PORT"),
     ([*START, f"{THREE},"], "HOST:PORT"),
     ([*START, "a"], "HOST:PORT"),
+    (["start", "--head", "--advertise", "a:0"], "is not the HOST or HOST:PORT"),
+    (["start", "--head", "--advertise", "0.0.0.0"], "is not the HOST or HOST:PORT"),
+    (["start", "--head", "--advertise", "http://a:1"], "is not the HOST or HOST:PORT"),
+    (["start", "--address", "fd00::5"], "[fd00::5]:6380"),
+    ([*START, THREE, "--advertise", "127.0.0.1:9"], "--advertise names none of the heads"),
     ([*START, "a:0,b:1", "--host", "a"], "'a:0' is not HOST:PORT"),
     ([*START, "a:-1"], "HOST:PORT"),
     ([*START, "a:65536"], "HOST:PORT"),
@@ -99,9 +104,9 @@ def test_a_new_head_asks_first_whether_anybody_answers(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(launch, "check_heads", check)
     monkeypatch.setattr(launch, "check_port_free", lambda host, port: None)
-    join = ["start", "--head", "--address", "a:1", "--port", "7", "--gcs-dir", str(tmp_path), "--json"]
+    join = ["start", "--head", "--address", "127.0.0.1:1", "--port", "7", "--gcs-dir", str(tmp_path), "--json"]
     assert "does not accept" in json.loads(run(join).output)["error"]
-    assert asked == [(["tcp:a:1"], bytes.fromhex("ab" * 32))]
+    assert asked == [(["tcp:127.0.0.1:1"], bytes.fromhex("ab" * 32))]
     (tmp_path / "heads.journal").touch()
     monkeypatch.setattr(launch, "spawn", lambda spec: (_ for _ in ()).throw(Failure("started")))
     assert json.loads(run(join).output)["error"] == "started"  # it knows its cluster, and waits for it

@@ -232,9 +232,9 @@ def test_a_host_that_is_not_this_machines() -> None:
 
 
 def test_what_a_node_says_is_explained() -> None:
-    assert "FTRAY_TOKEN" in explained("the cluster token does not match", {}).remedy
-    assert "--port" in explained("[Errno 98] Address already in use", {"host": "127.0.0.1", "port": 1}).remedy
-    assert explained("something else", {}).message == "something else"
+    assert "FTRAY_TOKEN" in explained("the cluster token does not match", "AuthenticationError", {}).remedy
+    assert "--port" in explained("in use", "EADDRINUSE", {"host": "127.0.0.1", "port": 1}).remedy
+    assert explained("something else", "", {}).message == "something else"
 
 
 def test_a_failures_details_and_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
