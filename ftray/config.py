@@ -16,7 +16,7 @@ import msgspec
 PROTOCOL_VERSION = 2
 
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
-_WITHOUT_END = ("task_max_retries", "task_oom_retries")
+_WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings of which -1 means without end."""
 
 
@@ -46,7 +46,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """A client of a head that reads so slowly that more than this waits for it is cut off, and begins anew. Drivers,
     workers and their raylet are not: they may be stopped, and who has much to tell them holds it back."""
     infeasible_timeout_ms: int = 2_000
-    """A task that no node of the cluster could ever run fails after this time (a node may be about to join)."""
+    """A task or actor that no node has ever fitted fails after this time. One that fitted a lost node waits for a
+    replacement without limit."""
     log_file_bytes_max: int = 16 << 20
     """A worker's output file is rotated at this size."""
     log_files_max: int = 4
@@ -59,10 +60,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Idle workers beyond the number kept warm end after this time."""
     heartbeat_period_ms: int = 100
     heartbeat_late_ms: int = 1_000
-    """A node without a sign of life for this long gets no new work until it is heard again."""
+    """A node without a heartbeat for this long is suspect: it gets no new work, and retriable work starts elsewhere."""
     heartbeat_timeout_ms: int = 10_000
-    """A node without a sign of life for this long is declared dead, though its machine answers."""
+    """A node without a heartbeat for this long is declared dead."""
+    heartbeat_timeout_protected_ms: int = 60_000
+    """The same for a node that hosts a driver or an actor that cannot restart. If only `heartbeat_timeout_ms` is set,
+    it is used for both."""
+    node_avoid_ms: int = 60_000
+    """How long a node is avoided that fails tasks which succeed elsewhere, or whose disk is full; 0 turns that off."""
     task_max_retries: int = 3
+    task_node_retries: int = 100
+    """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
     task_oom_retries: int = 10
     """How often a task is repeated whose worker the memory monitor has ended; -1 is without end. Not counted against
     `max_retries`, but a task that may not be retried at all is not."""
@@ -105,6 +113,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     stop_drain_ms: int = 5_000
     """How long a node that is told to stop may take to hand on what programs on other nodes need of it."""
 
+    @property
+    def node_timeout_max_ms(self) -> int:
+        """The longer of the two heartbeat timeouts."""
+        return max(self.heartbeat_timeout_ms, self.heartbeat_timeout_protected_ms)
 
     @property
     def node_late_ms(self) -> int:
@@ -116,11 +128,14 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     """The settings that a cluster keeps for nodes that join, as this release understands them.
 
     What a later release has added is left out. A cluster that was made before `heartbeat_late_ms` was there has its
-    former default of `heartbeat_timeout_ms`, which was short because one limit served for both.
+    former default of `heartbeat_timeout_ms`, which was short because one limit served for both. Releases without
+    `heartbeat_timeout_protected_ms` stored the default timeout too, which must not be taken for the user's choice.
     """
     known = {field.name for field in msgspec.structs.fields(Config)}
     settings = {name: value for name, value in stored.items() if name in known}
     if "heartbeat_late_ms" not in stored and settings.get("heartbeat_timeout_ms") == 1_000:
+        del settings["heartbeat_timeout_ms"]
+    if "heartbeat_timeout_protected_ms" not in stored and settings.get("heartbeat_timeout_ms") == 10_000:
         del settings["heartbeat_timeout_ms"]
     return settings
 
@@ -143,6 +158,8 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         if name not in known:
             raise ValueError(f"unknown setting {name!r} in _system_config; known are: {', '.join(sorted(known))}")
         values[name] = value
+    if "heartbeat_timeout_ms" in values:
+        values.setdefault("heartbeat_timeout_protected_ms", values["heartbeat_timeout_ms"])
     try:
         config = msgspec.convert(values, Config)
     except msgspec.ValidationError as error:

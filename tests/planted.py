@@ -339,7 +339,7 @@ def silence_is_death(patch: Patch) -> None:
     """A node that says nothing for a second is declared dead, though its machine answers."""
     real = NodeHealth.__init__
 
-    def init(health: NodeHealth, state: GcsState, now_ms: float, timeout_ms: float, late_ms: float) -> None:
+    def init(health: NodeHealth, state: GcsState, now_ms: float, timeout_ms: float, late_ms: float, _: float) -> None:
         real(health, state, now_ms, late_ms, late_ms)
 
     patch.setattr(NodeHealth, "__init__", init)

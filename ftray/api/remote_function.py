@@ -76,6 +76,7 @@ class RemoteFunction(Runs[F]):
         self._arity: Arity
         self._class: ClassQueue
         self._max_retries = 0
+        self._node_retries: int | None = None
 
     if not TYPE_CHECKING:  # type checkers say so too, then
 
@@ -125,6 +126,7 @@ class RemoteFunction(Runs[F]):
         self._num_returns = return_count(self._options, self._function)
         retries = self._options.get("max_retries")
         self._max_retries = core.config.task_max_retries if retries is None else retries
+        self._node_retries = core.config.task_node_retries if retries is None and self._max_retries > 0 else None
         if self._num_returns == STREAMING:
             self._ahead_max = items_ahead(self._options, core.config.generator_ahead_max)
         retriable = self._max_retries != 0
@@ -173,7 +175,7 @@ class RemoteFunction(Runs[F]):
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id, self._info, count, self._max_retries, self._retry_exceptions, holds, b"", deps, self._class,
-            not self._max_retries,
+            not self._max_retries, self._node_retries,
         )  # fmt: skip
         if count < 0:
             task.ahead_max = self._ahead_max

@@ -91,6 +91,9 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     several = len(nodes) > 1
     if several:
         yield _nodes(nodes)
+    for each in nodes:
+        if each.get("avoided") and each["state"] == "ALIVE":
+            yield Text(f"node {each['node_id'][:12]} is {visible(each['reason'])}", "yellow")
     yield _resources(status["resources"], status.get("store") or {}, "on this node" if several else "resource")
     if gcs:
         counts = [
@@ -106,6 +109,9 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
         if waiting > 0:
             name = visible(demand["name"]) or "an actor"
             yield f"waiting: {waiting} more of {name}" + (f" ({lack})" if lack else "")
+    awaiting = [*status.get("waiting_tasks", ()), *(gcs or {}).get("waiting_actors", ())]
+    for line in dict.fromkeys(f"{row['name']} {row['reason']}" for row in awaiting):
+        yield Text(visible(line), "yellow")
     groups = gcs.get("placement_groups", ()) if gcs else ()
     unfinished = [group for group in groups if group["state"] not in ("CREATED", "REMOVED")]
     for group in unfinished[:GROUPS_SHOWN]:
@@ -122,8 +128,11 @@ def _nodes(nodes: list[dict[str, Any]]) -> Rows:
     rows = Rows("node", "state", "host", "process", "resources")
     for node in sorted(nodes, key=lambda node: (node["state"], node["node_id"])):
         offers = ", ".join(f"{amount(name, each)} {name}" for name, each in sorted(node["resources"].items()))
-        row = (node["node_id"][:12], node["state"].lower(), node["hostname"], str(node["pid"]), offers)
-        rows.add(*row, style={"ALIVE": "", "DRAINING": "yellow"}.get(node["state"], "dim"))
+        state = node["state"].lower()
+        if state == "alive":
+            state = "suspect" if node.get("suspect") else "avoided" if node.get("avoided") else state
+        row = (node["node_id"][:12], state, node["hostname"], str(node["pid"]), offers)
+        rows.add(*row, style={"alive": "", "dead": "dim"}.get(state, "yellow"))
     return rows
 
 

@@ -9,11 +9,7 @@ Rules
 - A raylet that is not connected gets its effects when it connects: starting and stopping actors are told anew
   (`ActorManager.on_node_report`), and what is asked about bundles (`GroupManager.on_node_connected`); which jobs have
   ended meanwhile it asks.
-- A new leader of several heads waits for the raylets, which have to find it first: a silence counts from `SETTLING_MS`
-  on. But those that have not come by `ABSENT_MS` are probed, so the node of the head that died is found out soon.
-- A link that closes is followed by a probe of the raylet's endpoint, and so is a silence. Refused means that the
-  process is gone, and the node is declared dead at once. A connection that breaks is tried again, because a process
-  that is being killed may close its listener after its links. Nothing at all means that the machine is gone.
+- `NodeHealth` decides which nodes are suspect or dead; this module runs its probes.
 
 Rejected: declaring a node dead because a link closed (the network may have cut it).
 """
@@ -31,7 +27,7 @@ from ftray.gcs.state.commands import ActorUnschedulable, AnyCommand, encode_comm
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import Found, NodeHealth
 from ftray.gcs.state.managers import ActorManager, JobManager
-from ftray.gcs.state.tables import ActorState, Change, NodeState, Result
+from ftray.gcs.state.tables import ActorState, Change, Result
 from ftray.wire import group_messages as gm
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_RAYLET
@@ -39,21 +35,15 @@ from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.gcs")
 
-SETTLING_MS = 2_000.0
-ABSENT_MS = 200.0
 PROBE_RETRY_MS = 20.0
 PROBES_MAX = 25
-PROBE_LINKS = 3
-PROBE_SILENCE_MS = 750.0
-"""Where nothing has answered any of so many connections within this time, there is no machine."""
-PROBE_LATE_MS = 100.0
+PROBE_TIMEOUT_MS = 3_000.0
 
 SendToNode = Callable[[bytes, m.Message, bytes], bool]
 
 
 class Leader:
-    """The managers at work. `send_to_node` returns whether the node is connected; `wake` asks for a turn soon.
-    `is_connected` is given if there are several heads."""
+    """The managers at work. `send_to_node` returns whether the node is connected; `wake` asks for a turn soon."""
 
     def __init__(
         self,
@@ -62,7 +52,6 @@ class Leader:
         config: Config,
         send_to_node: SendToNode,
         wake: Callable[[], None],
-        is_connected: Callable[[bytes], bool] | None = None,
     ) -> None:
         now_ms = reactor.now_ms()
         self._reactor = reactor
@@ -74,24 +63,15 @@ class Leader:
             replica.state, self.actors.placement, infeasible_after_ms=config.infeasible_timeout_ms
         )
         self.jobs = JobManager(replica.state)
-        settled_ms = now_ms if is_connected is None else now_ms + SETTLING_MS
         self.health = NodeHealth(
-            replica.state, settled_ms, config.heartbeat_timeout_ms, config.node_late_ms
+            replica.state, now_ms, config.heartbeat_timeout_ms, config.node_late_ms, config.node_timeout_max_ms
         )
         self._health_due = False
         self._ended = False
-        if is_connected is not None:
-            reactor.call_later(ABSENT_MS, partial(self._probe_absent, is_connected))
 
     def end(self) -> None:
         """Another head leads: decides nothing more."""
         self._ended = True
-
-    def _probe_absent(self, is_connected: Callable[[bytes], bool]) -> None:
-        if not self._ended:
-            for node in list(self._replica.state.store.nodes.values()):
-                if node.state is NodeState.ALIVE and not is_connected(node.node_id):
-                    self.on_node_closed(node.node_id)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -125,12 +105,12 @@ class Leader:
         for effect in self.health.on_closed(node_id, self._reactor.now_ms()):
             self._carry_out(effect)
 
-    def on_heartbeat(self, node_id: bytes, available: dict[str, float]) -> bool:
+    def on_heartbeat(self, node_id: bytes, available: dict[str, float], avoided: bool) -> bool:
         """False if the node is no live member."""
         if not self.health.on_heartbeat(node_id, self._reactor.now_ms()):
             return False
         room = self.actors.placement.changes
-        self.actors.on_load(node_id, available)
+        self.actors.on_load(node_id, available, avoided)
         if self.actors.placement.changes != room:
             self._wake()  # it was silent, and somebody may wait for room there
         return True
@@ -141,6 +121,7 @@ class Leader:
         """Carries out what is to be done now. Returns whether commands were proposed, so that a flush is due."""
         now_ms = self._reactor.now_ms()
         state = self._replica.state
+        self.groups.claim_for_repairs(state, now_ms)
         effects = [*self.jobs.plan(), *self.actors.plan(state, now_ms), *self.groups.plan(state, now_ms)]
         if self._health_due or now_ms >= self.health.next_wake_ms():  # it looks at all nodes: not in each turn
             self._health_due = False
@@ -166,8 +147,8 @@ class Leader:
                 return self._submit(ActorUnschedulable(actor_id, incarnation, missing))
             case e.Probe():
                 _Probe(self._reactor, effect, self._probed)
-            case e.Silent(node_id):
-                log.warning("node %s is silent: it gets no new work until it is heard again", node_id.hex())
+            case e.Suspect(node_id):
+                log.warning("node %s is suspect: it gets no new work until its next heartbeat", node_id.hex())
                 self.actors.placement.silence(node_id)
         return False
 
@@ -183,75 +164,58 @@ class Leader:
             log.info("%s was refused (%s): %s", type(command).__name__, result.code.value, result.message)
         self.actors.on_result(command, result)
         self.groups.on_result(self._replica.state, command, result)
-        self.health.on_result(command, result, self._reactor.now_ms())
+        self.health.on_result(command, result)
 
     def _probed(self, probe: e.Probe, found: Found) -> None:
         if self._ended:
             return
         self.health.on_probe(probe, found)
-        if found is not Found.ANSWERED:
+        if found is Found.REFUSED:
             self._health_due = True
             self._wake()
 
 
 class _Probe:
-    """Connects to a raylet to see what answers: the process, its kernel, or nothing.
+    """Connects to a raylet to learn whether anything still listens at its address."""
 
-    A kernel takes connections also for a process that is stopped (`Link.reached`). Several are tried, because a lost
-    packet is repeated only after a second.
-    """
-
-    __slots__ = ("_done", "_due_ms", "_left", "_links", "_probe", "_reactor", "_unsure")
+    __slots__ = ("_done", "_left", "_link", "_probe", "_reactor", "_timer")
 
     def __init__(self, reactor: Reactor, probe: e.Probe, done: Callable[[e.Probe, Found], None]) -> None:
         self._reactor = reactor
         self._probe = probe
         self._done: Callable[[e.Probe, Found], None] | None = done
         self._left = PROBES_MAX
-        self._links: list[Link] = []
-        self._unsure = False
-        """It could not be tried for a reason of our own, such as a want of descriptors."""
-        self._due_ms = reactor.now_ms() + PROBE_SILENCE_MS
-        reactor.call_later(PROBE_SILENCE_MS, self._decide)
-        for number in range(PROBE_LINKS):
-            reactor.call_later(number * PROBE_SILENCE_MS / (2 * PROBE_LINKS), self._try)
+        self._link: Link | None = None
+        self._timer = reactor.call_later(PROBE_TIMEOUT_MS, partial(self._answer, Found.NOTHING))
+        reactor.call_later(0, self._connect)
 
-    def _try(self) -> None:
-        if self._done is None or any(link.reached for link in self._links if not link.closed):
+    def _connect(self) -> None:
+        if self._done is None:
             return
         try:
-            self._links.append(self._reactor.connect(self._probe.endpoint, ROLE_RAYLET, self, on_open=self._opened))
+            self._link = self._reactor.connect(self._probe.endpoint, ROLE_RAYLET, self, on_open=self._on_open)
         except (ConnectionRefusedError, FileNotFoundError):
             self._answer(Found.REFUSED)
         except (OSError, ValueError):
-            self._unsure = True
-
-    def _decide(self) -> None:
-        """Time is up."""
-        now_ms = self._reactor.now_ms()
-        if now_ms > self._due_ms + PROBE_LATE_MS:  # this process was late: an answer may wait to be read
-            self._due_ms = now_ms + PROBE_LATE_MS
-            self._reactor.call_later(PROBE_LATE_MS, self._decide)
-            return
-        answered = self._unsure or any(link.reached for link in self._links)
-        self._answer(Found.ANSWERED if answered else Found.NOTHING)
+            self._answer(Found.NOTHING)
 
     def _answer(self, found: Found) -> None:
         done, self._done = self._done, None
         if done is not None:
-            for link in self._links:
-                link.close("it was only a probe")
+            self._timer.cancel()
+            if self._link is not None:
+                self._link.close("it was only a probe")
             done(self._probe, found)
 
-    def _opened(self, link: Link) -> None:
+    def _on_open(self, link: Link) -> None:
         self._answer(Found.ANSWERED)
 
     def on_message(self, link: Link, message: m.Message, payload: bytes | bytearray) -> None:
-        """Nothing that is said to a probe matters."""
+        """A probe expects no messages."""
 
     def on_closed(self, link: Link, reason: str) -> None:
-        if reason.startswith("cannot connect") and "refused" in reason.lower():
+        if link.refused:
             self._answer(Found.REFUSED)
-        elif link.reached and self._left > 0:
+        elif self._left > 0:
             self._left -= 1  # a process that is being killed may close its listener after its links
-            self._reactor.call_later(PROBE_RETRY_MS, self._try)
+            self._reactor.call_later(PROBE_RETRY_MS, self._connect)

@@ -149,7 +149,7 @@ class GcsServer:
             "clients": len(self._links),
             "connected_nodes": sorted(node_id.hex() for node_id in self._nodes),
             "available": {node_id.hex(): dict(load) for node_id, load in self.loads.items()},
-            "silent_nodes": [] if leader is None else sorted(node_id.hex() for node_id in leader.health.silent()),
+            "silent_nodes": [] if leader is None else sorted(node_id.hex() for node_id in leader.health.suspects()),
             "pending_actors": reasons,
             "pending_placement_groups": {} if leader is None else {
                 group_id.hex(): reason
@@ -257,7 +257,7 @@ class GcsServer:
         if message.node_id != client.node_id:
             raise ProtocolError("a heartbeat for another node than the one that this link is of")
         leader = self._leader
-        if leader is None or leader.on_heartbeat(client.node_id, message.available):
+        if leader is None or leader.on_heartbeat(client.node_id, message.available, message.avoided):
             if self.loads.get(client.node_id) != message.available:
                 self.loads[client.node_id] = message.available
                 self._wake()  # what waits for room may be planned
@@ -401,10 +401,7 @@ class GcsServer:
         if leads and self._leader is None:
             if self.heads is not None:  # raylets that hang on this head already
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
-            is_connected = None if self.heads is None else self._nodes.__contains__
-            self._leader = Leader(
-                self.reactor, self.replica, self.config, self._send_to_node, self._wake, is_connected
-            )
+            self._leader = Leader(self.reactor, self.replica, self.config, self._send_to_node, self._wake)
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:

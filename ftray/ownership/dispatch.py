@@ -17,7 +17,7 @@ Rules:
   what that task may do to its process is no business of theirs.
 - A worker that is killed on purpose (`ending`) is nobody's fault: what else it had is queued again as if never pushed.
 - A task whose function is `speculative` is a straggler when it has run for `STRAGGLES` times the mean of that function,
-  and nothing else waits for a lease: it is told once for each tick, and `second_runs.py` knows what was begun already.
+  and nothing else waits for a lease: it is told once for each tick, and `backups.py` knows what was begun already.
 - A cancelled task stays where it is in the queue and is passed over; the front of a queue is never cancelled, so that
   an empty queue is an empty deque. One that comes back from a lease is not queued again but put into `ended`.
 - When there are many classes, those without tasks and leases are forgotten, here and by the nodes: each placement
@@ -45,6 +45,8 @@ OVERHEAD_US = 10.0
 CLASSES_KEPT = 64
 """Up to so many classes none is forgotten."""
 RECLAIMED_EARLY_MAX = 4096
+FAILED_ON_MAX = 3
+"""A retry stays away from the nodes of its latest failures."""
 
 STRAGGLES = 3.0
 """Times of a function may well differ: of ten that are spread evenly from nothing to a maximum, none takes longer than
@@ -58,7 +60,8 @@ class Lease:
 
     __slots__ = (
         "blocked", "closing", "cls", "done_count", "doomed", "ending", "endpoint", "idle_ticks", "in_room", "inflight",
-        "lease_id", "link", "load_us", "node_id", "only", "pid", "seen_count", "slow_ticks", "solo", "worker_id",
+        "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks", "solo",
+        "worker_id",
     )  # fmt: skip
 
     def __init__(
@@ -69,6 +72,8 @@ class Lease:
         self.worker_id = worker_id
         self.endpoint = endpoint
         self.node_id = node_id
+        self.node_lost = False
+        """It ended because of a lost node, and not because of its task."""
         self.pid = pid
         self.inflight: dict[bytes, TaskRecord] = {}
         self.link: Any = None
@@ -95,9 +100,9 @@ class ClassQueue:
     """Tasks with the same needs, and the leases that serve them."""
 
     __slots__ = (
-        "__weakref__", "cancelled", "class_id", "declared", "environment", "group", "group_removed", "index", "leases",
-        "name", "prefer", "queue", "resources", "retriable", "room", "said", "second_of", "spread", "want", "want_max",
-        "where",
+        "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "group",
+        "group_removed", "index", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
+        "said", "speculative", "spread", "want", "want_max", "where",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -118,8 +123,14 @@ class ClassQueue:
         """Why that was removed, if it was."""
         self.where: Where | None = None
         """The nodes that may run them, if not all."""
-        self.second_of: ClassQueue | None = None
-        """It is for second runs of tasks of this one, which are not to be where the first ones are."""
+        self.base: ClassQueue | None = None
+        """Of a variant: the class that it was derived from, with the same needs and other preferred nodes."""
+        self.speculative = False
+        """A variant for backups of stragglers."""
+        self.failed_on: tuple[bytes, ...] = ()
+        """Of a variant for retries: the nodes on which its tasks have failed."""
+        self.paused: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
+        """Nodes to stay away from: for all tasks of the family, and for retries (`node_failures.py`)."""
         self.queue: deque[TaskRecord] = deque()
         self.cancelled = 0
         """How many of the queue are cancelled."""
@@ -132,6 +143,14 @@ class ClassQueue:
         self.said = 0
         """The want that the raylet knows."""
         self.declared = False
+
+    @property
+    def family(self) -> ClassQueue:
+        return self.base or self
+
+    @property
+    def excluded(self) -> tuple[bytes, ...]:
+        return (self.base or self).paused[bool(self.failed_on)]
 
 
 class TaskDispatcher:
@@ -159,7 +178,7 @@ class TaskDispatcher:
         self.returns: list[int] = []
         self.recalls: list[tuple[Lease, tuple[bytes, ...]]] = []
         self.ended: list[TaskRecord] = []
-        """Cancelled tasks that came back from a lease without having run."""
+        """Cancelled tasks and backup attempts that came back from a lease without having run."""
         self.stragglers: list[tuple[Lease, TaskRecord]] = []
 
     def class_for(
@@ -187,23 +206,66 @@ class TaskDispatcher:
         self.classes_max = max(CLASSES_KEPT, 2 * len(self.by_id))
         return known
 
+    # --- variants of a class -----------------------------------------------------------------------------------------
+
+    def has_variants(self, cls: ClassQueue) -> bool:
+        """A class of a placement group has none, nor one with a concurrency limit, which holds for all its tasks."""
+        return cls.want_max == self.want_max and not cls.group
+
+    def _variant(self, cls: ClassQueue, *key: object) -> ClassQueue:
+        base = cls.family
+        made = self.class_for((base.class_id, *key), base.resources, base.name, base.retriable)
+        made.base, made.environment, made.where = base, base.environment, base.where
+        return made
+
     def away(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
-        """The queue for tasks of a class that are to run on other nodes than this one."""
-        made = self.class_for((cls.class_id, "away", node_id), cls.resources, cls.name, cls.retriable)
-        where = cls.where or Where()
+        """The variant for backups of stragglers on this node."""
+        made = self._variant(cls, "away", node_id)
+        where = made.where or Where()
         rule = LabelRule(NODE_ID_LABELS[0], NOT_IN, (node_id.hex(),))
-        made.where = Where(where.node, where.soft, (*where.hard, rule), where.preferred)
-        made.environment, made.second_of = cls.environment, cls
+        made.where, made.speculative = Where(where.node, where.soft, (*where.hard, rule), where.preferred), True
         return made
 
     def near(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
-        """The queue for tasks of a class whose arguments are mostly on this node. One whose tasks are bounded in number
-        stays one: the bound holds for all of them."""
-        if cls.want_max != self.want_max or cls.spread or cls.group or cls.where is not None or cls.prefer == node_id:
+        """The variant for tasks whose arguments are mostly on this node."""
+        if not self.has_variants(cls) or cls.spread or cls.failed_on or cls.where is not None or cls.prefer == node_id:
             return cls
-        made = self.class_for((cls.class_id, node_id), cls.resources, cls.name, cls.retriable)
-        made.environment, made.prefer = cls.environment, node_id
+        made = self._variant(cls, node_id)
+        made.prefer = node_id
         return made
+
+    def after_failure(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
+        """The variant for the retry of a task that has failed on this node."""
+        pinned = cls.where is not None and cls.where.node and not cls.where.soft
+        if not self.has_variants(cls) or pinned or cls.failed_on[-1:] == (node_id,):
+            return cls
+        earlier = () if node_id in cls.failed_on else cls.failed_on  # else the others were tried too, or are full
+        nodes = (*earlier, node_id)[-FAILED_ON_MAX:]
+        made = self._variant(cls, "retry", nodes)
+        made.failed_on = nodes
+        return made
+
+    def pause(self, family: ClassQueue, for_all: Iterable[bytes], for_retries: Iterable[bytes]) -> None:
+        """Sets the nodes that a class and its variants stay away from."""
+        paused = tuple(sorted(for_all)), tuple(sorted(for_retries))
+        if paused != family.paused:
+            family.paused = paused
+            self.demands.update((x, cls) for x, cls in self.by_id.items() if cls.want and cls.family is family)
+
+    def close_on(self, family: ClassQueue, node_id: bytes) -> None:
+        """Returns the family's leases on a node when their running tasks have ended."""
+        for lease in [x for x in self.leases.values() if x.node_id == node_id and x.cls.family is family]:
+            self.close(lease)
+
+    def trim(self, cls: ClassQueue) -> None:
+        """A task has moved to a variant, which may need the resources of the leases that this class no longer uses."""
+        if cls.queue:
+            return
+        for lease in [lease for lease in cls.leases.values() if not lease.inflight and not lease.ending]:
+            self.give_back(lease)
+        if cls.want > len(cls.leases):
+            cls.want = len(cls.leases)
+            self.demands[cls.class_id] = cls
 
     # --- tasks -------------------------------------------------------------------------------------------------------
 
@@ -223,7 +285,7 @@ class TaskDispatcher:
         touched: dict[int, ClassQueue] = {}
         for task in reversed(back):
             assert task.cls is not None
-            if task.cancelled:
+            if task.cancelled or task.original is not None:
                 self.ended.append(task)
                 continue
             task.cls.queue.appendleft(task)
@@ -311,7 +373,7 @@ class TaskDispatcher:
         """The task in flight with this id, and where."""
         for lease in self.leases.values():
             task = lease.inflight.get(task_id)
-            if task is not None:
+            if task is not None and task.original is None:
                 return lease, task
         return None
 
@@ -359,14 +421,16 @@ class TaskDispatcher:
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def done(self, lease: Lease, task_id: bytes, work_us: int) -> TaskRecord | None:
-        """A reply arrived; returns its task, or None for one that this lease does not run."""
+        """A reply arrived; returns its task, or None for one that this lease does not run. A negative `work_us` is not
+        counted in the function's mean time."""
         task = lease.inflight.pop(task_id, None)
         if task is None:
             return None
         cls = lease.cls
-        function = task.function
-        mean = function.mean_us
-        function.mean_us = work_us if mean < 0 else mean + (work_us - mean) * 0.125
+        if work_us >= 0:
+            function = task.function
+            mean = function.mean_us
+            function.mean_us = work_us if mean < 0 else mean + (work_us - mean) * 0.125
         if lease.inflight:
             lease.load_us -= task.expect_us
         else:

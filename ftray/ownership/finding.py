@@ -24,7 +24,7 @@ class QueueIndex:
     __slots__ = ("_count", "_known")
 
     def __init__(self) -> None:
-        self._known: dict[bytes, tuple[int, TaskRecord]] = {}
+        self._known: dict[bytes | int, tuple[int, TaskRecord]] = {}
         self._count = 0
 
     def find(self, queue: deque[TaskRecord], task_id: bytes) -> TaskRecord | None:
@@ -32,22 +32,27 @@ class QueueIndex:
         if not queue:
             return None
         known = self._known
-        if queue[0].task_id not in known:
+        if _key(queue[0]) not in known:
             known.clear()
         fresh: list[TaskRecord] = []
         for task in reversed(queue):
-            if task.task_id in known:
+            if _key(task) in known:
                 break
             fresh.append(task)
         for task in reversed(fresh):
             self._count += 1
-            known[task.task_id] = (self._count, task)
+            known[_key(task)] = (self._count, task)
         found = known.get(task_id)
         # What has left at the front is older than what is at the front now.
-        if found is None or found[0] < known[queue[0].task_id][0]:
+        if found is None or found[0] < known[_key(queue[0])][0]:
             return None
         return found[1]
 
     def clear(self) -> None:
         """Forgets everything: the queue has changed in another way, or nobody asks any more."""
         self._known.clear()
+
+
+def _key(task: TaskRecord) -> bytes | int:
+    """A withdrawn backup may share the queue, and its id, with the task itself."""
+    return task.task_id if task.original is None else id(task)

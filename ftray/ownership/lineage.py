@@ -26,7 +26,7 @@ FORGOTTEN_MAX = 100_000
 class Remembered:
     """A task that has ended."""
 
-    __slots__ = ("held", "needed_by", "needs", "runs", "size", "task", "task_id")
+    __slots__ = ("awaited", "held", "needed_by", "needs", "runs", "size", "task", "task_id")
 
     def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...]) -> None:
         self.task_id = task_id
@@ -40,6 +40,8 @@ class Remembered:
         """Remembered tasks that need one of its results."""
         self.runs = False
         """It runs again."""
+        self.awaited: set[bytes] | None = None
+        """While it does: its results that other reconstructions need."""
 
 
 class Lineage:
@@ -103,7 +105,7 @@ class Lineage:
         found = self.tasks.get(task_id)
         gone: list[Remembered] = []
         if found is not None:
-            found.runs = False
+            found.runs, found.awaited = False, None
             self._look(found, gone)
         return gone
 
@@ -128,6 +130,25 @@ class Lineage:
                 if not is_there(each):
                     stack.append((self.tasks[each[:16]], False))
         return order
+
+    def inputs_at_risk(self, lost: Iterable[bytes]) -> dict[bytes, list[tuple[bytes, Remembered]]]:
+        """The inputs that reconstructing these results may need, each with its consumer, by the task that made it."""
+        inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
+        seen = {found.task_id: found for object_id in lost if (found := self.of(object_id)) is not None}
+        left = list(seen.values())
+        while left:
+            consumer = left.pop()
+            for object_id in consumer.needs:
+                maker = self.tasks[object_id[:16]]
+                inputs.setdefault(maker.task_id, []).append((object_id, consumer))
+                if maker.task_id not in seen and object_id not in maker.held:
+                    seen[maker.task_id] = maker
+                    left.append(maker)
+        return inputs
+
+    def is_idle(self, found: Remembered) -> bool:
+        """Whether this record is current, and its task is not running again."""
+        return self.tasks.get(found.task_id) is found and not found.runs
 
     # --- inside ------------------------------------------------------------------------------------------------------
 

@@ -4,8 +4,7 @@ Role: pure. A `TaskRecord` lives from submission until its reply is processed. T
 than the arguments: a task without dependencies is encoded once, at submission, and every push is one append to a
 buffer.
 
-Rules: a worker's death spends `retries_left`; an exception of the function spends it only when `retry_exceptions`
-allows. -1 is unlimited.
+Rules: `retries.py` says which failure spends which budget. -1 is unlimited. No attempt number is used twice.
 """
 
 from __future__ import annotations
@@ -56,8 +55,18 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Its `dispatch.ClassQueue`; None for an actor call."""
     solo: bool = False
     """Pushed only to a worker with nothing else in flight, so that its fate says nothing of others."""
+    node_retries_left: int | None = None
+    """The budget for lost nodes. None if the user has set the retry limit, which then covers these too."""
     deps_left: int = 0
     attempt: int = 0
+    last_attempt: int = 0
+    """The highest attempt number so far: an earlier attempt may have won a race."""
+    original: TaskRecord | None = None
+    """Set in the copy that stands for one of several concurrent attempts (`backups.py`)."""
+    pushed: bool = False
+    """Of a reconstruction: it has been sent to a worker."""
+    full_nodes: tuple[bytes, ...] = ()
+    """Nodes that had no space for its arguments or results."""
     expect_us: float = 0.0
     frame: bytes = b""
     cancelled: bool = False
@@ -75,5 +84,36 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             return False
         if self.retries_left > 0:
             self.retries_left -= 1
-        self.attempt += 1
+            self.solo = self.solo or not self.retries_left
+        self.next_attempt()
         return True
+
+    @property
+    def has_node_retry(self) -> bool:
+        """Whether it may run again after the loss of a node."""
+        left = self.retries_left if self.node_retries_left is None else self.node_retries_left
+        return left != 0 and not self.cancelled
+
+    def spend_node_retry(self) -> bool:
+        """Takes one retry for the loss of a node; False when there is none left."""
+        if self.node_retries_left is None:
+            return self.spend_retry()
+        if not self.has_node_retry:
+            return False
+        if self.node_retries_left > 0:
+            self.node_retries_left -= 1
+        self.next_attempt()
+        return True
+
+    def refund_node_retry(self) -> None:
+        """The attempt that was paid for never started."""
+        if self.node_retries_left is None:
+            self.retries_left += self.retries_left >= 0
+        else:
+            self.node_retries_left += self.node_retries_left >= 0
+
+    def forbid_retries(self) -> None:
+        self.retries_left, self.node_retries_left = 0, None
+
+    def next_attempt(self) -> None:
+        self.attempt = self.last_attempt = max(self.attempt, self.last_attempt) + 1

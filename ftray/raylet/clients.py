@@ -42,7 +42,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "environment", "environments", "exit_code", "goodbye",
         "gone", "job_id", "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "once", "pid", "running",
-        "since_ms", "worker_id",
+        "since_ms", "wants_peer_states", "worker_id",
     )  # fmt: skip
 
     def __init__(self, link: Link | FarLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -55,6 +55,7 @@ class Client:
         self.driver = hello.driver
         self.entrypoint = hello.entrypoint
         self.log_to_driver = hello.log_to_driver
+        self.wants_peer_states = hello.wants_peer_states
         self.job_id = b""
         self.goodbye: str | None = None
         """Why it leaves, if it has said so."""

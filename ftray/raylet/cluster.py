@@ -6,7 +6,8 @@ clients talk to it alone: what concerns another node is passed on, and the answe
 and references go from process to process, and never through here.
 
 Rules
-- Nodes report what is free there when it changes, and with each `LOAD_PERIOD_MS` as a sign of life.
+- Nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is suspect
+  (`gcs/state/health.py`): nothing here waits for its answers, and the drivers and workers are notified.
 - A link that breaks is no death: it is made anew, and then both sides say all that the other one must know. Who is dead
   is said by the control service alone. Then every driver and worker here is told (`NodeGone`).
 - What can't be said anew, since nothing is left of it here (an object was freed), is kept for a while (`tell`).
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict
 
 from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
 from ftray.ownership.lives import Word, pause_ms
@@ -51,6 +53,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.node_messages import (
     AskLoad,
+    AvoidNode,
     ClientGone,
     ClientSays,
     ClientTold,
@@ -66,6 +69,7 @@ from ftray.wire.node_messages import (
     ObjectsTaken,
     OwnerHere,
     OwnerHosted,
+    PeerStates,
 )
 from ftray.wire.places import place_of
 from ftray.wire.reactor import Link
@@ -78,7 +82,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 NOTHING: Mapping[bytes, Whereabouts] = {}
-LOAD_PERIOD_MS = 500.0
 WORKERS_KNOWN = 100_000
 """Of so many workers elsewhere it is remembered on which node they were: who had leased one may ask how it died."""
 DEAD_KNOWN = 10_000
@@ -93,7 +96,7 @@ FIND_MS = 2_000.0
 class Other:
     """Another node that lives."""
 
-    __slots__ = ("address", "causes", "doubts", "heard_ms", "link", "node_id", "recent", "tries")
+    __slots__ = ("address", "avoidable", "causes", "doubts", "heard_ms", "link", "node_id", "recent", "tries")
 
     def __init__(self, node_id: bytes, address: str) -> None:
         self.node_id = node_id
@@ -101,6 +104,8 @@ class Other:
         self.link: Link | None = None
         """None while it is not open."""
         self.tries = 0
+        self.avoidable = False
+        """Its release knows `AvoidNode`."""
         self.heard_ms = 0.0
         self.doubts: dict[tuple[bytes, bytes], str] = {}
         """(client here, process there) -> its endpoint: who has asked whether that lives."""
@@ -121,6 +126,8 @@ class Cluster:
         self.on_death: list[Callable[[bytes, str], None]] = []
         """Parts of this node that want to know."""
         self.dividing = Dividing(self)
+        self.suspicion = Suspicion(raylet.config.node_late_ms, raylet.reactor.now_ms())
+        self._checking = False
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
         """Workers on other nodes that clients here have, or have had, leased -> the node."""
         self._listed = False
@@ -134,6 +141,7 @@ class Cluster:
         """This node is a member of a cluster that others can join."""
         raylet = self.raylet
         handlers = raylet.handlers
+        self.suspicion = Suspicion(raylet.config.node_late_ms, raylet.reactor.now_ms())  # with the cluster's settings
         self.dividing.report_own()
         handlers[LeaseDemand] = self.dividing.demand
         handlers[ReturnLeases] = self.dividing.returned
@@ -166,14 +174,21 @@ class Cluster:
                 self.dividing.lost(node_id, dead=False)  # until its link is open
                 self.dividing.report_own()
                 self._dial(other)
-                if len(self.others) == 1:
-                    self.raylet.reactor.call_later(LOAD_PERIOD_MS / 2, self._look)
+                self.suspicion.on_heartbeat(node_id, self.raylet.reactor.now_ms())
+                if not self._checking:
+                    self._publish_states()
+                    self._check_peers()
                 self.raylet.pulls.transfers.prepare()
         elif node_id not in self.dead:
-            cause = record.cause if isinstance(record, NodeRecord) else None
-            self._died(node_id, f"its node is dead: {cause.reason if cause is not None else 'it has left'}")
+            cause, routine = None, False
+            if isinstance(record, NodeRecord):
+                cause, routine = record.cause, bool(record.draining or not record.resources.get("CPU"))
+                self.dividing.lost_resources.on_node(record)
+                self.dividing.soon()
+            self._died(node_id, f"its node is dead: {cause.reason if cause is not None else 'it has left'}", routine)
 
-    def _died(self, node_id: bytes, why: str) -> None:
+    def _died(self, node_id: bytes, why: str, routine: bool) -> None:
+        self.suspicion.forget(node_id)
         self.dead[node_id] = why
         if len(self.dead) > DEAD_KNOWN:
             self.dead.popitem(last=False)
@@ -187,15 +202,13 @@ class Cluster:
             link, other.link = other.link, None
             link.close("the node is dead")
         self.dividing.lost(node_id, dead=True)
-        self._causes_unknown(other)
-        self._no_answers(node_id)
+        self._causes_unknown(other)  # before `NodeGone`, whose summary counts these tasks
         self._free_in_place_of(other)
         for client in self.raylet.clients.by_id.values():
-            client.link.send(NodeGone(node_id, why, self.raylet.heirs.endpoints))
+            client.link.send(NodeGone(node_id, why, self.raylet.heirs.endpoints, routine))
         for told in self.on_death:
             told(node_id, why)
-        for search in list(self._searches.values()):
-            search.answered(node_id, ())
+        self._stop_waiting_for(other)
 
     def _free_in_place_of(self, dead: Other) -> None:
         """It may not have passed on to those who have copies that objects were freed."""
@@ -265,15 +278,18 @@ class Cluster:
             other.link = None
             self.dividing.lost(other.node_id, dead=False)
             self.raylet.draining.link_lost(other.node_id)
-            self._causes_unknown(other)
-            self._no_answers(other.node_id)
+            self._stop_waiting_for(other)
         self.raylet.reactor.call_later(pause_ms(1), partial(self._dial, other))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         """Another node answers, or has news."""
         other: Other = link.tag
         other.heard_ms = self.raylet.reactor.now_ms()
+        if self.suspicion.on_heartbeat(other.node_id, other.heard_ms):
+            log.info("node %s is reachable again", short(other.node_id))
+            self._publish_states()  # before any lease from it is passed on
         if isinstance(message, NodeLoad):
+            other.avoidable = message.avoided is not None
             self.dividing.load(other.node_id, message)
             if message.asked:
                 self._answered(other.node_id, self._load_questions)
@@ -292,22 +308,60 @@ class Cluster:
         else:
             self.raylet.reactor.drop(link, f"a node answered with an unexpected {type(message).__name__}")
 
-    def _look(self) -> None:
-        """From time to time: who has been silent for long gets nothing new."""
-        raylet = self.raylet
-        if raylet.stopping or not self.others:
+    # --- suspect peers -----------------------------------------------------------------------------------------------
+
+    def _check_peers(self) -> None:
+        raylet, suspicion = self.raylet, self.suspicion
+        self._checking = bool(self.others) and not raylet.stopping
+        if not self._checking:
             return
-        late_ms = raylet.reactor.now_ms() - raylet.config.node_late_ms
+        raylet.reactor.call_later(suspicion.period_ms, self._check_peers)
+        now_ms = raylet.reactor.now_ms()
+        sending = raylet.pulls.transfers.take_progress()
         for other in self.others.values():
-            if other.link is None:
-                if other.heard_ms < raylet.reactor.now_ms() - raylet.config.heartbeat_timeout_ms:
-                    self.dividing.give_up(other.node_id)
-                continue
-            other.recent.forget(other.heard_ms - raylet.config.heartbeat_timeout_ms)
-            if other.heard_ms < late_ms and self.dividing.view.silence(other.node_id):
-                log.warning("node %s is silent: it gets no new work until it is heard again", short(other.node_id))
-                self.dividing.soon()
-        raylet.reactor.call_later(LOAD_PERIOD_MS / 2, self._look)
+            if other.address in sending and other.node_id not in suspicion.suspects:
+                suspicion.on_heartbeat(other.node_id, now_ms)  # on a slow link a transfer delays the heartbeats
+            if other.link is not None:
+                other.recent.forget(other.heard_ms - raylet.config.heartbeat_timeout_ms)
+            elif self._is_given_up(other.node_id):
+                self.dividing.give_up(other.node_id)
+        found = suspicion.check(now_ms)
+        if found:
+            self._publish_states()
+        for node_id in found:
+            log.warning("node %s is suspect: it gets no new work until its next heartbeat", short(node_id))
+            self.dividing.view.silence(node_id)
+            self.dividing.soon()
+            raylet.pulls.transfers.node_died(self.others[node_id].address)
+            self._causes_unknown(self.others[node_id])
+            self._end_searches_at(node_id)
+        self.dividing.age(suspicion.period_ms)
+
+    def _is_given_up(self, node_id: bytes) -> bool:
+        """Whether the leader would have declared the node dead, had it heard as little of it as this raylet."""
+        return self.suspicion.silent_ms(node_id) > self.raylet.config.node_timeout_max_ms
+
+    def reachable(self, node_id: bytes) -> Other | None:
+        """The peer, unless it is suspect, dead or unknown."""
+        return None if node_id in self.suspicion.suspects else self.others.get(node_id)
+
+    def _publish_states(self) -> None:
+        for client in self.raylet.clients.by_id.values():
+            self.send_states(client)
+
+    def send_states(self, client: Client) -> None:
+        if self.others and client.wants_peer_states:
+            client.link.send(PeerStates(tuple(self.suspicion.suspects)))
+
+    def _stop_waiting_for(self, other: Other) -> None:
+        """The requests to this peer were lost with its link."""
+        self._causes_unknown(other)
+        self._no_answers(other.node_id)
+        self._end_searches_at(other.node_id)
+
+    def _end_searches_at(self, node_id: bytes) -> None:
+        for search in list(self._searches.values()):
+            search.skip(node_id)
 
     # --- what clients here say ---------------------------------------------------------------------------------------
 
@@ -315,6 +369,13 @@ class Cluster:
         """Says to another node what a client here has to say."""
         if other.link is not None:
             other.link.send(ClientSays(client.worker_id, client.job_id, encode(message)))
+
+    def avoid(self, client: Client, message: AvoidNode) -> None:
+        """Passes an owner's report on to the node that it is about."""
+        if message.node_id == self.node_id:
+            self.raylet.quarantine.begin(message.reason)
+        elif message.node_id in self.others and self.others[message.node_id].avoidable:
+            self.tell(message.node_id, message)
 
     def _told(self, other: Other, told: ClientTold, payload: bytes | bytearray) -> None:
         client = self.raylet.clients.by_id.get(told.worker_id)
@@ -349,7 +410,7 @@ class Cluster:
     def _about_worker(self, here: Callable[[Client, Any], None], client: Client, message: Any) -> None:
         """Of a worker that is, or was, on another node that node knows more."""
         node_id = self._workers.get(message.worker_id)
-        other = self.others.get(node_id) if node_id is not None else None
+        other = self.reachable(node_id) if node_id is not None else None
         if node_id is None:
             here(client, message)
         elif not isinstance(message, AskDeathCause):
@@ -370,7 +431,7 @@ class Cluster:
     def _cause_unknown(self, node_id: bytes, client: Client, message: AskDeathCause) -> None:
         why = self.dead.get(node_id, "its node can't be reached")
         cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
-        client.link.send(DeathCauseKnown(message.request, asdict(cause)))
+        client.link.send(DeathCauseKnown(message.request, asdict(cause), node_lost=True))
 
     def _ask_life(self, client: Client, message: AskLife) -> None:
         message.endpoint = self.raylet.heirs.endpoints.get(message.worker_id, message.endpoint)
@@ -446,19 +507,24 @@ class Cluster:
 
     # --- objects -----------------------------------------------------------------------------------------------------
 
-    def find(self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, bytes]], None]) -> None:
-        """Looks for copies on all other nodes. `done` gets a node for each object that one has."""
-        asked = {other.node_id for other in self.others.values() if other.link is not None}
+    def find(
+        self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, bytes], tuple[bytes, ...]], None],
+        origins: tuple[bytes, ...] = (),
+    ) -> None:  # fmt: skip
+        """Looks for copies on all reachable nodes. `done` gets a node for each object that was found, and the nodes
+        that did not answer and may still have one. Those of `origins` count until they are dead."""
+        asked = {x for x, other in self.others.items() if other.link is not None and self.reachable(x)}
         self._requests += 1
         request = self._requests
+
+        def finished(found: dict[bytes, bytes], answered: set[bytes]) -> None:
+            self._searches.pop(request, None)
+            nodes = {x for x in self.others if not self._is_given_up(x)} | {x for x in origins if x not in self.dead}
+            done(found, tuple(sorted(nodes - answered - {self.node_id})))
+
         if not asked:
-            done({})
+            finished({}, set())
             return
-
-        def finished(found: dict[bytes, bytes]) -> None:
-            del self._searches[request]
-            done(found)
-
         search = self._searches[request] = _Search(asked, len(object_ids), finished)
         for node_id in asked:
             link = self.others[node_id].link
@@ -480,22 +546,27 @@ class _Question:
 class _Search:
     """Copies of objects are looked for."""
 
-    __slots__ = ("_count", "_done", "_found", "_waits")
+    __slots__ = ("_answered", "_count", "_done", "_found", "_waits")
 
-    def __init__(self, asked: set[bytes], count: int, done: Callable[[dict[bytes, bytes]], None]) -> None:
+    def __init__(self, asked: set[bytes], count: int, done: Callable[[dict[bytes, bytes], set[bytes]], None]) -> None:
         self._waits = set(asked)
+        self._answered: set[bytes] = set()
         self._count = count
-        self._done: Callable[[dict[bytes, bytes]], None] | None = done
+        self._done: Callable[[dict[bytes, bytes], set[bytes]], None] | None = done
         self._found: dict[bytes, bytes] = {}
 
     def answered(self, node_id: bytes, object_ids: tuple[bytes, ...]) -> None:
-        self._waits.discard(node_id)
+        self._answered.add(node_id)
         for object_id in object_ids:
             self._found.setdefault(object_id, node_id)
+        self.skip(node_id)
+
+    def skip(self, node_id: bytes) -> None:
+        self._waits.discard(node_id)
         if not self._waits or len(self._found) == self._count:
             self.late()
 
     def late(self) -> None:
         done, self._done = self._done, None
         if done is not None:
-            done(self._found)
+            done(self._found, self._answered)

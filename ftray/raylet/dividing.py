@@ -7,14 +7,15 @@ Rules
 - What is free elsewhere is known from the nodes' own reports.
 - Nodes hear first that fewer are wanted, and then what is given back: what was given back while it was wanted would be
   granted anew.
-- Tasks on a node that lives and is long out of reach run again elsewhere, if they may and can. The others wait.
+- Leases of retriable tasks are cut off when their node has been unreachable for the longer heartbeat timeout.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from ftray.gcs.state.lost_resources import LostResources
 from ftray.raylet.clients import Client
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, Key, Level
@@ -36,7 +37,9 @@ class Dividing:
         self.cluster = cluster
         self.raylet = raylet = cluster.raylet
         self.view = ClusterView(raylet.node_id)
-        self._demands = Demands(self.view, raylet.leases.scheduler.held)
+        self.lost_resources = LostResources()
+        self._demands = Demands(self.view, raylet.leases.scheduler.held, self.lost_resources.reason)
+        self.avoided: Mapping[bytes, str] = self._demands.avoided
         self._said: dict[Key, LeaseDemand] = {}
         """What clients have said of each class, with all that they say only once."""
         self._own_changed = False
@@ -63,7 +66,7 @@ class Dividing:
                 return
             self._demands.declare(key, request, message.prefer, message.spread, message.where)
             self._said[key] = message
-        self._demands.want(key, message.want, message.last)
+        self._demands.want(key, message.want, message.last, message.failed_on, message.excluded)
         self._divide(message.arguments)
 
     def returned(self, client: Client, message: ReturnLeases) -> None:
@@ -148,8 +151,20 @@ class Dividing:
     def load(self, node_id: bytes, message: NodeLoad) -> None:
         """A node says what is free there."""
         self.view.report(node_id, message.total, message.available, message.store_used)
+        self.set_avoided(node_id, message.avoided or "")
+
+    def set_avoided(self, node_id: bytes, reason: str) -> None:
+        self._demands.set_avoided(node_id, reason)
         if self._demands.unmet:
             self.soon()
+
+    def age(self, elapsed_ms: float) -> None:
+        if self._demands.age(elapsed_ms):
+            self.soon()
+
+    def awaiting(self) -> list[dict[str, Any]]:
+        """For status: the tasks of this node's clients that wait for the replacement of a lost node."""
+        return [{"name": self._said[key].name, "reason": why} for key, why in self._demands.awaiting.items()]
 
     # --- this node ---------------------------------------------------------------------------------------------------
 
@@ -208,7 +223,9 @@ class Dividing:
         while impossible:
             key, missing = impossible.popitem()
             client, where = self.raylet.clients.by_id.get(key[0]), self._said[key].where
-            if client is not None:
+            if client is not None and key in self._demands.awaiting:
+                client.link.send(LeaseInfeasible(key[1], missing, waits=True))
+            elif client is not None:
                 why = self.cluster.dead.get(where.node) if where is not None else None
                 client.link.send(LeaseInfeasible(key[1], f"{missing}: {why}" if why else missing, why is not None))
 

@@ -153,6 +153,13 @@ class Leases:
             if row.token is None and not self._works_here(row.client):
                 self.scheduler.set_demand(row.client, row.class_id, 0)
 
+    def reclaim_all(self) -> None:
+        """Asks the owners to return each lease when its running task has ended."""
+        for lease in self.given.values():
+            link = self.raylet.clients.link_of(lease.client_id)
+            if link is not None:
+                link.send(LeaseReclaim(lease.lease_id))
+
     def _works_here(self, client_id: bytes) -> bool:
         return client_id in self.pool.workers
 

@@ -9,7 +9,9 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, Record
+from ftray.gcs.state.lifecycle import WAITING
+from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, Record, Table
 
 if TYPE_CHECKING:
     from ftray.raylet.actors import Hosted
@@ -26,6 +28,17 @@ def actor_rows(records: Mapping[bytes, Record], hosted: Iterable[Hosted], ended:
         if actor_id not in here and isinstance(record, ActorRecord) and (ended or record.state != ActorState.DEAD):
             rows.append(_actor(actor_id, record, None))
     return rows
+
+
+def waiting_actors(tables: Mapping[Table, Mapping[bytes, Record]]) -> list[dict[str, Any]]:
+    """The actors that wait for the replacement of a lost node."""
+    nodes = NodeTable(tables.get(Table.NODES, {}).values())
+    return [
+        {"actor_id": actor.actor_id.hex(), "name": actor.name or actor.class_name, "reason": reason}
+        for actor in tables.get(Table.ACTORS, {}).values()
+        if isinstance(actor, ActorRecord) and actor.state in WAITING
+        if (reason := nodes.awaited(actor.resources, actor.where))
+    ]
 
 
 def _actor(actor_id: bytes, known: Record | None, here: Hosted | None) -> dict[str, Any]:

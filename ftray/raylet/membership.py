@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, DrainNode, MarkNodeDead, RegisterNode
@@ -46,12 +47,15 @@ class Membership:
         self.on_registered: Callable[[bool], None] = lambda first: None
         self.on_refused: Callable[[str], None] = lambda reason: None
         self.on_fenced: Callable[[str], None] = lambda reason: None
+        self.is_avoided: Callable[[], bool] = lambda: False
         self._reactor = reactor
         self._gcs = gcs
         self._about = about
         self._available = available
         self._beat_share = beat_share
         self._asking = self._lost = self._over = False
+        self._accepted = -1
+        """The incarnation that the GCS has accepted."""
         self._said: dict[str, float] = {}
         self._beat: Timer | None = None
         self._beat_due_ms = 0.0
@@ -59,11 +63,14 @@ class Membership:
     def register(self) -> None:
         if not self._asking:
             self._asking = True
-            self._gcs.command(self._about(self.incarnation), self._answered)
+            self._gcs.command(self._about(self.incarnation), partial(self._answered, self.incarnation))
 
-    def _answered(self, result: Result) -> None:
+    def _answered(self, incarnation: int, result: Result) -> None:
         self._asking = False
-        if result.ok:
+        if incarnation != self.incarnation:  # fenced meanwhile
+            self.register()
+        elif result.ok:
+            self._accepted = incarnation
             if self._lost:
                 self._lost = False
                 log.info("connected to the GCS again")
@@ -84,6 +91,7 @@ class Membership:
             return
         if connected:
             self.register()
+            self._send_heartbeat()
         elif not self._lost:
             self._lost = True
             log.warning("the connection to the GCS is lost; what runs here goes on")
@@ -99,11 +107,14 @@ class Membership:
 
     # --- signs of life -----------------------------------------------------------------------------------------------
 
+    def _send_heartbeat(self) -> None:
+        self._said = dict(self._available())
+        if self._accepted == self.incarnation:
+            self._gcs.send(GcsHeartbeat(self._gcs.node_id, self._said, self.is_avoided()))
+
     def _give_sign(self) -> None:
         config = self._reactor.config
-        self._said = dict(self._available())
-        if not self._asking:
-            self._gcs.send(GcsHeartbeat(self._gcs.node_id, self._said))
+        self._send_heartbeat()
         self._again_in(max(float(config.heartbeat_period_ms), config.node_late_ms * self._beat_share()))
 
     def _again_in(self, period_ms: float) -> None:

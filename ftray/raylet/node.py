@@ -184,6 +184,7 @@ class Node:
         self.membership.on_registered = self._joined
         self.membership.on_refused = self._refused
         self.membership.on_fenced = self._fenced
+        self.membership.is_avoided = lambda: bool(self.raylet.quarantine.reason)
         self.raylet.leases.on_settled = self.membership.load_changed
         self.raylet.draining.declare = lambda reason, told: self.membership.drain(reason, self._all_heads(), told)
         self.raylet.draining.stop = self.stop

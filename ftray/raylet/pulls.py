@@ -14,8 +14,8 @@ Rules
   (`store/spreading.py`). A sender's death costs what had not arrived; that goes on from any node that has all of it.
 - A node remembers who has fetched an object from it, and passes on that its owner has freed it. So copies go with their
   object, and the owner need not know of them.
-- Nothing is fetched from a node that is dead. That an object could not be had is said with the reason; whether it can
-  be made again is its owner's to know.
+- Nothing is fetched from a dead or suspect node. A failed pull is reported with its cause; the owner decides whether
+  the object is lost, reconstructed or worth waiting for.
 
 Rejected: a table of all copies at the owner (a message for each, where hardly one is ever looked for).
 """
@@ -30,8 +30,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from ftray.ids import short_object
+from ftray.ids import short, short_object
 from ftray.raylet.clients import Client
+from ftray.raylet.store_service import PullFailure
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spreading import SPREAD_BYTES, Takers
@@ -56,6 +57,8 @@ from ftray.wire.store_messages import (
     EVERYWHERE,
     EXISTS,
     IN_FILE,
+    NO_COPY,
+    UNREACHABLE,
     ObjectsPrefetched,
     PrefetchObjects,
     SpareCopies,
@@ -95,13 +98,13 @@ class _Request:
 
     __slots__ = ("client", "done", "fetched", "lost", "missing")
 
-    def __init__(self, client: Client, done: Callable[[dict[bytes, str]], None]) -> None:
+    def __init__(self, client: Client, done: Callable[[dict[bytes, PullFailure]], None]) -> None:
         self.client = client
         self.done = done
         self.missing: set[bytes] = set()
         self.fetched: list[bytes] = []
         """Those that have come and are held until the others are there."""
-        self.lost: dict[bytes, str] = {}
+        self.lost: dict[bytes, PullFailure] = {}
 
 
 class _Arriving:
@@ -147,6 +150,7 @@ class Pulls:
         self._holds: dict[bytes, int] = {}
         """How many wait with a fetched object for others."""
         self._number = 0
+        self._beginning = False
         self._fetcher: Any = _Own(b"fetched", self._room)
         self._sender: Any = _Own(b"sent", self._found)
         self._asked: dict[int, Asked] = {}
@@ -193,7 +197,7 @@ class Pulls:
         waits = False
         if message.want and message.arguments:
 
-            def done(lost: dict[bytes, str]) -> None:
+            def done(lost: dict[bytes, PullFailure]) -> None:
                 del self.bringing[key]
                 self.raylet.leases.demand(client, replace(message, arguments={}))
 
@@ -208,8 +212,10 @@ class Pulls:
     def ahead(self, client: Client, message: PrefetchObjects) -> None:
         """A client here or on another node wants this node to have objects ahead of need."""
 
-        def done(lost: dict[bytes, str]) -> None:
-            client.link.send(ObjectsPrefetched(message.request, lost))
+        def done(lost: dict[bytes, PullFailure]) -> None:
+            reasons = {object_id: failure.why for object_id, failure in lost.items()}
+            unreachable = tuple(object_id for object_id, failure in lost.items() if failure.code == UNREACHABLE)
+            client.link.send(ObjectsPrefetched(message.request, reasons, unreachable=unreachable))
 
         if not self._wait(_Request(client, done), message.objects, AHEAD):
             done({})
@@ -236,8 +242,8 @@ class Pulls:
         """A node that is to end hands these on: the copies here are the primary ones from now on. `done` hears of each,
         and why it could not be had."""
 
-        def taken(object_id: bytes, lost: dict[bytes, str]) -> None:
-            why = lost.get(object_id, "that node is drained too" if self.raylet.draining.on else "")
+        def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
+            why = lost[object_id].why if lost else "that node is drained too" if self.raylet.draining.on else ""
             done(object_id, why if why or self.store.promote(object_id) else "it was freed")
 
         for object_id, place in objects.items():
@@ -325,25 +331,32 @@ class Pulls:
         found = {position: own for position, x in enumerate(message.object_ids) if self.store.promote(x)}
         left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
 
-        def searched(where: dict[bytes, bytes]) -> None:
+        def searched(where: dict[bytes, bytes], unanswered: tuple[bytes, ...]) -> None:
             by_node: dict[bytes, list[bytes]] = {}
             for object_id, node_id in where.items():
                 found[left[object_id]] = node_id
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
                 self.raylet.cluster.tell(node_id, KeepCopies(tuple(ids)))
-            client.link.send(CopiesFound(message.request, found))
+            client.link.send(CopiesFound(message.request, found, unanswered))
 
         if left:
-            self.raylet.cluster.find(tuple(left), searched)
+            self.raylet.cluster.find(tuple(left), searched, message.origins)
         else:
-            searched({})
+            searched({}, ())
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        for pull in self._queue.begin():
-            self._ask_for_room(pull)
+        if self._beginning:
+            return  # pulls from an unreachable node end at once, and thousands of them must not recurse
+        self._beginning = True
+        try:
+            while pulls := self._queue.begin():
+                for pull in pulls:
+                    self._ask_for_room(pull)
+        finally:
+            self._beginning = False
 
     def _ask_for_room(self, pull: Pull) -> None:
         object_id = pull.object_id
@@ -351,6 +364,9 @@ class Pulls:
         self._number += 1
         self._fetching[self._number] = object_id
         self._numbers[object_id] = self._number
+        if self.raylet.cluster.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
+            self._end(self._number, None if self.store.has(object_id) else self._unreachable(place.node_id))
+            return
         self.store.create(
             self._fetcher,
             CreateObject(self._number, object_id, place.size, place.owner, owner_node=place.owner_node),
@@ -367,16 +383,15 @@ class Pulls:
         object_id = self._fetching[number]
         place = self._places[object_id]
         if message.offset == EXISTS:
-            self._end(number, "")
+            self._end(number, None)
         elif message.offset < 0 and message.offset != IN_FILE:
-            self._end(number, message.error)
+            self._end(number, PullFailure(message.offset, message.error))
         elif not self._queue.pulls[object_id].wanted_by:
-            self._failed(number, "nobody wants it any more")
+            self._failed(number, PullFailure(NO_COPY, "nobody wants it any more"))
         else:
-            other = self.raylet.cluster.others.get(place.node_id)
+            other = self.raylet.cluster.reachable(place.node_id)
             if other is None:
-                why = self.raylet.cluster.dead.get(place.node_id, "its node is not known here")
-                self._failed(number, why)
+                self._failed(number, self._unreachable(place.node_id))
                 return
             self._note(object_id, "object_wanted", place)
             self.transfers.cluster_id = self.raylet.info.cluster_id
@@ -387,9 +402,12 @@ class Pulls:
                 self._arriving[object_id] = _Arriving(fetch)
             self.transfers.fetch(fetch)
 
+    def _unreachable(self, node_id: bytes) -> PullFailure:
+        return PullFailure(UNREACHABLE, self.raylet.cluster.dead.get(node_id, f"node {short(node_id)} is unreachable"))
+
     def _address_of(self, node_id: bytes) -> str | None:
         """Called by the thread of the transfers."""
-        other = self.raylet.cluster.others.get(node_id)
+        other = self.raylet.cluster.reachable(node_id)
         return other.address if other is not None else None
 
     def _fetched(self, done: Fetched) -> None:
@@ -397,9 +415,11 @@ class Pulls:
         if done.cancelled and self._queue.pulls[object_id].wanted_by:
             self._begin_anew(done.number)
         elif done.kept:
-            self.raylet.cluster.find((object_id,), partial(self._go_on, done.number))
+            self.raylet.cluster.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
         elif done.error:
-            self._failed(done.number, self.raylet.cluster.dead.get(self._places[object_id].node_id, done.error))
+            node_id = self._places[object_id].node_id
+            failure = PullFailure(UNREACHABLE if done.unreachable else NO_COPY, done.error)
+            self._failed(done.number, failure if self.raylet.cluster.reachable(node_id) else self._unreachable(node_id))
         else:
             self.store.seal(self._fetcher, SealObject(object_id, done.checksum))
             self._note(object_id, "object_fetched", self._places[object_id])
@@ -407,14 +427,14 @@ class Pulls:
             if arriving is not None and arriving.readers:
                 arriving.held = True
                 self._holds[object_id] = self._holds.get(object_id, 0) + arriving.readers
-            self._end(done.number, "", held=True)
+            self._end(done.number, None, held=True)
 
     def _go_on(self, number: int, found: Mapping[bytes, bytes]) -> None:
         """The source of an object is lost, and `found` says which other node has it."""
         object_id = self._fetching.get(number)
         if object_id is None:
             return  # it was given up meanwhile
-        other = self.raylet.cluster.others.get(found.get(object_id, b""))
+        other = self.raylet.cluster.reachable(found.get(object_id, b""))
         if other is None:
             self.transfers.cancel(number)
             return
@@ -434,27 +454,25 @@ class Pulls:
         self.store.abort(self._fetcher, AbortObject(object_id))
         self._ask_for_room(self._queue.pulls[object_id])
 
-    def _failed(self, number: int, why: str) -> None:
+    def _failed(self, number: int, failure: PullFailure) -> None:
         self._no_more_comes(number)
         self.store.abort(self._fetcher, AbortObject(self._fetching[number]))
-        self._end(number, why)
+        self._end(number, failure)
 
-    def _end(self, number: int, why: str, held: bool = False) -> None:
+    def _end(self, number: int, failure: PullFailure | None, held: bool = False) -> None:
         """A pull has ended; who waited for nothing else has its answer."""
         object_id = self._fetching.pop(number)
         del self._numbers[object_id]
         place = self._places.pop(object_id)
-        if why:
-            log.info(
-                "object %s could not be fetched from node %s: %s", short_object(object_id), place.node_id.hex(), why
-            )
+        if failure is not None and failure.code != UNREACHABLE:
+            log.info("cannot fetch %s from node %s: %s", short_object(object_id), short(place.node_id), failure.why)
         if held:  # until all who wait have a pin: it might go again
             self._holds[object_id] = self._holds.get(object_id, 0) + 1
         for request in self._queue.done(object_id):
             assert isinstance(request, _Request)
             request.missing.discard(object_id)
-            if why:
-                request.lost[object_id] = why
+            if failure is not None:
+                request.lost[object_id] = failure
             if not request.missing:
                 self._answer(request)
             elif held:
@@ -573,7 +591,7 @@ class Pulls:
             takers.copied.add(asked.node_id)
         else:
             place = takers.enter(asked.node_id)
-            instead = takers.instead(asked.node_id, asked.tried, self.raylet.cluster.others.__contains__)
+            instead = takers.instead(asked.node_id, asked.tried, lambda x: self._address_of(x) is not None)
             if instead is not None:
                 self.store.release(self._sender, ReleaseObjects((object_id,)))
                 self.transfers.send(asked.number, Elsewhere(size, instead, place))

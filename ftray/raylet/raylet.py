@@ -43,6 +43,7 @@ from ftray.raylet.pool import WorkerPool
 from ftray.raylet.prefetches import Prefetches
 from ftray.raylet.processes import Process, Processes
 from ftray.raylet.pulls import Pulls
+from ftray.raylet.quarantine import Quarantine
 from ftray.raylet.setups import Setups
 from ftray.raylet.store_service import StoreService
 from ftray.raylet.traces import Traces
@@ -55,6 +56,7 @@ from ftray.wire.descriptors import give_memory
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.messages import Message
+from ftray.wire.node_messages import AvoidNode
 from ftray.wire.places import Place, endpoint_at, place_of
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.store_messages import PrefetchObjects, SpareCopies
@@ -146,6 +148,7 @@ class Raylet:
             m.Inherited: lambda client, message: self.heirs.inherited(client),
             PrefetchObjects: lambda client, message: self.prefetches.wanted(client, message),
             SpareCopies: lambda client, message: self.pulls.spare(client, message),
+            AvoidNode: lambda client, message: self.cluster.avoid(client, message),
             m.AskDeathCause: self._ask_death_cause,
             m.AskLife: self.vouching.asked,
             m.TraceEvents: self.traces.from_worker,
@@ -165,6 +168,14 @@ class Raylet:
         self.pulls = Pulls(self, transfers, store.arena.size_bytes)
         self.prefetches = Prefetches(self)
         self.jobs = Jobs(self)
+        self.quarantine = Quarantine(reactor, self._on_quarantine)
+        store.on_full = self.quarantine.begin
+
+    def _on_quarantine(self, reason: str) -> None:
+        self.cluster.dividing.set_avoided(self.node_id, reason)
+        self.visitors.announce_load()  # first: owners must not ask this node to replace the leases that they return
+        if reason and self.cluster.others:
+            self.leases.reclaim_all()
 
     def adopt_config(self, config: Config) -> None:
         """The settings of the cluster that this node joins, before it has any client."""
@@ -240,6 +251,7 @@ class Raylet:
             ),
             self._registered_payload,
         )  # fmt: skip
+        self.cluster.send_states(client)
 
     def _socket_of(self, worker_id: bytes) -> str:
         client = self.clients.by_id.get(worker_id)
@@ -255,7 +267,7 @@ class Raylet:
     def _ask_death_cause(self, client: Client, message: m.AskDeathCause) -> None:
         def known(record: DeathCauseRecord | None) -> None:
             cause = msgspec.structs.asdict(record) if record is not None else None
-            client.link.send(m.DeathCauseKnown(message.request, cause))
+            client.link.send(m.DeathCauseKnown(message.request, cause, node_lost=self.heirs.over))
 
         self.deaths.ask(message.worker_id, ASK_CAUSE_MS, known)
 

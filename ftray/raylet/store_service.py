@@ -18,8 +18,8 @@ that holds all of it would hang without a word).
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
 
 from ftray.config import Config
 from ftray.ids import short
@@ -51,6 +51,13 @@ _NOWHERE = (-1, 0)
 _READ_FILE = -2
 
 
+class PullFailure(NamedTuple):
+    """Why an object could not be fetched. For `code` see `wire.store_messages.NO_COPY`."""
+
+    code: int
+    why: str
+
+
 class StoreService:
     """See the module. `spill_directory` is made when it is first needed."""
 
@@ -62,6 +69,8 @@ class StoreService:
         self.arena = arena
         self._files = SpillFiles(spill_directory, arena)
         self._spill_directory = spill_directory
+        self.on_full: Callable[[str], None] = lambda reason: None
+        """Called when an object fits neither in memory nor on the disk."""
         self._ticking = False
         self._touched_bytes = 0
         """Up to here the arena has been given to writers before."""
@@ -127,7 +136,7 @@ class StoreService:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, str] | None = None) -> None:
+    def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, PullFailure] | None = None) -> None:
         """A client wants to look into these. `lost` says of some why they are not here."""
         self._clients[client.worker_id] = client
         self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
@@ -235,6 +244,8 @@ class StoreService:
         else:
             code = DISK_FULL if outcome.why is Refusal.DISK_FULL else REFUSED
             answer = m.ObjectCreated(request, code, self._explain(outcome))
+            if outcome.full is not None:
+                self.on_full(f"its object store is full and cannot spill to disk: {outcome.text}")
         client.link.send(answer)
 
     def _explain(self, refused: Refused) -> str:
@@ -262,6 +273,7 @@ class StoreService:
         places: list[tuple[int, int]] = []
         files: dict[int, tuple[str, int]] = {}
         lost: dict[int, str] = {}
+        codes: dict[int, int] = {}
         for position, found in enumerate(answer.results):
             if isinstance(found, Place):
                 places.append((found.offset, found.size))
@@ -272,9 +284,9 @@ class StoreService:
                 places.append(_NOWHERE)
                 if isinstance(found, Lost):
                     lost[position] = found.why
-                elif reasons:
-                    lost[position] = reasons.get(object_ids[position], "")
-        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost))
+                elif reasons and object_ids[position] in reasons:
+                    codes[position], lost[position] = reasons[object_ids[position]]
+        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes))
 
     def _ask(self, effect: AskHolders) -> None:
         for client_id in effect.clients:

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.groups import reason_of
-from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Record, Table
+from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
 from ftray.raylet.asking import Said
 from ftray.raylet.gcs_tables import Tables, read_tables
-from ftray.raylet.listing import actor_rows, job_rows
+from ftray.raylet.listing import actor_rows, job_rows, waiting_actors
 from ftray.raylet.logs import list_logs, tail_log
 from ftray.raylet.settling import settle
 from ftray.raylet.tool_questions import QUESTIONS, ask_processes
@@ -128,7 +128,9 @@ class ToolHandler:
                 _reply(link, request, {**self.local_status(running[0]), "gcs": read[0]})
 
         def got(tables: Tables, source: dict[str, Any]) -> None:
-            read.append({**_gcs_status(tables), **source} if tables else None)
+            cluster = self._raylet.cluster
+            status = _gcs_status(tables, cluster.suspicion.suspects, cluster.dividing.avoided)
+            read.append({**status, **source} if tables else None)
             answer_if_all()
 
         def heard(said: list[Said]) -> None:
@@ -154,9 +156,13 @@ class ToolHandler:
                 rows = job_rows(records)
             else:
                 rows = actor_rows(records, self._raylet.actors.hosted.values(), bool(arguments.get("ended")))
+                reasons = {row["actor_id"]: row["reason"] for row in waiting_actors(tables)}
+                for row in rows:
+                    if row["actor_id"] in reasons:
+                        row["reason"] = reasons[row["actor_id"]]
             _reply(link, request, {"rows": rows, **source})
 
-        read_tables(self._raylet.gcs, (table,), got)
+        read_tables(self._raylet.gcs, (table, Table.NODES), got)
 
     def local_status(self, running: dict[bytes, str]) -> dict[str, Any]:
         """What this node knows itself, and what its workers have said they run."""
@@ -207,6 +213,7 @@ class ToolHandler:
                 }
                 for (client_id, class_id), text in raylet.leases.infeasible.items()
             ],
+            "waiting_tasks": raylet.cluster.dividing.awaiting(),
             "actors": [
                 {
                     "actor_id": actor.actor_id.hex(),
@@ -314,7 +321,7 @@ def _token(token: Any) -> str:
     return token[0].hex() if isinstance(token, tuple) and type(token) is not BundleToken else ""
 
 
-def _gcs_status(tables: dict[Table, dict[bytes, Record]]) -> dict[str, Any]:
+def _gcs_status(tables: Tables, suspects: Collection[bytes], avoided: Mapping[bytes, str]) -> dict[str, Any]:
     counts: dict[str, dict[str, int]] = {}
     nodes = []
     groups: list[dict[str, Any]] = []
@@ -327,6 +334,8 @@ def _gcs_status(tables: dict[Table, dict[bytes, Record]]) -> dict[str, Any]:
                 state = record.condition if isinstance(record, NodeRecord) else record.state.name
                 states[state] = states.get(state, 0) + 1
             if isinstance(record, NodeRecord):
+                suspect, why = record.node_id in suspects, avoided.get(record.node_id, "")
+                note = "suspect: its heartbeats are missing" if suspect else why and f"avoided: {why}"
                 nodes.append(
                     {
                         "node_id": record.node_id.hex(),
@@ -336,12 +345,14 @@ def _gcs_status(tables: dict[Table, dict[bytes, Record]]) -> dict[str, Any]:
                         "endpoint": record.endpoint,
                         "resources": record.resources,
                         "labels": record.labels,
-                        "reason": record.cause.reason if record.cause is not None else record.draining,
+                        "reason": record.cause.reason if record.cause is not None else record.draining or note,
+                        "suspect": suspect,
+                        "avoided": bool(why),
                     }
                 )
         if states or table is not Table.PLACEMENT_GROUPS:  # few programs make any
             counts[table.value] = states
-    return {"counts": counts, "nodes": nodes, "placement_groups": groups}
+    return {"counts": counts, "nodes": nodes, "placement_groups": groups, "waiting_actors": waiting_actors(tables)}
 
 
 def _reply(link: Link, request: int, answer: Any) -> None:

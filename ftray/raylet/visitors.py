@@ -37,6 +37,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.node_messages import (
     AskLoad,
+    AvoidNode,
     ClientGone,
     ClientSays,
     ClientTold,
@@ -145,6 +146,8 @@ class Visitors:
             self.raylet.pulls.take_over(message.objects, partial(self._taken, link))
         elif isinstance(message, CopiesFreed):
             self.raylet.pulls.freed(message.owner, message.object_ids, message.attempt)
+        elif isinstance(message, AvoidNode):
+            self.raylet.quarantine.begin(message.reason)
         elif isinstance(message, AskLoad):
             link.send(self._load(asked=True))
         elif isinstance(message, ClientGone):
@@ -179,7 +182,7 @@ class Visitors:
         link.send(self._load())
         if not self._ticking:
             self._ticking = True
-            self.raylet.reactor.call_later(LOAD_PERIOD_MS, self._tick)
+            self.raylet.reactor.call_later(self._heartbeat_ms(), self._tick)
 
     def on_closed(self, link: Link, reason: str) -> None:
         if self.links.get(link.peer) is link:
@@ -204,8 +207,8 @@ class Visitors:
     # --- this node's load --------------------------------------------------------------------------------------------
 
     def _load(self, asked: bool = False) -> NodeLoad:
-        scheduler, store = self.raylet.leases.scheduler, self.raylet.store
-        return NodeLoad(scheduler.total, scheduler.available, round(store.used_share, 2), asked)
+        scheduler, store, avoided = self.raylet.leases.scheduler, self.raylet.store, self.raylet.quarantine.reason
+        return NodeLoad(scheduler.total, scheduler.available, round(store.used_share, 2), asked, avoided)
 
     def load_changed(self) -> None:
         """Something may have been taken, or given back."""
@@ -213,9 +216,9 @@ class Visitors:
             self._telling = True
             names = len(self._said.total) if self._said is not None else 0
             slower = max(1.0, len(self.links) / NODES_AT_ONCE) * max(1.0, names / NAMES_AT_ONCE)
-            self.raylet.reactor.call_later(min(LOAD_SOON_MS * slower, LOAD_PERIOD_MS), self._tell)
+            self.raylet.reactor.call_later(min(LOAD_SOON_MS * slower, LOAD_PERIOD_MS), self.announce_load)
 
-    def _tell(self, again: bool = False) -> None:
+    def announce_load(self, again: bool = False) -> None:
         """Tells all nodes; what they know already only if it is said `again`, as a sign of life."""
         self._telling = False
         load = self._load()
@@ -224,11 +227,14 @@ class Visitors:
             for link in self.links.values():
                 link.send(load)
 
+    def _heartbeat_ms(self) -> float:
+        return min(LOAD_PERIOD_MS, self.raylet.config.node_late_ms / 3)
+
     def _tick(self) -> None:
         self._ticking = bool(self.links) and not self.raylet.stopping
         if self._ticking:
-            self._tell(again=True)
-            self.raylet.reactor.call_later(LOAD_PERIOD_MS, self._tick)
+            self.announce_load(again=True)
+            self.raylet.reactor.call_later(self._heartbeat_ms(), self._tick)
 
     # --- their clients -----------------------------------------------------------------------------------------------
 

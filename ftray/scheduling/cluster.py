@@ -14,6 +14,8 @@ Rules:
   of them could do it.
 - A node that is silent gets nothing new; what it has stays. So does one that is being drained, or to which no link
   leads, and only what no other node could ever run waits for it.
+- An excluded node is used only if no other node could run the class. A node where the task has failed is used only
+  while the others are full.
 
 Rejected: a request that is passed from node to node until one takes it (each hop trusts an older picture than the one
 before); waiting on one node (long tasks there would hold up what others could run now).
@@ -21,7 +23,7 @@ before); waiting on one node (long tasks there would hold up what others could r
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
@@ -34,7 +36,7 @@ STORE_FULL = 0.8
 
 
 class _Node:
-    __slots__ = ("free", "linked", "promised", "silent", "store_used", "total")
+    __slots__ = ("free", "promised", "silent", "store_used", "total")
 
     def __init__(self) -> None:
         self.total: Mapping[str, int] = {}
@@ -43,7 +45,6 @@ class _Node:
         """Asked for and not granted yet."""
         self.store_used = 0.0
         self.silent = False
-        self.linked = True
 
     def could(self, request: ResourceSet) -> bool:
         total = self.total
@@ -92,7 +93,7 @@ class ClusterView:
         node.total = {name: round(amount * UNITS_PER_ONE) for name, amount in total.items()}
         node.free = {name: round(amount * UNITS_PER_ONE) for name, amount in available.items()}
         node.store_used = store_used
-        node.silent, node.linked = False, True
+        node.silent = False
 
     def silence(self, node_id: bytes) -> bool:
         """Nothing is heard of the node. Returns whether that is news."""
@@ -120,11 +121,11 @@ class ClusterView:
         """No link leads to the node, until it reports again."""
         node = self._nodes.get(node_id)
         if node is not None:
-            node.silent, node.linked, node.free = True, False, {}
+            node.silent, node.free = True, {}
 
     def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a link leads to a node that could run it."""
-        return any(node.linked for node in self._able(request, where).values())
+        return any(not node.silent for node in self._able(request, where).values())
 
     def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a node could run it that is not being drained."""
@@ -175,7 +176,8 @@ class ClusterView:
 
     def divide(
         self, who: Hashable, request: ResourceSet, want: int, held: Mapping[bytes, int], prefer: bytes = b"",
-        turns: Mapping[bytes, int] | None = None, where: Where | None = None,
+        turns: Mapping[bytes, int] | None = None, where: Where | None = None, excluded: Collection[bytes] = (),
+        failed_on: Collection[bytes] = (),
     ) -> dict[bytes, int]:  # fmt: skip
         """How many leases to ask of each node in all, those held there included. Replaces what was said for `who`.
 
@@ -185,11 +187,13 @@ class ClusterView:
         self.forget(who)
         asked = {node_id: count for node_id, count in held.items() if count}
         left = want - sum(asked.values())
-        if left <= 0:
+        if left <= 0 and not excluded:
             return asked
-        able = self._able(request, where)
-        if CPU not in request.units and where is None:  # a head without CPUs is not meant to run things
-            able = {node_id: node for node_id, node in able.items() if node.total.get(CPU)} or able
+        left = max(left, 0)
+        able = self._able(request, where, excluded, failed_on)
+        for node_id in excluded:
+            if node_id not in able:
+                asked.pop(node_id, None)  # else the node would replace each lease that ends
         open_ = {
             node_id: node for node_id, node in able.items() if not node.silent and node_id not in self._leaving
         }
@@ -198,8 +202,10 @@ class ClusterView:
             self._go_round(request, left, open_ or able, asked, turns, promised)
             left = 0
         else:
-            left = self._pack(request, left, open_, prefer, promised)
-            left = self._spread(request, left, open_, prefer, promised)
+            last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
+            for nodes in (open_, last) if last else (open_,):
+                left = self._pack(request, left, nodes, prefer, promised)
+                left = self._spread(request, left, nodes, prefer, promised)
         if promised:
             made = self._promises[who] = []
             for node_id, count in promised.items():
@@ -211,7 +217,10 @@ class ClusterView:
                 asked[node_id] = asked.get(node_id, 0) + left
         return asked
 
-    def _able(self, request: ResourceSet, where: Where | None) -> dict[bytes, _Node]:
+    def _able(
+        self, request: ResourceSet, where: Where | None, excluded: Collection[bytes] = (),
+        failed_on: Collection[bytes] = (),
+    ) -> dict[bytes, _Node]:  # fmt: skip
         """The nodes that could ever run it; of these the ones where it had better be, if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.could(request)}
         labels, leaving = self._labels, self._leaving
@@ -219,10 +228,14 @@ class ClusterView:
             able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
         if leaving:
             able = {node_id: node for node_id, node in able.items() if node_id not in leaving} or able
-        able = {node_id: node for node_id, node in able.items() if node.linked} or able
+        able = {node_id: node for node_id, node in able.items() if not node.silent} or able
+        if CPU not in request.units and where is None:  # a head without CPUs is not meant to run things
+            able = {node_id: node for node_id, node in able.items() if node.total.get(CPU)} or able
+        if excluded:
+            able = {node_id: node for node_id, node in able.items() if node_id not in excluded} or able
         if where is None:
             return able
-        return {node_id: node for node_id, node in able.items() if where.likes(node_id, labels[node_id])} or able
+        return {x: node for x, node in able.items() if x not in failed_on and where.likes(x, labels[x])} or able
 
     def _pack(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]

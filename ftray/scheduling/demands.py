@@ -5,12 +5,13 @@ should grant in all. `divide` says which levels have changed; the shell tells th
 ends.
 
 Rules: a demand that is met costs nothing until something about it changes. What a node has been told is forgotten when
-its link breaks, and said anew. Leases of the own node are counted by its scheduler, which is asked.
+its link breaks, and said anew. Leases of the own node are counted by its scheduler, which is asked. A client that has
+waited `STARVED_MS` without any lease on the other nodes may use avoided ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from ftray.scheduling.cluster import ClusterView
@@ -19,6 +20,7 @@ from ftray.wire.where import Where
 
 Key = tuple[bytes, int]
 """A client and its scheduling class."""
+STARVED_MS = 5_000.0
 
 
 class Level(NamedTuple):
@@ -32,7 +34,10 @@ class Level(NamedTuple):
 
 
 class _Demand:
-    __slots__ = ("held", "hopeless", "last", "prefer", "request", "said", "told", "turns", "want", "where")
+    __slots__ = (
+        "excluded", "failed_on", "held", "hopeless", "last", "prefer", "request", "said", "starved_ms", "told", "turns",
+        "want", "where",
+    )  # fmt: skip
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
         self.request = request
@@ -41,6 +46,9 @@ class _Demand:
         self.turns: dict[bytes, int] | None = {} if spread else None
         """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
         self.want = 0
+        self.failed_on: tuple[bytes, ...] = ()
+        self.excluded: tuple[bytes, ...] = ()
+        self.starved_ms = 0.0
         self.hopeless = False
         """No node could ever grant it, as far as was known."""
         self.held: dict[bytes, int] = {}
@@ -53,12 +61,23 @@ class _Demand:
 
 
 class Demands:
-    """See the module. `own_held(client, class)` counts the leases that the own node has given."""
+    """The lease demands of one node's clients. `own_held(client, class)` counts the leases from the own node;
+    `lost(resources, where)` says which lost node a request would have fitted."""
 
-    __slots__ = ("_demands", "_own_held", "_unmet", "impossible", "leases", "possible", "view")
+    __slots__ = (
+        "_demands", "_lost", "_own_held", "_unmet", "avoided", "awaiting", "impossible", "leases", "possible", "view",
+    )  # fmt: skip
 
-    def __init__(self, view: ClusterView, own_held: Callable[[bytes, int], int]) -> None:
+    def __init__(
+        self, view: ClusterView, own_held: Callable[[bytes, int], int],
+        lost: Callable[[Mapping[str, float], Where | None], str] = lambda resources, where: "",
+    ) -> None:  # fmt: skip
         self.view = view
+        self._lost = lost
+        self.avoided: dict[bytes, str] = {}
+        """Nodes that ask for no new work, with the reason."""
+        self.awaiting: dict[Key, str] = {}
+        """Demands that wait for the replacement of a lost node, with the reason."""
         self._own_held = own_held
         self._demands: dict[Key, _Demand] = {}
         self._unmet: dict[Key, None] = {}
@@ -87,13 +106,49 @@ class Demands:
         """A client names a class for the first time."""
         self._demands[key] = _Demand(request, prefer, spread, where)
 
-    def want(self, key: Key, count: int, last: bool = False) -> None:
-        """It wants so many leases in all; with `last` none, ever again."""
+    def want(
+        self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),
+        excluded: tuple[bytes, ...] = (),
+    ) -> None:  # fmt: skip
+        """It wants so many leases in all; with `last` none, ever again. The nodes are those of `LeaseDemand`."""
         demand = self._demands[key]
-        demand.want, demand.last = count, last
+        demand.want, demand.last, demand.failed_on, demand.excluded = count, last, failed_on, excluded
+        if not count:
+            self.awaiting.pop(key, None)
         if not count and demand.turns:
             demand.turns.clear()
         self._unmet[key] = None
+
+    def set_avoided(self, node_id: bytes, reason: str) -> None:
+        """A node asks for no new work; with an empty reason it takes work again."""
+        if reason != self.avoided.get(node_id, ""):
+            self.avoided[node_id] = reason
+            if not reason:
+                del self.avoided[node_id]
+            self._unmet.update((key, None) for key, demand in self._demands.items() if demand.want)
+
+    def age(self, elapsed_ms: float) -> bool:
+        """Counts the time that demands have starved beside avoided nodes. Returns whether to divide again."""
+        due = False
+        serving: dict[bytes, set[bytes]] | None = None
+        for key in self._unmet:
+            demand = self._demands[key]
+            if not (self.avoided or demand.excluded):
+                continue
+            serving = self._serving() if serving is None else serving
+            if serving[key[0]].difference(self.avoided, demand.excluded):
+                demand.starved_ms = 0.0
+            else:
+                demand.starved_ms += elapsed_ms
+                due = due or demand.starved_ms >= STARVED_MS
+        return due
+
+    def _serving(self) -> dict[bytes, set[bytes]]:
+        """The nodes from which each client holds leases."""
+        nodes: dict[bytes, set[bytes]] = {}
+        for key, demand in self._demands.items():
+            nodes.setdefault(key[0], set()).update(demand.held, [self.view.own] if self._own_held(*key) else ())
+        return nodes
 
     def ended_here(self, key: Key) -> None:
         """A lease of the own node was returned."""
@@ -140,6 +195,7 @@ class Demands:
     def _forget(self, key: Key) -> None:
         del self._demands[key]
         self._unmet.pop(key, None)
+        self.awaiting.pop(key, None)
         self.view.forget(key)
 
     def forget_node(self, node_id: bytes, dead: bool) -> None:
@@ -147,6 +203,7 @@ class Demands:
         self.view.unlink(node_id)
         if dead:
             self.view.drop(node_id)
+            self.avoided.pop(node_id, None)
             for lease_id in [lease_id for lease_id, (_, at) in self.leases.items() if at == node_id]:
                 self.ended(lease_id)
         for key, demand in self._demands.items():
@@ -192,17 +249,30 @@ class Demands:
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
-            asked = self.view.divide(key, demand.request, demand.want, held, demand.prefer, demand.turns, where)
+            excluded, failed_on = (*self.avoided, *demand.excluded), demand.failed_on
+            if not excluded:
+                demand.starved_ms = 0.0
+            elif demand.starved_ms >= STARVED_MS:
+                excluded, failed_on = (), (*failed_on, *excluded)
+            asked = self.view.divide(
+                key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on
+            )
             if demand.want <= sum(held.values()):
-                del self._unmet[key]
+                if own not in excluded or not held[own]:  # else the end of a lease here would go unnoticed
+                    del self._unmet[key]
             elif not asked:
-                if where is None:
+                if key in self.awaiting:
+                    pass
+                elif awaited := self._lost(demand.request.amounts(), where):
+                    self.impossible[key] = self.awaiting[key] = awaited
+                elif where is None:
                     asked = {own: demand.want}  # which says what is missing
                 elif not demand.hopeless:
                     self.impossible[key] = self.view.missing(demand.request, where)
                 demand.hopeless = True
             elif demand.hopeless:
                 demand.hopeless = False
+                self.awaiting.pop(key, None)
                 self.possible.append(key)
             said = demand.said
             levels += [Level(key, node_id, 0) for node_id in said if node_id not in asked]

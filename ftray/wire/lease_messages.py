@@ -31,6 +31,10 @@ class LeaseDemand(Message, tag=21):
     """The nodes that may run them, if not all; said with `resources`."""
     last: bool = False
     """None is wanted, and this id is never named again: the class can be forgotten."""
+    failed_on: tuple[bytes, ...] = ()
+    """Nodes to use only while all others are busy."""
+    excluded: tuple[bytes, ...] = ()
+    """Nodes to use only if no other node can run the class."""
 
 
 class ReturnLeases(Message, tag=22):
@@ -118,6 +122,8 @@ class LeaseInfeasible(Message, tag=42):
     missing: str
     never: bool = False
     """Nor will there be one: it was asked for on a node that is dead."""
+    waits: bool = False
+    """A lost node could run it: the tasks wait for a replacement."""
 
 
 class LeaseReclaim(Message, tag=43):

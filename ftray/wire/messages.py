@@ -119,6 +119,8 @@ class RegisterClient(Message, tag=20):
     cwd: str = ""
     trace: bool = False
     """A driver wants to be told what is done for it (`TraceEvents`)."""
+    wants_peer_states: bool = False
+    """False from releases that cannot decode `PeerStates`."""
 
 
 class TraceEvents(Message, tag=115):
@@ -187,6 +189,8 @@ class Registered(Message, tag=40):
 class DeathCauseKnown(Message, tag=46):
     request: int
     cause: dict[str, Any] | None
+    node_lost: bool = False
+    """The worker's node is dead, stopping or unreachable, so the task is not to blame."""
 
 
 class LogLines(Message, tag=47):

@@ -29,6 +29,8 @@ class NodeLoad(Message, tag=101):
     available: dict[str, float]
     store_used: float = 0.0
     asked: bool = False
+    avoided: str | None = None
+    """Why the node asks for no new work, or ''. None from releases that do not know `AvoidNode`."""
 
 
 class AskLoad(Message, tag=114):
@@ -150,10 +152,25 @@ class NodeGone(Message, tag=109):
     why: str
     heirs: dict[bytes, str] = {}
     """Their endpoints."""
+    routine: bool = False
+    """It was drained or had no CPUs, so the driver warns only if it lost something."""
+
+
+class PeerStates(Message, tag=150):
+    """From a raylet to its drivers and workers: the cluster has other nodes, of which these are suspect."""
+
+    suspects: tuple[bytes, ...]
+
+
+class AvoidNode(Message, tag=151):
+    """From an owner, by way of its raylet, to a node: it fails tasks that succeed elsewhere."""
+
+    node_id: bytes
+    reason: str
 
 
 NodeMessage = (
     NodeHello | NodeLoad | AskLoad | CopiesFreed | ClientGone | ClientSays | ClientTold | LeasesOver | FindObjects
     | ObjectsFound | KeepCopies | NodeGone | TakeObjects | ObjectsTaken | HostOwner | OwnerHosted
-    | OwnerHere | DropCopies | Numbered | LeaseCutOff
+    | OwnerHere | DropCopies | Numbered | LeaseCutOff | PeerStates | AvoidNode
 )  # fmt: skip

@@ -11,6 +11,8 @@ from ftray.wire.values import Message
 
 REFUSED, EXISTS, DISK_FULL, IN_FILE = -1, -2, -3, -4
 """In place of the offset of a new object; see `ObjectCreated`."""
+NO_COPY, UNREACHABLE = 0, 1
+"""Why a pull failed, besides REFUSED and DISK_FULL of the local store: the source has no copy, or did not answer."""
 
 
 class OpenStore(Message, tag=99):
@@ -113,6 +115,8 @@ class ObjectsPinned(Message, tag=45):
     """By position, path and checksum of what is to be read from a file."""
     lost: dict[int, str] = {}
     """By position, why an object is not here, where there is more to say than that."""
+    codes: dict[int, int] = {}
+    """By position, why its pull failed; see `NO_COPY`."""
 
 
 class StorePressure(Message, tag=55):
@@ -127,6 +131,8 @@ class FindCopies(Message, tag=110):
 
     request: int
     object_ids: tuple[bytes, ...]
+    origins: tuple[bytes, ...] = ()
+    """The nodes that had their primary copies."""
 
 
 class CopiesFound(Message, tag=111):
@@ -134,6 +140,8 @@ class CopiesFound(Message, tag=111):
 
     request: int
     nodes: dict[int, bytes]
+    unanswered: tuple[bytes, ...] = ()
+    """Nodes that are not known to be dead, did not answer, and may have a copy."""
 
 
 class ObjectsMoved(Message, tag=119):
@@ -166,6 +174,8 @@ class ObjectsPrefetched(Message, tag=131):
     """Those that could not be fetched, and why."""
     gone: str = ""
     """Why the node is dead, if it is."""
+    unreachable: tuple[bytes, ...] = ()
+    """The objects in `lost` whose source did not answer."""
 
 
 class SpareCopies(Message, tag=140):

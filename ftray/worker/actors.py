@@ -54,6 +54,7 @@ from ftray.worker.actor_creation import ActorCreator
 from ftray.worker.call_sites import note_site
 from ftray.worker.failures import load_task_error
 from ftray.worker.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.node_losses import ActorWaits
 from ftray.worker.objects import Answer
 from ftray.worker.submit import FLUSH_BYTES, DependencyWaiter
 
@@ -90,6 +91,7 @@ class ActorClient:
         """Calls that a lost channel has left unanswered, until the GCS says why."""
         self.out_max = OUT_BYTES_MAX
         self.creation = ActorCreator(self)
+        self._waits = ActorWaits(core.reactor, lambda callback: core.gcs.nodes(callback))
 
     # --- handles -----------------------------------------------------------------------------------------------------
 
@@ -117,6 +119,7 @@ class ActorClient:
         """Nothing here needs the actor any more."""
         calls = self.calls.pop(actor_id, None)
         self.ends.pop(actor_id, None)
+        self._waits.on_actor(actor_id, None)
         if calls is not None:
             self.core.gcs.unwatch_actor(actor_id)
             if calls.link is not None:
@@ -336,6 +339,7 @@ class ActorClient:
         if record is None:
             self._unknown(calls)
             return
+        self._waits.on_actor(actor_id, record)
         state = _STATES.get(record.state, calls.state if calls.state != ALIVE else RESTARTING)
         link = calls.link
         if link is not None and (state == DEAD or (state == ALIVE and record.incarnation > calls.linked)):
@@ -432,11 +436,16 @@ class ActorClient:
                 )
         self.core.settle()
 
-    def node_gone(self, node_id: bytes, why: str) -> None:
-        """Nothing is heard any more of the actors that lived there; the GCS says what becomes of them."""
+    def node_gone(self, node_id: bytes, why: str) -> int:
+        """Closes the channels to the actors of a dead node, and returns their number. The GCS decides their fate."""
+        count = 0
         for calls in list(self.calls.values()):
             if calls.node_id == node_id and calls.link is not None:
                 self.core.reactor.drop(calls.link, why)
+            cause = calls.cause.cause if isinstance(calls.cause, ActorRecord) else self.ends.get(calls.actor_id)
+            reported = cause is not None and (cause.what, cause.node_id) == ("node", node_id.hex())
+            count += reported or (calls.node_id == node_id and calls.state == ALIVE)
+        return count
 
     def _again(self, calls: ActorCalls, former: Link) -> None:
         """The channel broke, and the actor's process lives, as far as is known. If it does not, the GCS will say so."""
@@ -527,6 +536,10 @@ class ActorClient:
             reason = f"the actor exited: {reason}"
         return ActorDiedError(reason, actor_id=actor_id, class_name=calls.name)
 
+    def describe_state(self, calls: ActorCalls) -> str:
+        reason = self._waits.reasons.get(calls.actor_id)
+        return calls.state.lower() + (f": {reason}" if reason else "")
+
     def describe(self, task_id: bytes) -> str:
         """What a pending call waits for, in words; empty when it is no call of ours."""
         for calls in self.calls.values():
@@ -534,7 +547,7 @@ class ActorClient:
                 return f"{calls.name}.{calls.inflight[task_id].method}, running or queued in the actor"
             for task in calls.queued():
                 if task.task_id == task_id:
-                    return f"{calls.name}.{task.method}, which waits for the actor ({calls.state.lower()})"
+                    return f"{calls.name}.{task.method}, which waits for the actor ({self.describe_state(calls)})"
         return ""
 
 

@@ -162,15 +162,16 @@ class Canceller:
         found: dict[bytes, tuple[TaskRecord, Lease | None]] = {}
         for lease in submitter.dispatcher.leases.values():
             for task_id, task in lease.inflight.items():
-                if task_id.startswith(prefixes):
+                if task_id.startswith(prefixes) and task.original is None:
                     found[task_id] = (task, lease)
-        waiting_tasks = [*submitter.unfinished.values(), *submitter.oom.resting.values()]
+        waiting_tasks = [*submitter.unfinished.values(), *(task for task, _ in submitter.parked.values())]
+        waiting_tasks += [race.task for race in submitter.backups.races.values()]
         for cls in submitter.dispatcher.by_id.values():
             waiting_tasks += [task for task in cls.queue if not task.cancelled]
         for calls in core.actors.calls.values():
             waiting_tasks += [*calls.inflight.values(), *calls.queued()]
         for task in waiting_tasks:
-            if task.task_id.startswith(prefixes):
+            if task.task_id.startswith(prefixes) and task.original is None:
                 found[task.task_id] = (task, None)
         return list(found.values())
 
@@ -201,8 +202,8 @@ class Canceller:
             if found is None:
                 return
             task, lease = found
-        if submitter.twice:
-            submitter.stragglers.cancel(task, force, recursive)
+        if task.task_id in submitter.backups.races:
+            lease = submitter.backups.keep_one(task, force, recursive)
         if lease is not None:
             self.cancel_run(lease, task, force, recursive)
             return
@@ -213,13 +214,13 @@ class Canceller:
                 self._tell(calls.worker_id, calls.endpoint, CancelTask(task.task_id, False, recursive, task.attempt))
             return
         submitter.unfinished.pop(task.task_id, None)
-        submitter.oom.resting.pop(task.task_id, None)
+        parked = submitter.unpark(task)
         if calls is not None:
             task.cancelled = True
             if any(task is each for each in core.actors.doomed.get(calls.actor_id, ())):
                 return  # its actor's death, found in the same way, is about to fail it
             calls.take_out(task)
-        elif not task.deps_left:
+        elif not task.deps_left and not parked:
             submitter.dispatcher.cancel_queued(task)
         task.cancelled = True
         core.outcomes.fail(task, None)
@@ -287,7 +288,9 @@ class Canceller:
         pushed = submitter.dispatcher.find_pushed(task_id)
         if pushed is not None:
             return pushed[1], pushed[0]
-        task = submitter.unfinished.get(task_id) or submitter.oom.resting.get(task_id)
+        if task_id in submitter.backups.races:
+            return submitter.backups.races[task_id].task, None
+        task = submitter.parked[task_id][0] if task_id in submitter.parked else submitter.unfinished.get(task_id)
         if task is None:
             task = submitter.dispatcher.find_queued(task_id) or self._find_call(task_id)
             if not self._forgetting:

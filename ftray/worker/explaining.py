@@ -23,16 +23,16 @@ def describe(core: Core, object_id: bytes) -> str:
         task = lease.inflight.get(task_id)
         if task is not None:
             first = next(iter(lease.inflight)) == task_id
-            return f"{task.function.name}, {'running on' if first else 'queued at'} worker pid {lease.pid}"
+            return f"{task.function.name}, {'running on' if first else 'queued at'} {submitter.describe_worker(lease)}"
     for cls in submitter.dispatcher.by_id.values():
         for task in cls.queue:
             if task.task_id == task_id:
                 why = submitter.infeasible_classes.get(cls.class_id)
                 needs = ", ".join(f"{v:g} {k}" for k, v in cls.resources.items()) or "nothing"
                 return f"{task.function.name}, queued for a lease of {needs}" + (f" ({why})" if why else "")
-    task = submitter.oom.resting.get(task_id)
-    if task is not None:
-        return f"{task.function.name}, which rests after its worker was ended for want of memory"
+    if task_id in submitter.parked:
+        task, why = submitter.parked[task_id]
+        return f"{task.function.name}, which {why}"
     told = core.actors.describe(task_id)
     if told:
         return told

@@ -117,12 +117,11 @@ def _pending_tasks(core: Core) -> Iterator[tuple[TaskRecord, str]]:
     submitter = core.submitter
     for lease in submitter.dispatcher.leases.values():
         for index, task in enumerate(lease.inflight.values()):
-            yield task, f"{'running on' if not index else 'queued at'} worker pid {lease.pid}"
+            yield task, f"{'running on' if not index else 'queued at'} {submitter.describe_worker(lease)}"
     for task in submitter.unfinished.values():
         missing = [x for _, x in task.deps if _is_pending(core, x)]
         yield task, _waits_for(missing)
-    for task in submitter.oom.resting.values():
-        yield task, "rests after its worker was ended for want of memory"
+    yield from submitter.parked.values()
     for cls in submitter.dispatcher.by_id.values():
         why = submitter.infeasible_classes.get(cls.class_id)
         needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
@@ -134,7 +133,7 @@ def _pending_tasks(core: Core) -> Iterator[tuple[TaskRecord, str]]:
             yield task, "running or queued in the actor"
         for task in calls.queued():
             if not task.deps_left:  # else it was among the unfinished
-                yield task, f"waits for the actor ({calls.state.lower()})"
+                yield task, f"waits for the actor ({core.actors.describe_state(calls)})"
 
 
 _PROGRESS = (("running on", "RUNNING"), ("running or queued", "SUBMITTED"), ("queued at", "SUBMITTED"))
@@ -150,7 +149,7 @@ def _pending(core: Core, limit: int) -> dict[str, Any]:
         row = {"task_id": task.task_id.hex(), "name": name, "kind": kind, "attempt": task.attempt, "waits": why}
         rows.append({**row, "state": next((state for start, state in _PROGRESS if why.startswith(start)), "PENDING")})
     submitter = core.submitter
-    total = submitter.dispatcher.waiting() + len(submitter.oom.resting)
+    total = submitter.dispatcher.waiting() + len(submitter.parked)
     total += sum(task.actor is None for task in submitter.unfinished.values())
     total += sum(calls.unfinished for calls in core.actors.calls.values())
     blocked = []

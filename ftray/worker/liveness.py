@@ -20,6 +20,7 @@ from ftray.ownership.lives import AskNode, AskService, Died, Lives, TryAgain, Wo
 from ftray.wire.messages import AskLife, LifeKnown
 from ftray.wire.places import place_of
 from ftray.wire.reactor import Handler, Link
+from ftray.worker.node_losses import log_summary
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -144,7 +145,7 @@ class Liveness:
         self.lives.lost(worker_id, endpoint, why, node_id=node_id)
         self._act()
 
-    def node_gone(self, node_id: bytes, why: str, heirs: Mapping[bytes, str] = NOBODY) -> None:
+    def node_gone(self, node_id: bytes, why: str, heirs: Mapping[bytes, str] = NOBODY, routine: bool = False) -> None:
         """The control service knows that a node is dead, and so are all processes there, whatever their connections
         look like: nothing closes those of a machine that has vanished."""
         core = self.core
@@ -156,8 +157,10 @@ class Liveness:
             if any(place_of(dial.endpoint).node_id == node_id for dial in dials)
         }
         there |= self.lives.doubted(lambda endpoint: place_of(endpoint).node_id == node_id)
+        objects = core.recovery.node_gone(node_id, why)
         core.submitter.node_gone(node_id, why)
-        core.actors.node_gone(node_id, why)
+        lost = core.submitter.interrupted.pop(node_id, 0), objects, core.actors.node_gone(node_id, why)
+        log_summary(node_id, why, *lost, warn=core.is_driver and (any(lost) or not routine))
         if core.executor is not None:
             core.executor.node_gone(node_id, why)
         self._heirs.update(heirs)

@@ -108,7 +108,9 @@ class ObjectPlane(StoreClient):
         if value.kind == IN_STORE:
             entry = self.core.entries.get(object_id)
             place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
-            if place is None or place[0] != value.node_id:
+            if place is not None and place[0] == self.core.node_id != value.node_id:
+                self.core.recovery.moved.add(object_id)  # freed with the object: each free also applies to this node
+            elif place is None or place[0] != value.node_id:
                 self.free_in_store(object_id, value.node_id)
 
     def freed(self, object_id: bytes, entry: Entry) -> None:

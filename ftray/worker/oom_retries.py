@@ -35,8 +35,6 @@ class OomRetries:
         self.core = core
         self.spent: dict[bytes, int] = {}
         """Task -> how often its worker has been ended for want of memory."""
-        self.resting: dict[bytes, TaskRecord] = {}
-        """Tasks that will be queued again."""
 
     def doomed(self, message: WorkerDoomed) -> None:
         """A worker that is leased here is about to be ended."""
@@ -67,20 +65,20 @@ class OomRetries:
             task.function.name, pause_ms / 1000.0, spent + 1, allowed if allowed >= 0 else "any number", lease.doomed,
         )  # fmt: skip
         self.spent[task.task_id] = spent + 1
-        task.attempt += 1
-        self.resting[task.task_id] = task
+        task.next_attempt()
+        core.submitter.parked[task.task_id] = task, "rests after its worker was ended for want of memory"
         core.reactor.call_later(pause_ms, lambda: self._again(task))
 
     def _elsewhere(self, lease: Lease, task: TaskRecord) -> None:
         if lease.cls.retriable:
-            task.attempt += 1
+            task.next_attempt()
             self.core.submitter.dispatcher.requeue([task])
             return
         why = f"{task.function.name} was ended, and may not run again (max_retries=0): {lease.doomed}"
         self.core.outcomes.fail(task, WorkerCrashedError(why))
 
     def _again(self, task: TaskRecord) -> None:
-        if self.resting.pop(task.task_id, None) is None or self.core.closed:
+        if not self.core.submitter.unpark(task) or self.core.closed:
             return
         submitter = self.core.submitter
         submitter.dispatcher.requeue([task])

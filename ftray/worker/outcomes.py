@@ -7,9 +7,12 @@ Role: shell, in the owner, under the core's lock. Replies of workers to tasks (`
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from ftray.ids import RETURN_INDEX, return_id, return_ids
+from ftray.ownership.dispatch import Lease
+from ftray.ownership.retries import is_retriable
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import IN_STORE, TaskFailed, TaskReturns, TaskYield
@@ -19,8 +22,6 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 INDEX0 = RETURN_INDEX[0]
-_ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))
-"""What ends a worker from inside a task: never repeated."""
 
 
 class Outcomes:
@@ -64,11 +65,7 @@ class Outcomes:
         if not again and not task.cancelled and message.attempt == task.attempt:
             self.partial[task.task_id] = (message.attempt, message.index)
         if wanted and not task.cancelled and message.attempt == task.attempt:
-            if value.refs:
-                inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
-                token = (worker_id, endpoint, task.task_id, task.attempt, message.index)
-                core.table.receive_contained(object_id, inner, token)
-            core.objects.take_value(object_id, value, payload)
+            self._take_item(object_id, message, payload, worker_id, endpoint)
         else:  # nobody wants it, or an earlier attempt has delivered it
             if value.refs:
                 core.peers.ack_returns((worker_id, endpoint, task.task_id, message.attempt, message.index))
@@ -76,6 +73,48 @@ class Outcomes:
         if again:  # nobody reads the stream itself any more
             core.streams.read_all(task, message, worker_id, endpoint)
         core.run_effects()
+
+    def _take_item(self, object_id: bytes, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
+        if message.value.refs:
+            inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
+            token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
+            self.core.table.receive_contained(object_id, inner, token)
+        self.core.objects.take_value(object_id, message.value, payload)
+
+    def yields(self, task: TaskRecord) -> bool:
+        """Whether the task delivers its results one by one."""
+        return task.num_returns < 0 or task.task_id in self.partial
+
+    def replayed(self, lease: Lease, attempt: TaskRecord, message: TaskYield, payload: Any) -> None:
+        """An item from a stale attempt, or from a backup that has not caught up. It may replace an unreachable one."""
+        core = self.core
+        object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
+        if not attempt.cancelled:
+            core.recovery.yielded_again(object_id)
+            core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
+        entry = core.entries.get(object_id)
+        if not attempt.cancelled and entry is not None and entry.state == waiting.PENDING:
+            self._take_item(object_id, message, payload, lease.worker_id, lease.endpoint)
+        else:
+            if message.value.refs:
+                token = (lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, message.index)
+                core.peers.ack_returns(token)
+            if message.value.kind == IN_STORE:
+                for number in {0, attempt.attempt}:  # replayed items are stored as attempt 0
+                    self._free_unused((object_id,), lease.node_id, number)
+        core.run_effects()
+
+    def discard(self, lease: Lease, attempt: TaskRecord, message: TaskReturns | None = None) -> None:
+        """Releases what an attempt that lost its race has stored or returned."""
+        for index, value in enumerate(message.returns if message is not None else ()):
+            if value.refs:
+                self.core.peers.ack_returns((lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, index))
+        self._free_unused(return_ids(attempt.task_id, max(attempt.num_returns, 0)), lease.node_id, attempt.attempt)
+
+    def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
+        unused = tuple(x for x in object_ids if not self.core.recovery.may_be_on(x, node_id))
+        if unused:
+            self.core.objects.free_run(unused, node_id, attempt)
 
     def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether a task of ours that yields its values one by one is about to make this one again: it runs anew, since
@@ -117,27 +156,25 @@ class Outcomes:
         core.recovery.ended(task, message.yielded)
 
     def failed(self, task: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        """The function raised: again, if that is allowed."""
-        core = self.core
+        """An actor's method raised: the call is retried if that is allowed."""
         if message.cancelled:
             task.cancelled = True
-        allowed = task.retry_exceptions
-        if allowed is not True and allowed:
-            allowed = any(name in allowed for name in message.mro)
-        if allowed and not (message.exits and _ENDS.intersection(message.mro)) and task.spend_retry():
-            if task.actor is not None:
-                task.actor.again(task)
-                core.actors.pump(task.actor)
-            else:
-                core.submitter.dispatcher.requeue([task])
-            return
-        self.fail(task, bytes(payload))
+        if is_retriable(task, message) and task.spend_retry():
+            task.actor.again(task)
+            self.core.actors.pump(task.actor)
+        else:
+            self.fail(task, bytes(payload))
 
     def fail(self, task: TaskRecord, error: object) -> None:
         """Makes all returns of a task `error` (packed bytes or an exception), and lets go of its arguments.
 
         For one that was cancelled, the error is always that it was."""
         core = self.core
+        if task.original is not None:  # a backup that never started
+            core.submitter.backups.lose(task, final=True)
+            return
+        if task.attempt and core.recovery.on_failed(task):
+            return
         if task.cancelled:
             error = core.canceller.error(task)
         if task.deps:
@@ -165,10 +202,10 @@ class Outcomes:
         if core.recovery.awaited:
             core.recovery.unmade(task)
         if task.attempt:
-            core.recovery.over(task)
+            core.recovery.on_released(task)
             core.objects.free_leftovers(task.task_id, task.num_returns)
         if task.holds:
             holds, task.holds = task.holds, ()
             core.table.remove_submitted(holds)
-            if core.table.effects:
-                core.run_effects()
+        if core.table.effects:
+            core.run_effects()

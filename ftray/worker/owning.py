@@ -110,7 +110,7 @@ class Owning:
         return (
             any(lease.inflight for lease in submitter.dispatcher.leases.values())
             or any(len(cls.queue) > cls.cancelled for cls in submitter.dispatcher.by_id.values())
-            or bool(submitter.unfinished or submitter.oom.resting)
+            or bool(submitter.unfinished or submitter.parked)
             or any(not calls.idle for calls in self.core.actors.calls.values())
         )
 

@@ -99,13 +99,13 @@ class Prefetch:
                 self._there(object_id, {node_id})
         for object_id, why in message.lost.items():
             if object_id in self._missing:
-                self._lost(object_id, node_id, asked[object_id], why)
+                self._lost(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
 
-    def _lost(self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str) -> None:
+    def _lost(self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str, unreachable: bool) -> None:
         """A node could not have it from where it was."""
         core = self._core
-        tries = self._tries[object_id] = self._tries.get(object_id, 0) + 1
-        if tries > TRIES_MAX:
+        tries = self._tries[object_id] = min(self._tries.get(object_id, 0), TRIES_MAX) + 1
+        if tries > TRIES_MAX and not unreachable:
             self._end(ObjectFetchTimedOutError(object_id.hex(), why, node_id=node_id.hex()))
             return
         entry = core.entries.get(object_id)

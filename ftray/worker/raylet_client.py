@@ -48,7 +48,7 @@ from ftray.wire.messages import (
     WorkerAssigned,
     WorkerDoomed,
 )
-from ftray.wire.node_messages import LeaseCutOff, NodeGone
+from ftray.wire.node_messages import LeaseCutOff, NodeGone, PeerStates
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import IN_FILE, ObjectsPrefetched
 from ftray.worker.class_environments import environment_failed
@@ -79,6 +79,7 @@ class RayletClient:
         """Connects and registers; `registered` gets the answer. Raises OSError when nobody listens."""
         with self.core.lock:
             self.link = self.core.reactor.connect(endpoint, ROLE_CLIENT, self)
+            hello.wants_peer_states = True
             self.link.send(hello)
 
     def send(self, message: Message) -> None:
@@ -174,7 +175,9 @@ class RayletClient:
         elif isinstance(message, LeaseCutOff):
             core.submitter.cut_off(message.lease_id, "its node can't be reached")
         elif isinstance(message, NodeGone):
-            core.liveness.node_gone(message.node_id, message.why, message.heirs)
+            core.liveness.node_gone(message.node_id, message.why, message.heirs, message.routine)
+        elif isinstance(message, PeerStates):
+            core.submitter.on_suspects(frozenset(message.suspects))
         elif isinstance(message, LogLines):
             if not message.lines and not message.dropped:
                 self.output_ended.give(None)

@@ -8,8 +8,11 @@ too.
 Rules
 - Nothing is kept for this until an object of ours lies on another node: what is on this one is lost only with its
   owner.
-- A task that runs again is another attempt of it, and spends a retry. Its results keep their ids; those that are still
-  there stay what they are.
+- A task that runs again is another attempt of it, and spends a node retry. Its results keep their ids; those that are
+  still there stay what they are. A rebuilt input is kept for its other lost consumers, so one loss costs it one run.
+- An object fails only when no node that may have it is alive. Until then it keeps its location, and readers try again.
+- An object on a suspect node is rebuilt *provisionally*: if the node comes back first, or the task fails, the object
+  returns to its old location. Actor calls are not repeated for that.
 - What was on a dead node is made again when it is needed: by a `get`, or by a task, before that has a worker.
 - What had to be made again gets a copy on the owner's node, as far as there is room: that one dies only with the owner.
   Otherwise a job would do the same work over and over where nodes live for less time than it takes. For `WARY_MS` after
@@ -21,9 +24,12 @@ Rules
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from ftray.exceptions import (
     ActorDiedError,
@@ -35,7 +41,7 @@ from ftray.exceptions import (
     ObjectReconstructionFailedLineageEvictedError,
     ObjectReconstructionFailedMaxAttemptsExceededError,
 )
-from ftray.ids import PUT_INDEX, short_object
+from ftray.ids import PUT_INDEX, short, short_object
 from ftray.ownership.calls import DEAD
 from ftray.ownership.lineage import Lineage, Remembered
 from ftray.ownership.references import Entry
@@ -44,7 +50,7 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import FindCopies, MoveSeen, ObjectsLost, ObjectsMoved
 from ftray.wire.store_messages import EVERYWHERE, SpareCopies
 from ftray.worker import waiting
-from ftray.worker.waiting import Waiter, block
+from ftray.worker.waiting import Waiter
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -54,7 +60,23 @@ log = logging.getLogger("ftray.worker")
 TASK_BYTES = 600
 """What a remembered task takes up besides its arguments."""
 WARY_MS = 60_000.0
-PAUSE_S, PAUSE_MAX_S = 0.01, 1.0
+PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
+
+
+class _Loss:
+    """Reconstruction of the objects of one suspect or dead node."""
+
+    __slots__ = ("failed", "inputs", "provisional", "retained")
+
+    def __init__(self) -> None:
+        self.inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
+        """See `Lineage.inputs_at_risk`."""
+        self.retained: list[tuple[bytes, Remembered]] = []
+        """Rebuilt inputs, and the consumers that hold them."""
+        self.provisional: set[bytes] = set()
+        """Tasks that run again while the node is only suspect."""
+        self.failed: set[bytes] = set()
+        """Those that failed, and are not tried again until it is dead."""
 
 
 class Recovery:
@@ -68,11 +90,13 @@ class Recovery:
         self.moved: set[bytes] = set()
         """Those that are not where they were made any more: copies of them may be anywhere."""
         self.stranded: dict[bytes, tuple[bytes, str]] = {}
-        """Those that nobody has needed since their node died -> that node, and why."""
+        """Those that nobody has needed since their node died or became suspect -> that node, and why."""
         self._missed: dict[bytes, tuple[tuple[bytes, int], str]] = {}
         """Those that are pending again, or have been -> where they were, and why they are lost."""
         self._sought: dict[bytes, None] = {}
         """Those of which copies are looked for at the end of this turn."""
+        self.suspects: frozenset[bytes] = frozenset()
+        self._losses: dict[bytes, _Loss] = {}
         self._wary_ms = 0.0
         """Until when more nodes are expected to die."""
         self.awaited: dict[bytes, set[bytes]] = {}
@@ -107,7 +131,7 @@ class Recovery:
         core = self.core
         ran_again = task.attempt and self.runs(task)
         if ran_again:
-            self.over(task)
+            self._over(task)
         results = self._results(task, yielded, waiting.IN_STORE) if self.several and not task.cancelled else []
         if not results:
             core.outcomes.release(task)
@@ -148,6 +172,8 @@ class Recovery:
             self.stranded.pop(object_id, None)
             self._missed.pop(object_id, None)
             node_id = EVERYWHERE
+            if self._losses and not self.stranded:
+                self._prune_losses()
         self.core.objects.free_in_store(object_id, node_id)
         if self.several:
             self._let_go(self.lineage.freed(object_id))
@@ -174,14 +200,52 @@ class Recovery:
 
     # --- what is lost ------------------------------------------------------------------------------------------------
 
-    def node_gone(self, node_id: bytes, why: str) -> None:
-        """A node is dead, and with it what it knew of copies."""
+    def node_gone(self, node_id: bytes, why: str) -> int:
+        """A node is dead, and with it what it knew of copies. Returns the number of our objects that were on it."""
+        self.suspects -= {node_id}
+        self._losses.pop(node_id, None)
+        self._prune_losses()
+        count = self._strand(node_id, why)
+        if count:
+            self._wary_ms = self.core.reactor.now_ms() + WARY_MS
+        return count
+
+    def on_suspects(self, suspects: frozenset[bytes]) -> bool:
+        """The set of suspect nodes has changed. Returns whether objects of ours have become unreachable."""
+        before, self.suspects = self.suspects, suspects
+        for node_id in sorted(before - suspects):
+            self._on_reachable(node_id)
+        return sum(self._strand(x, f"node {short(x)} is unreachable") for x in sorted(suspects - before)) > 0
+
+    def _strand(self, node_id: bytes, why: str) -> int:
+        there = [x for x in self._missed if self._is_missed_on(x, node_id)]
         for object_id, entry in self.core.entries.items() if self.several else ():
             place: Any = entry.value
             if entry.state == waiting.IN_STORE and entry.owner is None and place[0] == node_id:
                 self.stranded[object_id] = node_id, why
                 self.moved.add(object_id)
-                self._wary_ms = self.core.reactor.now_ms() + WARY_MS
+                there.append(object_id)
+        if inputs := self.lineage.inputs_at_risk(there):
+            self._losses.setdefault(node_id, _Loss()).inputs = inputs
+        return len(there)
+
+    def _prune_losses(self) -> None:
+        """Forgets the dead nodes whose objects have all been reconstructed or freed."""
+        needed = self.suspects.union(node_id for node_id, _ in self.stranded.values())
+        self._losses = {node_id: loss for node_id, loss in self._losses.items() if node_id in needed}
+
+    def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
+        """Whether the copy on this node may be the one that counts. If so, it is freed with the object."""
+        entry = self.core.entries.get(object_id)
+        place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
+        return object_id in self.moved or (place is not None and place[0] == node_id)
+
+    def _is_missed_on(self, object_id: bytes, node_id: bytes) -> bool:
+        return self._is_pending(object_id) and object_id in self._missed and self._missed[object_id][0][0] == node_id
+
+    def _is_pending(self, object_id: bytes) -> bool:
+        entry = self.core.entries.get(object_id)
+        return entry is not None and entry.state == waiting.PENDING
 
     def need_arguments(self, task: TaskRecord) -> None:
         """Those of a task that were on a dead node are pending from now on, and come back."""
@@ -196,7 +260,8 @@ class Recovery:
         """
         core = self.core
         if tries > 1:  # it was found, and could not be read all the same: the way there may be cut for a moment
-            block(core.reactor, Waiter(1), min(PAUSE_S * 2.0**tries, PAUSE_MAX_S))
+            pause_s = min(PAUSE_S * 2.0 ** min(tries, 10), PAUSE_MAX_S)
+            core.objects.block(Waiter(1), pause_s if timeout_s is None else min(pause_s, timeout_s))
         with core.lock:
             core.drain()
             hung: list[bytes] = []
@@ -244,8 +309,9 @@ class Recovery:
         entry = self.core.entries.get(object_id)
         if entry is not None and entry.state == waiting.IN_STORE:
             self.moved.add(object_id)
-            if object_id in self.stranded:
-                self._pending_again(object_id, entry, self.stranded[object_id][1])
+            place: Any = entry.value
+            if object_id in self.stranded or place[0] in self.suspects:
+                self._pending_again(object_id, entry, "its node is dead or unreachable")
 
     def _pending_again(self, object_id: bytes, entry: Entry, why: str) -> None:
         place: Any = entry.value
@@ -260,8 +326,10 @@ class Recovery:
             return
         first, (place, why) = next(iter(sought.items()))
         what = short_object(first) + (f" (and {len(sought) - 1} more)" if len(sought) > 1 else "")
-        log.warning("object %s can't be read from node %s: %s", what, place[0].hex()[:12], why)
-        self.core.raylet.request(lambda request: FindCopies(request, tuple(sought)), partial(self._searched, sought))
+        log.debug("object %s can't be read from node %s: %s", what, place[0].hex()[:12], why)
+        origins = tuple({place[0] for place, _ in sought.values()})
+        ask = partial(FindCopies, object_ids=tuple(sought), origins=origins)
+        self.core.raylet.request(ask, partial(self._searched, sought))
         self.core.settle()
 
     def _searched(self, sought: Mapping[bytes, tuple[tuple[bytes, int], str]], message: Any, payload: Any) -> None:
@@ -272,7 +340,7 @@ class Recovery:
                 continue
             node_id = message.nodes.get(position)
             if node_id is None:
-                self._make_again(object_id, place[0], why)
+                self._not_found(object_id, place[0], why, message.unanswered)
                 continue
             core.objects.resolve(object_id, entry, waiting.IN_STORE, (node_id, place[1]))
             if node_id == place[0] and core.entries.get(object_id) is entry and entry.state == waiting.IN_STORE:
@@ -281,21 +349,28 @@ class Recovery:
 
     # --- running tasks again -----------------------------------------------------------------------------------------
 
-    def _make_again(self, object_id: bytes, node_id: bytes, why: str) -> None:
+    def _not_found(self, object_id: bytes, node_id: bytes, why: str, unanswered: tuple[bytes, ...]) -> None:
+        """No reachable node has a copy."""
+        if node_id in unanswered:
+            if not self._rebuild_provisionally(object_id, node_id, why):
+                self._restore(object_id)
+        elif (error := self._make_again(object_id, node_id, why)) is not None:
+            if unanswered:
+                self._restore(object_id)
+            else:
+                self._fail([object_id], error)
+
+    def _make_again(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
+        """Starts the reconstruction of a lost object, or returns why it is impossible."""
         core = self.core
         entries = core.entries
-        found = self.lineage.of(object_id)
-        if found is None:
-            self._yield_again(object_id, node_id, why)
-            return
-        if found.runs:
-            return  # with which it comes back
+        if self.lineage.of(object_id) is None:
+            return self._yield_again(object_id, node_id, why)
         tasks = self.lineage.plan(object_id, entries.__contains__)
         for each in tasks:
             error = self._not_again(object_id, each.task, node_id, why)
             if error is not None:
-                self._fail([object_id], error)
-                return
+                return error
         for each in tasks:
             for result in each.held:  # several results of one task come back together
                 entry = entries.get(result)
@@ -304,37 +379,62 @@ class Recovery:
                     self._pending_again(result, entry, why)
         for each in tasks:
             self._run(each)
+        for each in tasks:
+            self._retain_results(each)
         core.submitter.after()
+        return None
 
-    def _yield_again(self, object_id: bytes, node_id: bytes, why: str) -> None:
+    def _yield_again(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
         """For what nothing is remembered of: its task may be a generator that has not ended."""
         core = self.core
         task, lease = core.canceller.find(object_id[:16]) or (None, None)
         if task is None or task.cancelled:
-            self._fail([object_id], self._unknown(object_id, node_id, why))
-            return
+            return self._unknown(object_id, node_id, why)
         if not core.outcomes.is_to_come(task, object_id):
             error = self._not_again(object_id, task, node_id, why)
             if error is not None:
-                self._fail([object_id], error)
-                return
+                return error
             if lease is not None and next(iter(lease.inflight)) == task.task_id:
                 core.submitter.cut_off(lease.lease_id, "what its task had yielded is lost")
             else:
                 core.streams.lift(task)
         self.awaited.setdefault(task.task_id, set()).add(object_id)
+        return None
+
+    def _hold(self, consumer: Remembered, inputs: Sequence[bytes]) -> None:
+        """Keeps inputs for a remembered task. Those that were freed are pending until their tasks have run again."""
+        for object_id in inputs:
+            if object_id not in self.core.entries:
+                self.core.entries[object_id] = Entry(None, "")
+                if (maker := self.lineage.of(object_id)) is not None:
+                    maker.awaited = maker.awaited or set()
+                    maker.awaited.add(object_id)
+        self.core.table.add_submitted(inputs)
+        consumer.task.holds = (*consumer.task.holds, *inputs)
+
+    def _release(self, consumer: Remembered, inputs: Iterable[bytes]) -> None:
+        """Undoes `_hold`."""
+        held = Counter(consumer.task.holds)
+        released = held & Counter(inputs)
+        consumer.task.holds = tuple((held - released).elements())
+        self.core.table.remove_submitted(list(released.elements()))
+
+    def _retain_results(self, maker: Remembered) -> None:
+        """Keeps the results of a task that runs again for lost consumers that nobody has asked for yet."""
+        for loss in self._losses.values() if maker.runs else ():
+            for object_id, consumer in loss.inputs.pop(maker.task_id, ()):
+                if self.lineage.is_idle(consumer):
+                    self._hold(consumer, (object_id,))
+                    loss.retained.append((object_id, consumer))
 
     def _run(self, found: Remembered) -> None:
         core, task = self.core, found.task
         found.runs = True
-        for object_id in found.needs:
-            if object_id not in core.entries:
-                core.entries[object_id] = Entry(None, "")
-        core.table.add_submitted(found.needs)
-        task.holds = (*task.holds, *found.needs)
-        task.spend_retry()
+        self._hold(found, found.needs)
+        task.spend_node_retry()
+        task.pushed = False
         task.deps_left = 0
-        log.warning("%s runs again, because what it had returned is lost", task.function.name)
+        log.debug("%s runs again, because what it had returned is lost", task.function.name)
         if task.deps:
             if core.submitter.waits(task, task.args):
                 if task.actor is not None and task.task_id in core.submitter.unfinished:
@@ -346,7 +446,15 @@ class Recovery:
         else:
             core.submitter.dispatcher.enqueue(task)
 
-    def over(self, task: TaskRecord) -> None:
+    def on_released(self, task: TaskRecord) -> None:
+        """A task lets go of its arguments. If it is still remembered, its lineage keeps those that it held before."""
+        found = self.lineage.tasks.get(task.task_id)
+        if found is not None and found.runs and found.task is task:
+            found.task, task.holds = replace(task), ()
+            self._release(found, found.needs)
+        self._over(task)
+
+    def _over(self, task: TaskRecord) -> None:
         """A task that may have run again has ended, one way or the other: what it has not made is lost for good."""
         found = self.lineage.tasks.get(task.task_id)
         if found is None or not found.runs:
@@ -378,6 +486,85 @@ class Recovery:
             if entry is not None and entry.state == waiting.PENDING:
                 self.core.objects.resolve(object_id, entry, waiting.FAILED, error)
 
+    # --- provisional reconstruction ----------------------------------------------------------------------------------
+
+    def _rebuild_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
+        """Starts to rebuild an object whose node may be alive. False if its readers have to wait for that node."""
+        found = self.lineage.of(object_id)
+        if found is None or node_id not in self.suspects:
+            return False
+        loss = self._losses.setdefault(node_id, _Loss())
+        tasks = (found, *self.lineage.plan(object_id, self.core.entries.__contains__))
+        if found.task_id in loss.failed or any(each.task.actor is not None for each in tasks):
+            return False
+        loss.provisional.add(found.task_id)
+        return self._make_again(object_id, node_id, why) is None
+
+    def _restore(self, object_id: bytes) -> None:
+        """Gives a missing object its old location back."""
+        if self._is_pending(object_id):
+            entry = self.core.entries[object_id]
+            self.core.objects.resolve(object_id, entry, waiting.IN_STORE, self._missed[object_id][0])
+
+    def _restore_results(self, found: Remembered, node_id: bytes) -> None:
+        for object_id in [x for x in found.held if self._is_missed_on(x, node_id)]:
+            self._restore(object_id)
+
+    def _on_reachable(self, node_id: bytes) -> None:
+        """A suspect node is back, with its objects."""
+        self.stranded = {x: place for x, place in self.stranded.items() if place[0] != node_id}
+        loss = self._losses.pop(node_id, None)
+        if loss is None:
+            return
+        for object_id, consumer in loss.retained:
+            if self.lineage.tasks.get(consumer.task_id) is consumer:
+                self._release(consumer, (object_id,))
+        rebuilding = [found for x in sorted(loss.provisional) if (found := self.lineage.tasks.get(x)) is not None]
+        missed = {x for found in rebuilding for x in found.held if self._is_missed_on(x, node_id)}
+        self._stop_unneeded(rebuilding, missed)  # first: restored arguments would start some of them
+        for object_id in sorted(missed):
+            self._restore(object_id)
+
+    def on_failed(self, task: TaskRecord) -> bool:
+        """A task is about to fail. True if that does not matter, because it only ran to replace unreachable objects."""
+        found = self.lineage.tasks.get(task.task_id)
+        losses = {x: loss for x, loss in self._losses.items() if task.task_id in loss.provisional}
+        if found is None or not found.runs or not losses:
+            return False
+        for node_id, loss in losses.items():
+            loss.failed.add(task.task_id)
+            self._restore_results(found, node_id)
+        if self._is_needed(found, ()):
+            return False
+        self.core.submitter.unfinished.pop(task.task_id, None)
+        self._stop_unneeded(self._reset(found), ())
+        task.cancelled = True
+        return True
+
+    def _is_needed(self, found: Remembered, restored: Collection[bytes]) -> bool:
+        return any(x not in restored and self._is_pending(x) for x in (*found.held, *(found.awaited or ())))
+
+    def _stop_unneeded(self, tasks: list[Remembered], restored: Collection[bytes]) -> None:
+        """Stops the reconstructions among these, and of their inputs, for which nothing waits."""
+        while tasks:
+            found = tasks.pop()
+            if found.runs and found.task.actor is None and not self._is_needed(found, restored):
+                task = found.task
+                tasks += self._reset(found)
+                self.core.submitter.abandon(task)
+
+    def _reset(self, found: Remembered) -> list[Remembered]:
+        """Remembers a task as it was before it ran again. Returns the tasks that make its inputs."""
+        task, found.task = found.task, replace(found.task, cancelled=False)
+        task.holds = ()
+        if not task.pushed:
+            found.task.refund_node_retry()
+        makers = [maker for x in found.needs if (maker := self.lineage.of(x)) is not None]
+        self.core.outcomes.partial.pop(task.task_id, None)
+        self._release(found, found.needs)
+        self._let_go(self.lineage.ran(found.task_id))
+        return makers
+
     # --- why not -----------------------------------------------------------------------------------------------------
 
     def _unknown(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError:
@@ -404,11 +591,12 @@ class Recovery:
                 error = ObjectReconstructionFailedError(name, text, node_id=node)
                 error.__cause__ = ActorDiedError("", actor_id=task.actor.actor_id.hex(), class_name=task.actor.name)
                 return error
-        if task.retries_left != 0:
+        if task.has_node_retry:
             return None
-        if task.attempt == 0:
+        if task.last_attempt == 0 and task.node_retries_left is None:
             option = "max_task_retries" if task.actor is not None else "max_retries"
             text = f"{why}; {what} made it, which may not run twice ({option} is 0)"
             return ObjectReconstructionFailedError(name, text, node_id=node)
-        text = f"{why}; {what} made it, which has run {task.attempt + 1} times"
+        text = f"{why}; {what} made it, which has run {task.last_attempt + 1} times"
+        text += "" if task.node_retries_left is None else " (the limit is the setting task_node_retries)"
         return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)

@@ -35,7 +35,7 @@ from ftray.wire.messages import (
     SealObject,
 )
 from ftray.wire.places import place_of
-from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, Whereabouts
+from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, UNREACHABLE, Whereabouts
 from ftray.worker.serialization import Serialized, deserialize, loading_refs
 from ftray.worker.waiting import IN_STORE
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 TRIES_MAX = 12
-"""So often in a row an object may be found and then not be readable."""
+"""So often in a row an object may be found and then not be readable. An unreachable node is tried without limit."""
 
 
 class UnreadableError(Exception):
@@ -59,6 +59,8 @@ class UnreadableError(Exception):
         """The file is of no use to anybody."""
         self.why: dict[bytes, str] = {}
         """Which, and what is known of the reason."""
+        self.codes: dict[bytes, int] = {}
+        """Why their pulls failed; see `wire.store_messages.NO_COPY`."""
 
 
 class Pin:
@@ -203,10 +205,8 @@ class StoreClient:
         created: ObjectCreated = self.core.raylet.ask(
             lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node)
         )
-        if created.offset == DISK_FULL:
-            raise OutOfDiskError(created.error)
-        if created.offset == REFUSED:
-            raise ObjectStoreFullError(created.error)
+        if created.offset < 0:
+            _raise_if_full(created.offset, created.error)
         return created
 
     def _write_file(self, object_id: bytes, serialized: Serialized, path: str) -> bool:
@@ -240,7 +240,7 @@ class StoreClient:
         """Maps (or reads from files) and deserialises objects of the stores; what is on another node is fetched.
         `arguments`: for a task that is about to run. Raises ObjectLostError."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        tries = 0
+        tries = failures = 0
         while True:
             try:
                 # All views are opened first: each pin counts one, and an error in the first value must not leave the
@@ -248,12 +248,17 @@ class StoreClient:
                 views = self.views_of(object_ids, timeout_s, arguments)
                 break
             except UnreadableError as error:
+                for object_id, code in error.codes.items():
+                    _raise_if_full(code, error.why[object_id])
                 tries += 1
-                if tries > TRIES_MAX or not self.core.recovery.may_help(error.why):
+                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
+                if failures > TRIES_MAX or not self.core.recovery.may_help(error.why):
                     raise error.error from None
                 self.core.recovery.bring_back(error.why, timeout_s, tries)
                 if deadline is not None:
-                    timeout_s = max(0.0, deadline - time.monotonic())
+                    timeout_s = deadline - time.monotonic()
+                    if timeout_s <= 0:
+                        raise _late(error) from None
                 entries = self.core.entries
                 if any((entry := entries.get(x)) is None or entry.state != IN_STORE for x in error.why):
                     return [self.core.objects.load_ready(object_id, timeout_s) for object_id in object_ids]
@@ -324,7 +329,8 @@ class StoreClient:
             if isinstance(error, GetTimeoutError):
                 raise GetTimeoutError(
                     f"{len(wanted)} of the objects are ready, but could not be read within {timeout_s:.3g} s: they "
-                    "have to come back from disk, or this node is overloaded. `ftray memory` shows what its store does"
+                    "have to come back from disk or from another node, or this node is overloaded. `ftray memory` "
+                    "shows what its store does"
                 ) from None
             raise
         finally:
@@ -342,6 +348,8 @@ class StoreClient:
                     why = answer.lost.get(index, "")
                     lost = lost or UnreadableError(self._lost(object_id, why))
                     lost.why[object_id] = why or "it is not there any more"
+                    if index in answer.codes:
+                        lost.codes[object_id] = answer.codes[index]
             for index, pin in enumerate(found):
                 found[index] = pin or self._view(object_ids[index])
             if lost is not None:
@@ -401,6 +409,20 @@ class StoreClient:
                 pin.views -= 1
                 if pin.views == 0 and not pin.held:
                     self._release(object_id)
+
+
+def _raise_if_full(code: int, text: str) -> None:
+    if code == DISK_FULL:
+        raise OutOfDiskError(text) from None
+    if code == REFUSED:
+        raise ObjectStoreFullError(text) from None
+
+
+def _late(error: UnreadableError) -> GetTimeoutError:
+    return GetTimeoutError(
+        f"{len(error.why)} of the objects could not be fetched in time: {next(iter(error.why.values()))}. They are not "
+        "known to be lost: call get again, or check the node with `ftray status`"
+    )
 
 
 def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:

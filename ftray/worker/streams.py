@@ -225,7 +225,7 @@ class Streams:
         self.tell(record, False)
         task = record.task
         assert task is not None
-        task.retries_left = 0
+        task.forbid_retries()
         self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
 
     def read_all(self, task: TaskRecord, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
@@ -438,5 +438,5 @@ class Streams:
                 self._let_go(record, state.leave())
             state.drop()
             if record.task is not None:
-                record.task.retries_left = 0  # it need not run again for nobody
+                record.task.forbid_retries()  # it need not run again for nobody
         self.tell(record, False)

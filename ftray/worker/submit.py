@@ -13,13 +13,16 @@ interpreter lock with the thread that submits).
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import DeathCause, FtrayError, TaskUnschedulableError, WorkerCrashedError
-from ftray.ids import RETURN_INDEX, group_of_resource, return_ids
+from ftray.ids import RETURN_INDEX, group_of_resource, return_ids, short
+from ftray.ownership.backups import Backups
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.references import Entry
+from ftray.ownership.retries import Retries, is_retriable
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
@@ -45,6 +48,7 @@ from ftray.wire.messages import (
     decode,
     encode,
 )
+from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import Whereabouts
 from ftray.worker import waiting
@@ -52,7 +56,6 @@ from ftray.worker.call_sites import note_site
 from ftray.worker.failures import error_payload
 from ftray.worker.oom_retries import OomRetries
 from ftray.worker.peers import value_of
-from ftray.worker.stragglers import Stragglers
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -69,6 +72,10 @@ def _fits_its_group(cls: ClassQueue) -> bool:
     """Whether all that these tasks need is of a placement group, which was seen to have it when they were called. If no
     node seems to, that is because it has not been heard since."""
     return bool(cls.group) and all(map(group_of_resource, cls.resources))
+
+
+class Awaited(str):
+    """Why a class is infeasible, if its tasks wait for the replacement of a lost node."""
 
 
 class DependencyWaiter:
@@ -107,9 +114,13 @@ class Submitter:
         """Tasks with dependencies that are not there yet."""
         self.infeasible_classes: dict[int, str] = {}
         self.oom = OomRetries(core)
-        self.stragglers = Stragglers(core)
-        self.twice = self.stragglers.runs.by_id
-        """Tasks that have been begun a second time."""
+        self.backups = Backups(self.dispatcher, self.unfinished, core.outcomes.yields)
+        self.retries = Retries(self.dispatcher, lambda: core.config.node_avoid_ms > 0)
+        self._watched = self.retries.nodes.watched
+        self.parked: dict[bytes, tuple[TaskRecord, str]] = {}
+        """Tasks between two attempts, and what they wait for."""
+        self.interrupted: Counter[bytes] = Counter()
+        """By node, the tasks that its loss has interrupted."""
 
     # --- submission --------------------------------------------------------------------------------------------------
 
@@ -217,6 +228,7 @@ class Submitter:
         """The push frame of a task whose dependencies are there; values that are small travel with it."""
         if task.frame and task.attempt == 0:
             return task.frame
+        task.pushed = True
         if task.frame:
             header_len, _ = PREFIX.unpack_from(task.frame)
             message: Any = decode(task.frame[8 : 8 + header_len])
@@ -280,8 +292,13 @@ class Submitter:
             batch = pushes[:]
             pushes.clear()
             for lease, task in batch:
-                if several and task.deps and self.lacks(task):
+                if several and task.deps and not task.cancelled and self.lacks(task):
                     self._wait_again(lease, task)
+                    continue
+                if task.original is not None and (
+                    lease.inflight.get(task.task_id) is not task or not self.backups.on_push(lease, task)
+                ):
+                    self.dispatcher.take_back(lease, task)
                     continue
                 link = lease.link
                 if link is None:
@@ -306,9 +323,7 @@ class Submitter:
     def _wait_again(self, lease: Lease, task: TaskRecord) -> None:
         """The task goes back, until its arguments have been made again."""
         dispatcher = self.dispatcher
-        if self.twice and not self.stragglers.lost(lease, task):
-            dispatcher.take_back(lease, task)
-        elif dispatcher.take_back(lease, task) and not self.waits(task, task.args):
+        if dispatcher.take_back(lease, task) and not self.waits(task, task.args):
             dispatcher.enqueue(task)
 
     def _open(self, lease: Lease) -> Link:
@@ -337,7 +352,7 @@ class Submitter:
                         cls.class_id, cls.want, None if cls.declared else cls.resources, cls.name,
                         "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
                         self._next_arguments(cls) if cls.queue and self.core.recovery.several else {},
-                        None if cls.declared else cls.where,
+                        None if cls.declared else cls.where, False, cls.failed_on, cls.excluded,
                     )
                 )  # fmt: skip
                 cls.declared = True
@@ -381,13 +396,17 @@ class Submitter:
 
     def after(self) -> None:
         """Carries out everything that the dispatcher has decided."""
-        self.push()
         dispatcher = self.dispatcher
         if dispatcher.ended:
             ended, dispatcher.ended = dispatcher.ended, []
             for task in ended:
-                if not self.twice or self.stragglers.runs.lost(task):
+                if task.original is None:
                     self.core.outcomes.fail(task, self.core.canceller.error(task))
+                elif (original := self.backups.lose(task)) is not None:
+                    self.retries.requeue_unstarted([original])
+        self.push()
+        while self.backups.cancels:
+            self.core.canceller.cancel_run(*self.backups.cancels.pop(), stale=True)
         if dispatcher.recalls:
             for lease, task_ids in dispatcher.recalls:
                 self.core.peers.recall(lease.worker_id, lease.endpoint, task_ids)
@@ -400,14 +419,21 @@ class Submitter:
         cls = self.dispatcher.by_id.get(message.class_id)
         if cls is None:
             return
-        if cls.second_of is not None:
-            self.stragglers.nowhere(cls)
+        if cls.speculative:
+            for backup in self.dispatcher.withdraw(cls.class_id):
+                self.backups.lose(backup)
+            self.after()
             return
         if not message.missing:
             self.infeasible_classes.pop(message.class_id, None)
             return
         if _fits_its_group(cls) or not self.core.groups.is_there(cls):
             self.infeasible_classes[message.class_id] = "its placement group is not there yet"
+            return
+        if message.waits:
+            if message.missing not in self.infeasible_classes.values():
+                log.warning("%s %s", cls.name, message.missing)
+            self.infeasible_classes[message.class_id] = Awaited(message.missing)
             return
         if message.class_id not in self.infeasible_classes and not message.never:
             log.warning(
@@ -419,7 +445,7 @@ class Submitter:
 
     def _infeasible_again(self, cls: ClassQueue, after_ms: float) -> None:
         missing = self.infeasible_classes[cls.class_id]
-        if _fits_its_group(cls):
+        if _fits_its_group(cls) or isinstance(missing, Awaited):
             return
 
         def fail() -> None:
@@ -427,8 +453,11 @@ class Submitter:
                 return  # a node that fits has been there, or is
             if not self.core.groups.is_there(cls):
                 return  # it has lost bundles meanwhile, which it gets back elsewhere
+            from ftray.gcs.state.lost_resources import never_fitted  # few programs need it
+
+            why = never_fitted(missing, after_ms) if after_ms and not cls.group else missing
             for task in self.dispatcher.withdraw(cls.class_id):
-                error = TaskUnschedulableError(f"{task.function.name} cannot be scheduled: {missing}")
+                error = TaskUnschedulableError(f"{task.function.name} cannot be scheduled: {why}")
                 self.core.outcomes.fail(task, error)
             self.after()
 
@@ -445,14 +474,42 @@ class Submitter:
     def tick(self) -> bool:
         """Housekeeping; True while there is more to keep."""
         busy = self.dispatcher.tick(self.linger_ticks)
-        if self.dispatcher.stragglers:
-            self.stragglers.begin()
+        while self.dispatcher.stragglers:
+            self.backups.on_straggler(*self.dispatcher.stragglers.pop())
+        if self._watched:
+            busy |= self._tick_node_failures()
         if self.core.executor is not None:
             busy |= self.core.executor.replies.owning.look()
         self.after()
         if self.dispatcher.lagging:
             self.say_demands()
         return busy or bool(self.unfinished)
+
+    def _tick_node_failures(self) -> bool:
+        core, nodes = self.core, self.retries.nodes
+        nodes.tick(core.reactor.now_ms())
+        while nodes.reports:
+            node_id, reason = nodes.reports.pop()
+            log.warning("node %s is avoided for %g s: %s", short(node_id), core.config.node_avoid_ms / 1000, reason)
+            core.raylet.send(AvoidNode(node_id, reason))
+        return nodes.paused
+
+    def unpark(self, task: TaskRecord) -> bool:
+        """Takes a task out of `parked`. False if it is not there, as after its cancellation."""
+        found = self.parked.get(task.task_id)
+        if found is None or found[0] is not task:
+            return False
+        del self.parked[task.task_id]
+        return True
+
+    def abandon(self, task: TaskRecord) -> None:
+        """Stops a task without resolving its results."""
+        if not self.unpark(task):
+            self.backups.abandon(task)
+
+    def describe_worker(self, lease: Lease) -> str:
+        suspect = lease.node_id in self.core.recovery.suspects
+        return f"worker pid {lease.pid}" + (f" of node {short(lease.node_id)}, which is unreachable" if suspect else "")
 
     def leave(self) -> None:
         """This process is about to end: workers that it has leased and does not use are not to end with it."""
@@ -470,32 +527,34 @@ class Submitter:
             dispatcher = self.dispatcher
             task_id = message.task_id  # type: ignore[attr-defined]
             task = dispatcher.done(lease, task_id, message.work_us)  # type: ignore[attr-defined]
+            if task is not None and (task.original is not None or self._watched):
+                task = self._on_returned(lease, task)
             if task is not None:
-                if self.twice and not self.stragglers.returned(lease, task):
-                    self.after()
-                    return
                 if task.cancelled:
                     self.core.canceller.discard(task)
                     self.after()
                     return
                 self.core.outcomes.done(task, payload)
-                if self.twice:
-                    self.stragglers.runs.over(task)
-            if dispatcher.pushes or dispatcher.returns:
+            if dispatcher.pushes or dispatcher.returns or self.backups.cancels:
                 self.after()
-        elif kind is TaskYield:
-            task = lease.inflight.get(message.task_id)  # type: ignore[attr-defined]
-            self.core.outcomes.yielded(task, message, payload, lease.worker_id, lease.endpoint)  # type: ignore[arg-type]
+        elif isinstance(message, TaskYield):
+            task = lease.inflight.get(message.task_id)
+            if task is not None and task.original is not None:
+                if task.cancelled or message.index < self.core.streams.kept(task):
+                    self.core.outcomes.replayed(lease, task, message, payload)
+                    return
+                task = self.backups.win(task)  # the next tick cancels the others
+            self.core.outcomes.yielded(task, message, payload, lease.worker_id, lease.endpoint)
         elif isinstance(message, TaskReturns):
             if message.exits:
                 self.channels.pop(lease.worker_id, None)
                 task = self.dispatcher.leaving(lease, message.task_id)
             else:
                 task = self.dispatcher.done(lease, message.task_id, message.work_us)
-            if task is not None and (not self.twice or self.stragglers.returned(lease, task, message)):
+            if task is not None and (task.original is not None or self._watched):
+                task = self._on_returned(lease, task, message)
+            if task is not None:
                 self.core.outcomes.finish(task, message, payload, lease.worker_id, lease.endpoint)
-                if self.twice:
-                    self.stragglers.runs.over(task)
             self.after()
         elif isinstance(message, TaskFailed):
             if message.exits:
@@ -504,11 +563,12 @@ class Submitter:
             elif message.absent:
                 task = None
             else:
-                task = self.dispatcher.done(lease, message.task_id, message.work_us)
+                # Quick failures on a broken node must not make the function look short, or it would get whole batches.
+                task = self.dispatcher.done(lease, message.task_id, -1 if self.retries.has_peers else message.work_us)
             if message.cancelled:
                 self.core.canceller.answered(lease, message.task_id)
-            if task is not None and (not self.twice or self.stragglers.lost(lease, task)):
-                self.core.outcomes.failed(task, message, payload)
+            if task is not None:
+                self._on_raised(lease, task, message, payload)
             self.after()
         elif isinstance(message, TasksReturned):
             if message.owns:
@@ -517,6 +577,29 @@ class Submitter:
             self.after()
         else:
             self.core.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")
+
+    def _on_returned(self, lease: Lease, attempt: TaskRecord, message: TaskReturns | None = None) -> TaskRecord | None:
+        """Returns the task if this attempt's result counts."""
+        task = attempt if attempt.original is None else self.backups.win(attempt)
+        if task is None:
+            self.core.outcomes.discard(lease, attempt, message)
+        else:
+            self.retries.nodes.on_success(task, lease.node_id)
+        return task
+
+    def _on_ended(self, lease: Lease, attempt: TaskRecord, final: bool = False) -> TaskRecord | None:
+        """An attempt has ended without a result. Returns the task unless another attempt runs or has won."""
+        task = attempt if attempt.original is None else self.backups.lose(attempt, final)
+        if task is None:
+            self.core.outcomes.discard(lease, attempt)
+        return task
+
+    def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
+        task = self._on_ended(lease, attempt, final=not is_retriable(attempt, message))
+        if task is not None:
+            task.cancelled = task.cancelled or message.cancelled
+            if not self.retries.on_exception(lease, task, message, self.core.reactor.now_ms()):
+                self.core.outcomes.fail(task, bytes(payload))
 
     # --- deaths ------------------------------------------------------------------------------------------------------
 
@@ -530,26 +613,40 @@ class Submitter:
             log.error("a worker refused the task channel: %s", link.error)
 
     def cut_off(self, lease_id: int, why: str) -> None:
-        """Nothing more is to come from a lease, whatever its channel looks like."""
+        """Gives up a lease because of a lost node, whatever its channel looks like."""
         lease = self.dispatcher.leases.get(lease_id)
         if lease is None:
             return
+        lease.node_lost = True
         if lease.link is not None and not lease.link.closed:
             self.core.reactor.drop(lease.link, why)
         else:
             self._lease_lost(lease, why)
 
+    def on_suspects(self, suspects: frozenset[bytes]) -> None:
+        """The cluster has other nodes, and these are suspect."""
+        self.retries.has_peers = True
+        self.backups.on_suspects(suspects)
+        if self.core.recovery.on_suspects(suspects):
+            self._wait_for_lost()
+        self.after()
+        self.core.settle()
+
     def node_gone(self, node_id: bytes, why: str) -> None:
         """All workers of a node are dead, also those whose channels look as if they were not."""
         reactor = self.core.reactor
-        self.core.recovery.node_gone(node_id, why)
-        for lease in [lease for lease in self.dispatcher.leases.values() if lease.node_id == node_id]:
+        leases = [lease for lease in self.dispatcher.leases.values() if lease.node_id == node_id]
+        for lease in leases:
+            self.dispatcher.close(lease)  # first: no retry may go to another worker of this node
+        for lease in leases:
             self.cut_off(lease.lease_id, why)
         for link in list(self.channels.values()):
             if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
                 reactor.drop(link, why)
+        self.backups.on_suspects(self.core.recovery.suspects)
         if self.core.recovery.several:
             self._wait_for_lost()
+        self.after()
 
     def _wait_for_lost(self) -> None:
         """Tasks whose arguments were on a dead node wait for these. Each would find out by itself, in a worker that
@@ -558,39 +655,62 @@ class Submitter:
             self.core.recovery.need_arguments(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self.lacks(task))
         for task in tasks:
-            if self.twice and not self.stragglers.runs.lost(task):
-                continue  # a second run that has not begun
-            if not self.waits(task, task.args):
+            if not task.cancelled and not self.waits(task, task.args):
                 self.dispatcher.enqueue(task)
-        if tasks:
-            self.after()
 
     def _lease_lost(self, lease: Lease, reason: str) -> None:
         """The worker died: what it had goes to another one, or fails with the cause of its death."""
         self.channels.pop(lease.worker_id, None)
         if lease.lease_id not in self.dispatcher.leases:
             return
-        tasks = self.dispatcher.lost(lease)
+        attempts = self.dispatcher.lost(lease)
         # If it lives (only the channel broke), it must not go on with what others are about to run.
         self.core.raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}"))
-        again: list[TaskRecord] = []
-        failing: list[TaskRecord] = []
         self.core.canceller.forced.pop(lease.lease_id, None)
-        for index, task in enumerate(tasks):
-            if self.twice and not self.stragglers.lost(lease, task):
-                pass  # its other run goes on, or has returned
+        tasks: list[TaskRecord] = []
+        running: TaskRecord | None = None
+        for index, attempt in enumerate(attempts):
+            task = self._on_ended(lease, attempt)
+            if task is None:
+                self.interrupted[lease.node_id] += lease.node_lost
             elif task.cancelled:
                 self.core.outcomes.fail(task, None)
             elif index == 0 and lease.doomed:
                 self.oom.take(lease, task)
-            elif index == 0 and not lease.ending:
-                (again if task.spend_retry() else failing).append(task)
             else:
-                task.attempt += 1
-                again.append(task)
-        self.dispatcher.requeue(again)
+                task.solo = attempt.solo
+                tasks.append(task)
+                running = task if index == 0 and not lease.ending else running
+        if running is None or lease.node_lost or lease.node_id == self.core.node_id:
+            self._retry(lease, tasks, running, reason)
+            return
+
+        # A dying node closes its workers' connections before anyone knows that it is dead: ask it which it was.
+        def answered(message: Any, payload: Any) -> None:
+            left = [task for task in tasks if self.unpark(task)]
+            if message is not None:
+                lease.node_lost = message.node_lost
+                self._retry(lease, left, running if running in left else None, reason)
+
+        self.parked.update((task.task_id, (task, "waits to learn why its worker died")) for task in tasks)
+        self.core.raylet.request(lambda request: AskDeathCause(request, lease.worker_id), answered)
+        self.after()
+        self.core.settle()
+
+    def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
+        """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
+        failing: list[TaskRecord] = []
+        if lease.node_lost and not lease.ending and not lease.doomed:
+            self.interrupted[lease.node_id] += len(tasks)
+            self.dispatcher.close_on(lease.cls.family, lease.node_id)
+            failing = self.retries.on_node_lost(tasks)
+        else:
+            self.retries.requeue_unstarted([task for task in tasks if task is not running])
+            if running is not None and not self.retries.on_crash(lease, running, self.core.reactor.now_ms()):
+                failing = [running]
         if self.core.groups.is_gone(lease.cls):
             self.core.groups.end(lease.cls)
+        failing = [task for task in failing if not self.core.recovery.on_failed(task)]
         if failing and lease.cls.group:
             self.core.groups.after_deaths(failing, lambda left: self._crashed(left, lease.worker_id, reason))
         elif failing:

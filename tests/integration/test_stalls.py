@@ -34,7 +34,7 @@ def test_a_node_that_stalls_gets_no_new_work_until_it_goes_on() -> None:
         log = Path(head.session_dir, "logs", "raylet.log")
         freeze(node.pid)
         try:
-            wait_until(lambda: f"node {node.node_id} is silent" in log.read_text(), what="its silence is noticed")
+            wait_until(lambda: f"node {node.node_id} is suspect" in log.read_text(), what="its silence is noticed")
             later = Counter.remote()
             called = later.add.remote()
             assert ftray.get(counter.add.remote(), timeout=20) == 2  # its workers have not stalled

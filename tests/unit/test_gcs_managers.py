@@ -1,14 +1,11 @@
-"""The leader's managers: placement, starts and stops, change of leader, jobs, and the health of nodes."""
+"""The leader's managers: placement, starts and stops, change of leader, and jobs."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from ftray.gcs.state import commands as c
-from ftray.gcs.state.effects import Effect, Probe, ReportInfeasible, Silent, Submit, ToNode
-from ftray.gcs.state.health import Found, NodeHealth
+from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.managers import SHORT_LIVES_FREE, ActorManager, JobManager
 from ftray.gcs.state.placement import UNITS, Placement, to_units
 from ftray.gcs.state.state import GcsState
@@ -181,8 +178,8 @@ def test_an_actor_that_fits_nowhere_is_reported_after_a_while_and_placed_when_a_
     leader.now_ms = wake_ms
     (report,) = leader.plan()
     assert isinstance(report, ReportInfeasible)
-    assert report.missing == "8 CPU is needed on one node; the most that any of 2 live nodes has is 4 CPU"
-    assert leader.actors.pending_reason(A) == report.missing
+    assert report.missing.startswith("8 CPU is needed on one node; the most that any of 2 live nodes has is 4 CPU")
+    assert leader.actors.pending_reason(A) in report.missing and "infeasible_timeout_ms" in report.missing
     assert leader.plan() == [] and leader.actors.next_wake_ms() is None
     leader.do(c.RegisterNode(N3, "unix:/3", {"CPU": 8.0}, {}, 1, "host", 1))
     (start,) = leader.plan()
@@ -375,166 +372,7 @@ def test_a_finished_job_is_ended_on_each_live_node_once() -> None:
     assert leader.jobs.plan() == []
 
 
-# --- health -----------------------------------------------------------------------------------------------------------
-
-
-def health(leader: Leader) -> NodeHealth:
-    return NodeHealth(leader.state, 0, timeout_ms=3_000, late_ms=1_000)
-
-
-def tick(monitor: NodeHealth, start_ms: int, end_ms: int, *alive: bytes) -> list[Effect]:
-    """Plans every 100 ms, with heartbeats of the nodes in `alive`."""
-    effects: list[Effect] = []
-    for now_ms in range(start_ms, end_ms + 1, 100):
-        for node_id in alive:
-            assert monitor.on_heartbeat(node_id, now_ms)
-        effects += monitor.plan(now_ms)
-    return effects
-
-
-def deaths(effects: list[Effect]) -> list[tuple[bytes, str]]:
-    """Whom they declare dead, and why."""
-    return [
-        (effect.command.node_id, effect.command.cause.reason)
-        for effect in effects
-        if isinstance(effect, Submit) and isinstance(effect.command, c.MarkNodeDead)
-    ]
-
-
-def test_a_silent_node_gets_no_work_first_and_is_declared_dead_later() -> None:
-    monitor = health(Leader(1, 1))
-    assert tick(monitor, 100, 100, N1, N2) == []
-    assert tick(monitor, 200, 500, N1) == []
-    endpoint = "unix:/" + N2.decode()
-    assert tick(monitor, 600, 1_100, N1) == [Probe(N2, 1, endpoint, 600), Silent(N2)]
-    assert monitor.silent() == [N2]
-    probe = Probe(N2, 1, endpoint, 1_600)
-    assert tick(monitor, 1_200, 1_600, N1) == [probe]
-    monitor.on_probe(probe, Found.ANSWERED)  # its kernel does: the process is stopped, or waits for a processor
-    assert deaths(tick(monitor, 1_700, 3_000, N1)) == []
-    effects = tick(monitor, 3_100, 5_000, N1)
-    assert deaths(effects) == [(N2, "no heartbeat for 3000 ms (the limit is 3000 ms)")]
-    # If the command was refused, the node gets a little more time.
-    command = next(effect.command for effect in effects if isinstance(effect, Submit))
-    monitor.on_result(command, Result(Code.NOT_LEADER, "", 0), 5_000)
-    assert len(deaths(tick(monitor, 5_100, 5_300, N1))) == 1
-
-
-@pytest.mark.parametrize(("host", "dead"), [("host", [N2]), ("another", [])])
-def test_a_node_that_was_started_again_at_its_address_is_dead_though_probes_are_answered(host: str, dead: Any) -> None:
-    leader = Leader(1, 1)
-    leader.do(c.RegisterNode(N3, "unix:/" + N2.decode(), {}, {}, 1, host, 2))
-    assert [node_id for node_id, _ in deaths(tick(health(leader), 100, 300, N1, N3))] == dead
-
-
-def test_a_node_that_stalls_again_and_again_is_never_dead() -> None:
-    monitor = health(Leader(1, 1))
-    for second in range(0, 60_000, 3_000):
-        effects = tick(monitor, second + 100, second + 2_900, N1)
-        assert Silent(N2) in effects and deaths(effects) == []
-        assert monitor.on_heartbeat(N2, second + 3_000)
-        assert monitor.silent() == []
-
-
-def test_a_node_that_does_not_come_to_a_new_leader_is_asked_after_soon() -> None:
-    """It may have died with the old one. That nothing answers means nothing yet; that nobody listens there does."""
-    endpoint = "unix:/" + N2.decode()
-    for found, dead_by in ((Found.REFUSED, 300), (Found.NOTHING, 600)):
-        monitor = health(Leader(1, 1))
-        assert tick(monitor, 100, 200, N1) == [Probe(N2, 1, endpoint, 200)]
-        monitor.on_probe(Probe(N2, 1, endpoint, 200), found)
-        effects = tick(monitor, 300, 500, N1)
-        for effect in effects:
-            if isinstance(effect, Probe):
-                assert effect.began_ms == 500
-                monitor.on_probe(effect, found)
-        assert len(deaths([*effects, *tick(monitor, dead_by, dead_by, N1)])) == 1
-    monitor = health(Leader(1, 1))
-    (probe,) = tick(monitor, 100, 200, N1)
-    assert isinstance(probe, Probe)
-    monitor.on_probe(probe, Found.NOTHING)
-    assert monitor.on_heartbeat(N2, 250)
-    assert deaths(tick(monitor, 300, 700, N1)) == []
-
-
-def test_a_machine_that_answers_no_probe_is_gone() -> None:
-    monitor = health(Leader(1, 1))
-    tick(monitor, 100, 100, N1, N2)
-    (probe,) = tick(monitor, 200, 600, N1)
-    assert isinstance(probe, Probe)
-    monitor.on_probe(probe, Found.NOTHING)
-    assert deaths(tick(monitor, 700, 700, N1)) == [(N2, "its machine does not answer: it is off, or cut off")]
-
-
-def test_an_unanswered_probe_is_no_proof_if_the_node_has_spoken_since() -> None:
-    monitor = health(Leader(1, 1))
-    (probe,) = tick(monitor, 100, 500, N1)
-    assert isinstance(probe, Probe)
-    assert monitor.on_heartbeat(N2, 550)
-    monitor.on_probe(probe, Found.NOTHING)
-    assert deaths(tick(monitor, 600, 900, N1)) == []
-
-
-def test_nothing_follows_from_probes_that_never_get_through() -> None:
-    leader = Leader(1, 1)
-    leader.state.apply(b"", 0, c.RegisterNode(N3, "tcp:10.0.0.3:1", {}, {}, 1, "host", 1))
-    monitor = health(leader)
-    (first,) = tick(monitor, 100, 400, N1, N2, N3)
-    assert first == Probe(N3, 1, "tcp:10.0.0.3:1", 100)
-    tick(monitor, 500, 800, N1, N2, N3)
-    monitor.on_probe(first, Found.NOTHING)  # a firewall, which lets it connect to the head all the same
-    tick(monitor, 900, 900, N1, N2, N3)
-    (second,) = tick(monitor, 1_000, 1_400, N1, N2)
-    assert isinstance(second, Probe)
-    monitor.on_probe(second, Found.NOTHING)
-    assert deaths(tick(monitor, 1_500, 3_800, N1, N2)) == []
-    assert len(deaths(tick(monitor, 3_900, 4_000, N1, N2))) == 1
-
-
-def test_a_closed_connection_and_a_refused_probe_are_proof() -> None:
-    monitor = health(Leader(1, 1))
-    probe = Probe(N2, 1, "unix:/" + N2.decode(), 5)
-    assert monitor.on_closed(N2, 5) == [probe]
-    assert monitor.plan(10) == []
-    monitor.on_probe(probe, Found.ANSWERED)
-    assert monitor.plan(11) == []
-    monitor.on_probe(probe, Found.REFUSED)
-    ((_, reason),) = deaths(monitor.plan(12))
-    assert "process is gone" in reason
-    assert monitor.on_closed(N2, 13) == []
-
-
-def test_a_node_that_is_back_before_the_probe_is_not_dead() -> None:
-    monitor = health(Leader(1, 1))
-    (probe,) = monitor.on_closed(N2, 1)
-    assert isinstance(probe, Probe)
-    monitor.on_heartbeat(N2, 5)
-    monitor.on_probe(probe, Found.REFUSED)
-    assert monitor.plan(10) == []
-
-
-def test_a_leader_that_was_frozen_itself_blames_nobody() -> None:
-    monitor = health(Leader(1, 1))
-    tick(monitor, 100, 500, N1, N2)
-    assert monitor.plan(60_000) == []
-    assert tick(monitor, 60_100, 61_500, N1, N2) == []
-    assert len(deaths(tick(monitor, 61_600, 64_600, N1))) == 1
-
-
-def test_dead_and_unknown_nodes_are_told_so() -> None:
-    leader = Leader(1, 1)
-    monitor = health(leader)
-    leader.state.take_changes()
-    leader.state.apply(b"", 0, c.MarkNodeDead(N2, 1, CAUSE))
-    monitor.on_changes(leader.state.take_changes(), 10)
-    assert not monitor.on_heartbeat(N2, 20)
-    assert not monitor.on_heartbeat(N3, 20)
-    assert monitor.on_closed(N2, 20) == []
-    monitor.on_probe(Probe(N2, 1, "unix:/2", 5), Found.REFUSED)
-    leader.state.apply(b"", 0, c.RegisterNode(N2, "unix:/2", {}, {}, 2, "host", 1))
-    monitor.on_changes(leader.state.take_changes(), 900)
-    assert monitor.on_heartbeat(N2, 1_000)
-    assert monitor.next_wake_ms() == pytest.approx(200)
+# --- suspect, avoided and lost nodes ----------------------------------------------------------------------------------
 
 
 def test_a_silent_node_gets_nothing_new_and_keeps_what_it_has() -> None:
@@ -553,3 +391,27 @@ def test_a_silent_node_gets_nothing_new_and_keeps_what_it_has() -> None:
     placement.report(N2, {"CPU": 1.0})
     assert placement.changes > seen
     assert placement.choose({"CPU": UNITS}, N1) == N2
+
+
+def test_an_avoided_node_gets_actors_last() -> None:
+    placement = Leader(1, 1).actors.placement
+    placement.report(N1, {"CPU": 1.0}, avoided=True)
+    placement.hold(b"other", N2, {"CPU": UNITS})
+    assert placement.choose({}, N1) == N2
+    assert placement.choose({"CPU": UNITS}, N1) == N1
+
+
+def test_an_actor_waits_for_the_replacement_of_its_node_across_leaders() -> None:
+    leader = Leader(1, 4)
+    leader.register(cpu=4, restarts=-1)
+    leader.plan()
+    leader.start()
+    leader.do(c.MarkNodeDead(N2, 1, CAUSE))
+    for _ in range(2):
+        assert leader.plan() == []
+        leader.now_ms += 3_600_000
+        assert leader.plan() == []
+        assert "waits for a node with 4 CPU to join" in leader.actors.pending_reason(A)
+        leader.new_leader()
+    leader.do(c.RegisterNode(N3, "unix:/3", {"CPU": 4.0}, {}, 1, "host", 1))
+    assert [effect.node_id for effect in leader.plan()] == [N3]

@@ -70,7 +70,10 @@ class Node:
         self.store, self.moved = store, Moved()
         others = {x: SimpleNamespace(node_id=x, address=f"tcp:{x[:1].decode()}:1", link=None) for x in (THERE, THIRD)}
         self.searches: list[Any] = []
-        self.cluster = SimpleNamespace(others=others, dead={}, find=lambda ids, done: self.searches.append(done))
+        self.cluster = SimpleNamespace(
+            others=others, dead={}, reachable=others.get,
+            find=lambda ids, done: self.searches.append(lambda found: done(found, ())),
+        )  # fmt: skip
         traces, info = SimpleNamespace(jobs={}), SimpleNamespace(cluster_id=b"")
         raylet: Any = SimpleNamespace(
             reactor=self.reactor, store=store, cluster=self.cluster, traces=traces, info=info, node_id=HERE

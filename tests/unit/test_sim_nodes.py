@@ -87,13 +87,12 @@ def test_a_node_that_never_goes_on_is_dead_in_the_end(seed: int) -> None:
 
 
 @SEEDS
-def test_a_machine_that_vanishes_is_noticed_by_its_kernels_silence(seed: int) -> None:
+def test_a_machine_that_vanishes_is_suspect_early_and_dead_late(seed: int) -> None:
     def test(world: Nodes) -> None:
-        world.raylets[1].crash(power=True)
-        assert world.dead_after_ms(world.raylets[1], 2_000.0) > 500.0
-        away = world.raylets[2]
-        world.network.cut([pair for head in world.heads for pair in ((head.name, away.name), (away.name, head.name))])
-        world.dead_after_ms(away, 2_000.0)
+        node = world.raylets[1]
+        node.crash(power=True)
+        assert world._run(1_500.0, lambda: world.silent() == [node.node_id.hex()])
+        assert world.dead_after_ms(node, 10_000.0) > 8_000.0
 
     led(test, seed)
 
@@ -112,6 +111,6 @@ def test_a_machine_that_vanishes_with_the_leader_is_noticed_by_the_next_one(seed
     def test(world: Nodes) -> None:
         world.leading().crash(power=True)
         world.raylets[1].crash(power=True)
-        world.dead_after_ms(world.raylets[1], 4_000.0)
+        world.dead_after_ms(world.raylets[1], 13_000.0)
 
     led(test, seed)

@@ -44,10 +44,10 @@ class Probe(NamedTuple):
     began_ms: float
 
 
-class Silent(NamedTuple):
-    """Nothing is heard of this node, which is not dead yet: give it no new work until it reports again."""
+class Suspect(NamedTuple):
+    """The node has missed its heartbeats: give it no new work until the next one."""
 
     node_id: bytes
 
 
-Effect: TypeAlias = Submit | ToNode | ReportInfeasible | Probe | Silent
+Effect: TypeAlias = Submit | ToNode | ReportInfeasible | Probe | Suspect

@@ -1,32 +1,26 @@
-"""Which nodes are dead, and which are only silent: heartbeats, connections, probes, and the leader's own lateness.
+"""Failure detection: which nodes are suspect, and which are dead.
 
-Role: pure. A silent process and a vanished machine are two things. A process that is stopped, or that waits for a busy
-processor, has a kernel that answers for it; a machine that is gone, or cut off, acknowledges nothing.
+Role: pure. A machine without power looks like a machine behind a rebooting switch. So reversible steps are taken early,
+and irreversible ones only on proof or after a long timeout.
 
-| what is known | then |
+| evidence | state |
 | --- | --- |
-| no heartbeat for `late_ms` | the node is *silent*: it gets no new work until it is heard again |
-| no heartbeat for half of that, and nothing answers a probe | its machine is gone: dead |
-| its connection closed, and a probe is refused | its process is gone: dead, within milliseconds |
-| it has not come to a new leader within a fifth of `late_ms`, and a probe is refused | the same |
-| it has not come for so long, and another node of its host is heard at its address | it was started again: dead |
-| no heartbeat for `timeout_ms`, whatever answers | dead, and fenced: it learns so when it wakes up |
+| no heartbeat for `late_ms` | suspect, until the next heartbeat |
+| its connection is closed, and its kernel refuses a new one | dead |
+| its connection is closed, and a successor has its address | dead |
+| no heartbeat for `timeout_ms` | dead, and fenced |
+| the same for `protected_ms`, if it hosts a driver or an actor that cannot restart | dead, and fenced |
 
-A closed connection alone proves nothing: the network may have cut it, or the node was slow to read. Nor do
-probes that never find the node while it is heard: then something between lets no connections through, or the address is
-good for others only.
+Every raylet runs `Suspicion` on its peers, because reachability differs between pairs of nodes. Only the leader runs
+`NodeHealth`, which declares nodes dead. Timeouts and ICMP errors are no proof, and neither is a refusal from an address
+that also refused while its node sent heartbeats.
 
-Rules: a leader that was late itself (frozen, starved of CPU) has not listened, so it must not call others silent: if
-`plan` comes later than expected, everyone's deadline moves by as much. A new leader gives each node its full time. What
-a probe has found counts only if the node has not been heard since the probe began. That a node is silent is known to
-the leader alone: on a busy machine nodes are silent for a moment again and again, and a write for each would be one
-more thing to do for a cluster that has too much to do.
+An observer suspects itself first. Silence counts only while it was listening. The leader restarts all timeouts when it
+is elected, after a stall, and when it hears a majority of the nodes again; without that majority all nodes get
+`protected_ms`.
 
-Call `plan` at least every `late_ms / 10`, after reading what has arrived.
-
-Rejected: suspicion levels computed from past intervals (phi accrual): on a loaded machine the intervals say more about
-the machine than about the node, and nobody can say in advance when it will fire. TCP_USER_TIMEOUT as proof: the kernel
-ends a connection also to a stopped process that leaves it no room to write, though the other kernel answers.
+Rejected: suspicion in the Raft log (an overloaded cluster would have more to write, and a cluster without a leader
+could not react); phi accrual (on a loaded machine the intervals describe the observer, and users cannot predict it).
 """
 
 from __future__ import annotations
@@ -36,65 +30,112 @@ import math
 from collections.abc import Iterable
 
 from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, MarkNodeDead
-from ftray.gcs.state.effects import Effect, Probe, Silent, Submit
+from ftray.gcs.state.effects import Effect, Probe, Submit, Suspect
+from ftray.gcs.state.lifecycle import restarts_left
 from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Result, Table
+from ftray.gcs.state.tables import ActorState, Change, NodeRecord, NodeState, Result, Table
 
-HEARTBEAT_TIMEOUT_MS = 10_000
-HEARTBEAT_LATE_MS = 1_000
-PROBE_AGAIN_MS = 1_000
-"""A node that is silent is probed so often."""
+PROBE_PERIOD_MS = 1_000
+ABSENT_MS = 200
+"""A node that has not connected to a new leader by then is probed: it may have died with the old leader."""
+RESTARTS_MAX = 3
+"""Timeout restarts during one silence. A leader that keeps stalling must still declare a dead node dead."""
+
+
+class Suspicion:
+    """Measures how long each node has been silent while the observer was listening.
+
+    Call `check` every `period_ms`, after reading what has arrived.
+    """
+
+    __slots__ = ("_heard_ms", "_listened_ms", "checked_ms", "late_ms", "period_ms", "suspects")
+
+    def __init__(self, late_ms: float, now_ms: float) -> None:
+        self.late_ms = late_ms
+        self.period_ms = late_ms / 5
+        self.checked_ms = now_ms
+        self.suspects: dict[bytes, None] = {}
+        self._listened_ms = 0.0
+        self._heard_ms: dict[bytes, float] = {}
+
+    def on_heartbeat(self, node_id: bytes, now_ms: float) -> bool:
+        """Starts or restarts the node's timer. Returns whether it was suspect."""
+        self._heard_ms[node_id] = self._clock_ms(now_ms)
+        if node_id not in self.suspects:
+            return False
+        del self.suspects[node_id]
+        return True
+
+    def forget(self, node_id: bytes) -> None:
+        self._heard_ms.pop(node_id, None)
+        self.suspects.pop(node_id, None)
+
+    def check(self, now_ms: float) -> list[bytes]:
+        """Returns the nodes that have just become suspect."""
+        self._listened_ms, self.checked_ms = self._clock_ms(now_ms), now_ms
+        limit_ms = self._listened_ms - self.late_ms
+        found = [x for x, heard_ms in self._heard_ms.items() if heard_ms <= limit_ms and x not in self.suspects]
+        self.suspects.update(dict.fromkeys(found))
+        return found
+
+    def silent_ms(self, node_id: bytes) -> float:
+        """The length of the node's silence at the last check."""
+        return max(0.0, self._listened_ms - self._heard_ms[node_id])
+
+    def _clock_ms(self, now_ms: float) -> float:
+        """A clock that stops while a check is overdue."""
+        return self._listened_ms + min(now_ms - self.checked_ms, self.late_ms / 4)
 
 
 class Found(enum.Enum):
-    """How a probe ended."""
+    """The result of a probe."""
 
     ANSWERED = enum.auto()
-    """The kernel at the other end took the connection, or it could not be tried from here: silence decides."""
+    """A node completed the handshake."""
     REFUSED = enum.auto()
-    """Nobody listens there."""
+    """The peer's kernel reported that nothing listens there."""
     NOTHING = enum.auto()
-    """Nothing came back at all."""
+    """A timeout, an ICMP error, or a local error."""
 
 
 class _Watched:
     __slots__ = (
-        "cause", "connected", "declared", "early_ms", "heard_ms", "hidden", "missed", "probed_ms", "record", "silent",
-        "spoke_ms",
+        "connected", "declared", "excused_ms", "firewalled", "heard_ms", "joined_ms", "probed_ms", "proof", "record",
+        "refused_alive", "restarts",
     )  # fmt: skip
 
     def __init__(self, record: NodeRecord, now_ms: float) -> None:
         self.record = record
-        self.heard_ms = now_ms
-        """From when on its silence counts."""
-        self.spoke_ms = -math.inf
-        """When it was heard last by this leader."""
-        self.probed_ms = -math.inf if record.endpoint.startswith("tcp:") else now_ms - PROBE_AGAIN_MS
-        self.early_ms = -math.inf
-        """When it was probed because it had not come to a new leader yet."""
+        self.joined_ms = self.heard_ms = now_ms
+        self.probed_ms = -math.inf
+        self.excused_ms = 0.0
+        """The part of the current silence that does not count towards the timeout."""
+        self.restarts = 0
         self.connected = True
         self.declared = False
-        self.silent = False
-        self.missed = False
-        """A probe did not find it, though it seems to be there."""
-        self.hidden = False
-        """It was heard after that: it cannot be reached from here, so that probes say nothing."""
-        self.cause = ""
-        """Set once it is certain that the node is dead."""
+        self.refused_alive = False
+        """A probe was refused while the node seemed alive."""
+        self.firewalled = False
+        """A heartbeat followed such a refusal, so refusals prove nothing."""
+        self.proof = ""
 
 
 class NodeHealth:
-    """Watches the live nodes of the table."""
+    """The leader's failure detector. Call `plan` by `next_wake_ms`."""
 
-    __slots__ = ("_nodes", "_planned_ms", "late_ms", "timeout_ms")
+    __slots__ = ("_began_ms", "_heard", "_isolated", "_nodes", "_state", "_suspicion", "protected_ms", "timeout_ms")
 
     def __init__(
-        self, state: GcsState, now_ms: float, timeout_ms: float = HEARTBEAT_TIMEOUT_MS,
-        late_ms: float = HEARTBEAT_LATE_MS,
-    ) -> None:  # fmt: skip
+        self, state: GcsState, now_ms: float, timeout_ms: float, late_ms: float, protected_ms: float = 0.0
+    ) -> None:
         self.timeout_ms = timeout_ms
-        self.late_ms = min(late_ms, timeout_ms)
-        self._planned_ms = now_ms
+        self.protected_ms = max(protected_ms, timeout_ms)
+        self._state = state
+        self._began_ms = now_ms
+        self._suspicion = Suspicion(min(late_ms, timeout_ms), now_ms)
+        self._isolated = False
+        """Most nodes are suspect, so the fault may be on the leader's side."""
+        self._heard = 0
         self._nodes: dict[bytes, _Watched] = {}
         for node in state.store.nodes.values():
             self._see(node.node_id, node, now_ms)
@@ -102,26 +143,25 @@ class NodeHealth:
             watched.connected = False  # to this leader
 
     def on_changes(self, changes: Iterable[Change], now_ms: float) -> None:
-        """The tables have changed."""
         for change in changes:
             if change.table is Table.NODES:
                 assert change.record is None or isinstance(change.record, NodeRecord)
                 self._see(change.key, change.record, now_ms)
 
     def on_heartbeat(self, node_id: bytes, now_ms: float) -> bool:
-        """The node has been heard. Returns False if it is no live member: tell it that it is fenced."""
+        """Returns False if the node is not a live member, and has to be fenced."""
         watched = self._nodes.get(node_id)
         if watched is None:
             return False
-        watched.heard_ms = watched.spoke_ms = now_ms
+        self._suspicion.on_heartbeat(node_id, now_ms)
+        watched.heard_ms, watched.excused_ms, watched.restarts = now_ms, 0.0, 0
         watched.connected = True
-        watched.silent = False
-        watched.hidden = watched.hidden or watched.missed
-        watched.cause = ""
+        watched.firewalled = watched.firewalled or watched.refused_alive
+        watched.proof = ""
         return True
 
     def on_closed(self, node_id: bytes, now_ms: float) -> list[Effect]:
-        """The node's connection closed: probe it, unless it is no live member."""
+        """The node's connection closed, which alone proves nothing."""
         watched = self._nodes.get(node_id)
         if watched is None or watched.declared:
             return []
@@ -129,81 +169,79 @@ class NodeHealth:
         return [self._probe(watched, now_ms)]
 
     def on_probe(self, probe: Probe, found: Found) -> None:
-        """How a probe ended."""
         watched = self._nodes.get(probe.node_id)
-        if watched is None or watched.record.incarnation != probe.incarnation:
+        if watched is None or watched.record.incarnation != probe.incarnation or found is Found.NOTHING:
             return
         if found is Found.ANSWERED:
-            watched.hidden = watched.missed = False
-        elif watched.spoke_ms > probe.began_ms or (found is Found.REFUSED and watched.connected):
-            watched.missed = True
-        elif watched.hidden:
-            pass
-        elif found is Found.NOTHING and probe.began_ms == watched.early_ms:
-            # It may still be on its way to this new leader: the next probe decides.
-            watched.probed_ms = watched.early_ms + self.late_ms * 0.3 - PROBE_AGAIN_MS
-        elif found is Found.REFUSED:
-            watched.cause = "its connection closed and a new one was refused: the node process is gone"
-        else:
-            watched.cause = "its machine does not answer: it is off, or cut off"
+            watched.firewalled = watched.refused_alive = False
+        elif watched.connected or watched.heard_ms > probe.began_ms:
+            watched.refused_alive = True
+        elif not watched.firewalled:
+            watched.proof = "its connection closed and a new one was refused: the node process is gone"
 
-    def on_result(self, command: AnyCommand, result: Result, now_ms: float) -> None:
-        """A submitted MarkNodeDead was refused: look again later."""
+    def on_result(self, command: AnyCommand, result: Result) -> None:
+        """Has a refused `MarkNodeDead` reconsidered by the next plan."""
         if isinstance(command, MarkNodeDead) and not result.ok:
             watched = self._nodes.get(command.node_id)
             if watched is not None and watched.record.incarnation == command.incarnation:
                 watched.declared = False
-                watched.heard_ms = max(watched.heard_ms, now_ms - self.timeout_ms * 0.9)
 
     def plan(self, now_ms: float) -> list[Effect]:
-        """Nodes to be declared dead now, to be probed, and to be given no new work."""
-        late_ms = now_ms - self._planned_ms - self.late_ms / 4
-        self._planned_ms = now_ms
-        effects: list[Effect] = []
-        taken = {(each.record.hostname, each.record.endpoint) for each in self._nodes.values() if each.connected}
-        for watched in self._nodes.values():
-            if late_ms > 0:
-                watched.heard_ms = min(now_ms, watched.heard_ms + late_ms)
+        """Returns the nodes to suspect, to probe and to declare dead."""
+        suspicion = self._suspicion
+        stalled = now_ms - suspicion.checked_ms >= suspicion.late_ms
+        effects: list[Effect] = [Suspect(node_id) for node_id in suspicion.check(now_ms)]
+        heard = len(self._nodes) - len(suspicion.suspects)
+        isolated = len(suspicion.suspects) > max(heard, 1)
+        if stalled or (self._isolated and not isolated and heard > self._heard):
+            self._restart_timeouts()
+        self._isolated, self._heard = isolated, heard
+        listeners = {each.record.endpoint: each for each in self._nodes.values() if each.connected}
+        for node_id, watched in self._nodes.items():
             if watched.declared:
                 continue
-            silent_ms = now_ms - watched.heard_ms
-            absent = not watched.connected and silent_ms >= self.late_ms / 5
-            if absent and not watched.hidden and (watched.record.hostname, watched.record.endpoint) in taken:
-                watched.cause = "another node has its address: the node process is gone"  # that one answers probes
-            if watched.cause or silent_ms >= self.timeout_ms:
+            silent_ms = suspicion.silent_ms(node_id)
+            absent = not watched.connected and now_ms >= watched.heard_ms + ABSENT_MS
+            if absent and _succeeds(listeners.get(watched.record.endpoint), watched):
+                watched.proof = "another node has its address: the node process is gone"
+            if reason := watched.proof or self._timeout(watched, silent_ms):
                 watched.declared = True
-                effects.append(Submit(self._death(watched, silent_ms)))
+                effects.append(Submit(_death(watched.record, reason)))
                 continue
-            if silent_ms >= self.late_ms and not watched.silent:
-                watched.silent = True
-                effects.append(Silent(watched.record.node_id))
-            # The first time while it is heard, to learn whether it can be reached at all.
-            due = silent_ms >= self.late_ms / 2 or watched.probed_ms == -math.inf < watched.spoke_ms
-            # One that has not come to a new leader may have died with the old one.
-            if not due and absent and watched.early_ms < 0:
-                watched.early_ms = now_ms
-                due = True
-            if due and now_ms - watched.probed_ms >= PROBE_AGAIN_MS:
-                effects.append(self._probe(watched, now_ms))
+            # One probe of a healthy node shows whether a firewall refuses connections to it.
+            untested = watched.probed_ms == -math.inf and watched.heard_ms > watched.joined_ms
+            if (absent or untested) and now_ms - watched.probed_ms >= PROBE_PERIOD_MS:
+                if absent or watched.record.endpoint.startswith("tcp:"):
+                    effects.append(self._probe(watched, now_ms))
         return effects
 
     def next_wake_ms(self) -> float:
-        """When `plan` should be called at the latest."""
-        return self._planned_ms + self.late_ms / 5
+        suspicion, first_ms = self._suspicion, self._began_ms + ABSENT_MS
+        due_ms = suspicion.checked_ms + suspicion.period_ms
+        return min(due_ms, first_ms) if suspicion.checked_ms < first_ms else due_ms
 
-    def silent(self) -> list[bytes]:
-        """Live nodes that get no new work because they say nothing, for status pages."""
-        return [node_id for node_id, watched in self._nodes.items() if watched.silent]
+    def suspects(self) -> list[bytes]:
+        return list(self._suspicion.suspects)
 
-    def _death(self, watched: _Watched, silent_ms: float) -> MarkNodeDead:
-        record = watched.record
-        cause = DeathCauseRecord(
-            node_id=record.node_id.hex(),
-            pid=record.pid,
-            what="node",
-            reason=watched.cause or f"no heartbeat for {silent_ms:.0f} ms (the limit is {self.timeout_ms:g} ms)",
+    def _restart_timeouts(self) -> None:
+        for node_id, watched in self._nodes.items():
+            if watched.restarts < RESTARTS_MAX:
+                watched.restarts += 1
+                watched.excused_ms = self._suspicion.silent_ms(node_id)
+
+    def _timeout(self, watched: _Watched, silent_ms: float) -> str:
+        """The cause of death if the node's timeout has expired, else ''."""
+        counted_ms = silent_ms - watched.excused_ms
+        setting, limit_ms = "heartbeat_timeout_ms", self.timeout_ms
+        if self.protected_ms > limit_ms <= counted_ms and (self._isolated or self._is_protected(watched.record)):
+            setting, limit_ms = "heartbeat_timeout_protected_ms", self.protected_ms
+        return f"no heartbeat for {silent_ms:.0f} ms ({setting} is {limit_ms:.0f})" if counted_ms >= limit_ms else ""
+
+    def _is_protected(self, node: NodeRecord) -> bool:
+        store = self._state.store
+        return bool(store.jobs_driven_from(node.node_id)) or any(
+            actor.state is ActorState.ALIVE and not restarts_left(actor) for actor in store.actors_on(node.node_id)
         )
-        return MarkNodeDead(record.node_id, record.incarnation, cause)
 
     @staticmethod
     def _probe(watched: _Watched, now_ms: float) -> Probe:
@@ -213,10 +251,23 @@ class NodeHealth:
     def _see(self, node_id: bytes, node: NodeRecord | None, now_ms: float) -> None:
         if node is None or node.state is NodeState.DEAD:
             self._nodes.pop(node_id, None)
+            self._suspicion.forget(node_id)
             return
         watched = self._nodes.get(node_id)
         if watched is None or watched.record.incarnation != node.incarnation:
             self._nodes[node_id] = _Watched(node, now_ms)
+            self._suspicion.on_heartbeat(node_id, now_ms)
         else:
             watched.record = node
-            self.on_heartbeat(node_id, now_ms)
+
+
+def _succeeds(listener: _Watched | None, absent: _Watched) -> bool:
+    """Whether a node with the same address replaced this one. Hosts in separate networks can share an address."""
+    if listener is None or absent.firewalled:
+        return False
+    return listener.record.hostname == absent.record.hostname or listener.joined_ms > absent.heard_ms
+
+
+def _death(node: NodeRecord, reason: str) -> MarkNodeDead:
+    cause = DeathCauseRecord(node_id=node.node_id.hex(), pid=node.pid, what="node", reason=reason)
+    return MarkNodeDead(node.node_id, node.incarnation, cause)

@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from ftray.gcs.state.commands import ActorDied, ActorPlacing, AnyCommand, DeathCauseRecord
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING
+from ftray.gcs.state.lost_resources import LostResources, never_fitted
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import (
@@ -84,12 +85,13 @@ class ActorManager:
     """Places actors, has them started and stopped."""
 
     __slots__ = (
-        "_dirty", "_infeasible_after_ms", "_placement", "_queued", "_room", "_seen", "_waiting", "_watched",
+        "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_room", "_seen", "_waiting", "_watched",
     )  # fmt: skip
 
     def __init__(self, state: GcsState, *, infeasible_after_ms: float = INFEASIBLE_AFTER_MS) -> None:
         self._infeasible_after_ms = infeasible_after_ms
         self._placement = Placement()
+        self._lost = LostResources()
         self._watched: dict[bytes, _Watched] = {}
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
@@ -123,9 +125,9 @@ class ActorManager:
             elif isinstance(change.record, GroupRecord) and change.record.state is GroupState.REMOVED:
                 self._room = True  # who waits for it to be placed waits in vain
 
-    def on_load(self, node_id: bytes, available: Mapping[str, float]) -> None:
+    def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """A node's report of what is free there (heartbeat). Ranks nodes, and is forgotten with the leader."""
-        self._placement.report(node_id, available)
+        self._placement.report(node_id, available, avoided)
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """What became of a command that this manager submitted. A refused one is thought over in the next plan."""
@@ -181,6 +183,8 @@ class ActorManager:
                 self._placement.leave(node_id)
         else:
             self._placement.drop_node(node_id)
+            if node is not None:
+                self._lost.on_node(node)
         self._room = True  # A node that left may have made actors infeasible, which is to be noticed too.
 
     def _see_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
@@ -341,12 +345,16 @@ class ActorManager:
                 f", or until something is heard of the {silent} silent nodes" if silent else ""
             )
             return
+        if awaited := self._lost.reason(actor.resources, actor.where):
+            watched.infeasible_ms, watched.reported, watched.reason = None, False, awaited
+            return
         watched.reason = missing
         if watched.infeasible_ms is None:
             watched.infeasible_ms = now_ms
         if not watched.reported and now_ms - watched.infeasible_ms >= self._infeasible_after_ms:
             watched.reported = True
-            effects.append(ReportInfeasible(actor.actor_id, actor.incarnation, missing))
+            why = never_fitted(missing, self._infeasible_after_ms)
+            effects.append(ReportInfeasible(actor.actor_id, actor.incarnation, why))
 
     @staticmethod
     def _due_ms(actor: ActorRecord, watched: _Watched, now_ms: float) -> float:

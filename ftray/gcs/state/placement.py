@@ -35,7 +35,7 @@ def to_units(amounts: Mapping[str, float]) -> dict[str, int]:
 
 
 class _Node:
-    __slots__ = ("actors", "labels", "leaving", "own", "reported", "silent", "total", "used")
+    __slots__ = ("actors", "avoided", "labels", "leaving", "own", "reported", "silent", "total", "used")
 
     def __init__(self, total: dict[str, int]) -> None:
         self.own = total
@@ -47,6 +47,7 @@ class _Node:
         self.labels: Mapping[str, str] = {}
         self.silent = False
         self.leaving = False
+        self.avoided = False
 
     def could_hold(self, asked: dict[str, int]) -> bool:
         return all(self.total.get(name, 0) >= amount for name, amount in asked.items())
@@ -106,11 +107,11 @@ class Placement:
         if self._nodes.pop(node_id, None) is not None:
             self.changes += 1
 
-    def report(self, node_id: bytes, available: Mapping[str, float]) -> None:
-        """What the node says is free, tasks included."""
+    def report(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
+        """What the node says is free, tasks included. An avoided node is chosen last."""
         node = self._nodes.get(node_id)
         if node is not None:
-            node.reported = to_units(available)
+            node.reported, node.avoided = ({} if avoided else to_units(available)), avoided
             if node.silent:
                 node.silent = False
                 self.changes += 1
@@ -184,12 +185,13 @@ class Placement:
 
     def choose(self, asked: dict[str, int], prefer: bytes, where: Where | None = None) -> bytes | None:
         """The node for an actor that asks for this, or None if no node has room; `prefer` breaks ties."""
-        best: tuple[bool, bool, float, int, bool, bytes] | None = None
+        best: tuple[bool, bool, bool, float, int, bool, bytes] | None = None
         no_cpu = CPU not in asked
         for node_id, node in (self._nodes if where is None else self._allowed(asked, where)).items():
             if node.has_room(asked):
                 rank = (
                     no_cpu and CPU not in node.own,
+                    node.avoided,
                     not node.reports_room(asked),
                     node.pressure(asked),
                     node.actors,

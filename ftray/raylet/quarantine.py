@@ -1,0 +1,45 @@
+"""The time during which this node asks the cluster to avoid it.
+
+Role: shell, under the reactor's lock. A node is avoided when an owner reports that it fails tasks which succeed
+elsewhere, or when its store and disk are full. The node itself keeps this state and sends it with its load reports and
+heartbeats, so all raylets and the leader agree. Work that fits no other node still runs here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from ftray.wire.reactor import Reactor, Timer
+
+log = logging.getLogger("ftray.raylet")
+
+REASON_CHARS_MAX = 300
+
+
+class Quarantine:
+    """Calls `changed(reason)` when the node becomes avoided, and `changed("")` when that ends."""
+
+    def __init__(self, reactor: Reactor, changed: Callable[[str], None]) -> None:
+        self.reason = ""
+        self._reactor = reactor
+        self._changed = changed
+        self._timer: Timer | None = None
+
+    def begin(self, reason: str) -> None:
+        """Starts or extends the period."""
+        length_ms = self._reactor.config.node_avoid_ms
+        if not length_ms:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._reactor.call_later(length_ms, self._end)
+        if not self.reason:
+            self.reason = reason[:REASON_CHARS_MAX]
+            log.warning("this node is avoided for %g s: %s", length_ms / 1000, self.reason)
+            self._changed(self.reason)
+
+    def _end(self) -> None:
+        self.reason, self._timer = "", None
+        log.info("this node is no longer avoided")
+        self._changed("")

@@ -1,0 +1,76 @@
+"""Warnings about lost nodes: one summary for each node, and one for actors that wait for a replacement.
+
+Role: shell, under the core's lock. Workers log summaries at a lower level, because their output reaches the driver and
+there may be hundreds of them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from ftray.gcs.state.lifecycle import WAITING
+from ftray.gcs.state.tables import ActorRecord
+from ftray.ids import short
+from ftray.wire.reactor import Reactor
+
+log = logging.getLogger("ftray.worker")
+
+CHECK_MS = 500.0
+CHECK_MAX_MS = 8_000.0
+
+
+def log_summary(node_id: bytes, why: str, tasks: int, objects: int, actors: int, warn: bool) -> None:
+    """Logs what this process had on a node that has died."""
+    log.log(
+        logging.WARNING if warn else logging.INFO,
+        "node %s was lost (%s). Affected here: %d running tasks, %d stored objects, %d actors. Tasks are retried and "
+        "actors restarted within their limits; objects are reconstructed when they are needed.",
+        short(node_id), why.removeprefix("its node is dead: "), tasks, objects, actors,
+    )  # fmt: skip
+
+
+class ActorWaits:
+    """Explains actors that stay unplaced. `read_nodes(callback)` reads the node table."""
+
+    def __init__(self, reactor: Reactor, read_nodes: Callable[[Callable[[list[Any]], None]], None]) -> None:
+        self._reactor = reactor
+        self._read_nodes = read_nodes
+        self._unplaced: dict[bytes, ActorRecord] = {}
+        self._period_ms = 0.0
+        """0 while no check is scheduled."""
+        self.reasons: dict[bytes, str] = {}
+        """Why each actor waits that only a lost node could host."""
+
+    def on_actor(self, actor_id: bytes, record: ActorRecord | None) -> None:
+        if record is None or record.state not in WAITING:
+            self._unplaced.pop(actor_id, None)
+            self.reasons.pop(actor_id, None)
+        elif record.resources or record.where is not None:
+            self._unplaced[actor_id] = record
+            if not self._period_ms:
+                self._schedule(CHECK_MS)
+
+    def _schedule(self, period_ms: float) -> None:
+        self._period_ms = period_ms
+        self._reactor.call_later(period_ms, self._check)
+
+    def _check(self) -> None:
+        if self._unplaced:
+            self._read_nodes(self._on_nodes)
+        else:
+            self._period_ms = 0.0
+
+    def _on_nodes(self, records: list[Any]) -> None:
+        from ftray.gcs.state.lost_resources import NodeTable  # few programs need it
+
+        nodes, warned = NodeTable(records), set(self.reasons.values())
+        self.reasons = {}
+        for actor_id, actor in self._unplaced.items():
+            if reason := nodes.awaited(actor.resources, actor.where):
+                self.reasons[actor_id] = reason
+                if reason not in warned:
+                    warned.add(reason)
+                    log.warning("actor %s %s", actor.class_name, reason)
+        self._schedule(min(2 * self._period_ms, CHECK_MAX_MS))
