@@ -145,7 +145,8 @@ def _new_node(node: Any) -> Node:
     if isinstance(node, DataNode):
         return Node(data=node.value)
     if isinstance(node, Alias):
-        return Node((node.target,), target=node.target)
+        (target,) = node.dependencies  # In Dask 2024.11, `node.target` is not a key.
+        return Node((target,), target=target)
     return Node(tuple(node.dependencies), node)
 
 
