@@ -30,6 +30,7 @@ from traceback import FrameSummary, TracebackException
 from typing import Any
 
 from ftray.exceptions import TaskError, UnserializableException
+from ftray.worker.package_versions import describe_differences
 from ftray.worker.serialization import deserialize, dump_inband, loading_refs
 
 CHAIN_MAX = 16
@@ -69,6 +70,8 @@ def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
         text = _BARE_FRAME.sub(_with_line, text)
         cause = _load_chain(chain, text)
         if kind == _TASK:
+            if isinstance(cause, UnserializableException) and (differences := describe_differences(chain[0][1] or b"")):
+                text += f"{cause.type_name} could not be unpickled. {differences}\n"
             return TaskError(function_name, text, cause, pid, node).as_instance_of_cause()
         return cause
     except Exception as error:
@@ -178,6 +181,8 @@ def _load_link(link: Link, text: str) -> BaseException:
         except BaseException as error:  # also SystemExit, from a module that is imported for it
             inner = error.__cause__ or error
             why = f"rebuilding it failed with {_type_name(inner)}: {_text_of(inner)}"
+            if differences := describe_differences(data):
+                why += f". {differences}"
     return UnserializableException(type_name, message, text, why)
 
 

@@ -16,13 +16,14 @@ import sys
 import threading
 from collections.abc import Callable
 from pickle import PickleBuffer
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 from ftray.worker import by_value, late_names
+from ftray.worker.package_versions import module_name_of
 from ftray.worker.sources import file_of
 
 PROTOCOL = 5
@@ -97,13 +98,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         # A plain dict: the C pickler looks into it for each object, and a ChainMap answers in Python, ten times slower.
         self.dispatch_table = {**copyreg.dispatch_table, **_CLOUDPICKLE_TABLE, **registered}
+        self.modules: dict[str, None] = {}
+        """The modules that a reader has to import, in the order they were met."""
         super().__init__(file, protocol=PROTOCOL, buffer_callback=buffer_callback)
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
         if kind in registered:
             return NotImplemented  # so that the pickler looks into its table
-        if kind is FunctionType or issubclass(kind, type):
+        if callable(obj) and (kind is FunctionType or issubclass(kind, type)):
             try:
                 parts = super().reducer_override(obj)
             except Exception:
@@ -111,7 +114,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 if readable is None:
                     raise
                 parts = self._dynamic_function_reduce(readable)
+            if parts is NotImplemented:  # pickled by name
+                self.modules[module_name_of(obj)] = None
+                return parts
             return by_value.reduced(parts, obj)
+        if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
+            self.modules[module_name_of(obj)] = None
         if kind is memoryview:
             return _reduce_memoryview(obj) if obj.format in _VIEW_FORMATS else NotImplemented
         if issubclass(kind, BaseException):

@@ -6,6 +6,8 @@ Role: pickling shell of a process; no sockets, no locks. Packed values come in t
     0x01            u8 1, u8 0, u16 0, u32 n, u64 pickle_len, n x u64 buffer_len, pickle, then the buffers, each
                     starting at a multiple of 64 bytes from the payload's start (little endian; gaps are zero)
 
+In both forms the pickle may end with a trailer of package versions (`package_versions.py`).
+
 Arguments are one more value: a tuple (positional only), a list `[args, kwargs]`, or no bytes at all for a call without
 arguments.
 
@@ -38,6 +40,7 @@ import msgspec
 
 from ftray.exceptions import FtrayError, SerializationError
 from ftray.ids import content_hash
+from ftray.worker.package_versions import describe_differences, trailer_for
 from ftray.worker.pickler import (
     PROTOCOL,
     Pickler,
@@ -68,6 +71,9 @@ _SCALARS = frozenset((type(None), bool, int, float, str))
 _PLAIN = _SCALARS | {bytes}
 _BYTES_LIKE = frozenset((bytes, bytearray))
 _NUMBER_KINDS = frozenset("biufc")
+_NUMPY_BYTES_MIN = 64
+"""A shorter plain pickle cannot contain a numpy value."""
+_NUMPY_SCAN_BYTES = 1024
 
 __all__ = [
     "EMPTY_ARGS", "ArgsPayload", "Serialized", "deserialize", "deserialize_args", "dump_inband", "serialize",
@@ -149,13 +155,21 @@ def _with_buffers(inband: bytes, pickle_buffers: list[PickleBuffer], refs: Seque
 # --- pickling -------------------------------------------------------------------------------------------------------
 
 
+def _finish(file: BytesIO, pickler: Pickler) -> bytes:
+    """The pickle that has been written, with its trailer."""
+    if pickler.modules:
+        file.write(trailer_for(*pickler.modules))
+    return file.getvalue()
+
+
 def dump_inband(value: Any) -> bytes:
     """Pickle a value with all its buffers inside, references in it out of band. Raises whatever pickling raises."""
     outer, context.refs = context.refs, None
     try:
         file = BytesIO()
-        Pickler(file).dump(value)
-        return file.getvalue()
+        pickler = Pickler(file)
+        pickler.dump(value)
+        return _finish(file, pickler)
     finally:
         context.refs = outer
 
@@ -190,14 +204,16 @@ def attempt(value: Any) -> tuple[Exception | None, int]:
 
 _ndarray: type | None = None
 _numpy_scalars: set[type] = set()
+_numpy_trailer = b""
 
 
 def _learn_numpy(kind: type) -> None:
     """Called for a type whose module is numpy's: remember what arrays and numbers look like."""
-    global _ndarray
+    global _ndarray, _numpy_trailer
     numpy = sys.modules.get("numpy")
     if numpy is None:
         return
+    _numpy_trailer = trailer_for("numpy")
     if is_ndarray(kind):
         _ndarray = kind
     elif issubclass(kind, numpy.number) or kind is numpy.bool_:
@@ -250,6 +266,9 @@ class _OutOfBand:
 def _serialize_plain(value: Any) -> Serialized:
     buffers: list[PickleBuffer] = []
     inband = dumps(value, PROTOCOL, buffer_callback=buffers.append)
+    if _numpy_trailer and _NUMPY_BYTES_MIN <= len(inband) < LARGE_BYTES:  # A large pickle is not worth copying.
+        if buffers or inband.find(b"numpy", 0, _NUMPY_SCAN_BYTES) > 0:
+            inband += _numpy_trailer
     return _with_buffers(inband, buffers, ())
 
 
@@ -259,10 +278,11 @@ def _serialize_general(value: Any) -> Serialized:
     refs: dict[Any, None] = {}
     outer, context.refs = context.refs, refs
     try:
-        Pickler(file, buffers.append).dump(value)
+        pickler = Pickler(file, buffers.append)
+        pickler.dump(value)
     finally:
         context.refs = outer
-    return _with_buffers(file.getvalue(), buffers, list(refs) if refs else ())
+    return _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
 
 
 def serialize(value: Any, what: str = "value") -> Serialized:
@@ -313,9 +333,19 @@ def deserialize(
             remedy = "It was sent as a name that only the main program knows: move what has this name into a module."
         else:
             remedy = "If a module is missing, install it on this node, or send it with `runtime_env`."
+        if differences := describe_differences(_pickle_in(payload)):
+            remedy = f"{differences} {remedy}"
         raise SerializationError(
             f"a value of {len(payload)} bytes can't be read back: {type(error).__name__}: {text}. {remedy}"
         ) from error
+
+
+def _pickle_in(payload: bytes | bytearray | memoryview) -> bytes | bytearray | memoryview:
+    """The pickle of a payload that may be damaged."""
+    if len(payload) < _HEAD.size or payload[0] != PACKED:
+        return payload
+    *_, count, length = _HEAD.unpack_from(payload)
+    return memoryview(payload)[_HEAD.size + 8 * count :][:length]
 
 
 def _load_packed(payload: bytes | bytearray | memoryview, load: Callable[..., Any]) -> Any:
@@ -465,7 +495,7 @@ def _one_by_one(
                 size -= _serialize_plain(others).size
             if size <= inline_bytes_max:
                 if not left:
-                    return _with_buffers(file.getvalue(), buffers, list(refs) if refs else ())
+                    return _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
                 file.seek(end - 1)
                 file.write(POP)
                 begin = end
@@ -474,7 +504,7 @@ def _one_by_one(
                 file.seek(end - 1)
                 file.write(POP)
                 pickler.dump(places[place])  # which says only where it is in the whole
-            large.append((place, _with_buffers(file.getvalue(), buffers, list(refs))))
+            large.append((place, _with_buffers(_finish(file, pickler), buffers, list(refs))))
             places[place] = None
             file.seek(begin)
             file.truncate()
@@ -488,7 +518,7 @@ def _one_by_one(
         pickler.dump([positional, named] if named else tuple(positional))
     finally:
         context.refs = outer
-    return _with_buffers(file.getvalue(), buffers, list(refs) if refs else ())
+    return _with_buffers(_finish(file, pickler), buffers, list(refs) if refs else ())
 
 
 def deserialize_args(
