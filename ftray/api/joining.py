@@ -22,6 +22,7 @@ from ftray.wire.descriptors import fetch_memory
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
 from ftray.wire.messages import RegisterClient, Unregister
+from ftray.wire.names import NAMES
 from ftray.wire.paths import sendable
 from ftray.wire.places import place_of
 from ftray.wire.reactor import Handler, Link
@@ -62,6 +63,7 @@ def join(
         Config(), bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"]), worker_id, endpoint, is_driver=True
     )
     core.raylet_endpoint = info["raylet_endpoint"]
+    NAMES.share(session_dir)
     assemble(core, session_dir)
     printer = OutputPrinter() if log_to_driver else None
     core.log_sink = printer

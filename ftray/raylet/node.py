@@ -12,6 +12,7 @@ Rejected: the GCS of a head as a process of its own (one more to start, to watch
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import select
@@ -48,6 +49,7 @@ from ftray.wire.handshake import (
     cluster_id_of,
 )
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
+from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.termination import SIGTERM_SPREAD_S
 from ftray.wire.text import shown
@@ -128,6 +130,7 @@ class Node:
         from ftray.raylet.store_service import StoreService
         from ftray.raylet.transfers import Transfers
 
+        NAMES.share(session_dir, saves=True)
         node_id = os.urandom(NODE_ID_BYTES)
         cluster_id = ANY_CLUSTER
         if self.spec.head:
@@ -366,11 +369,18 @@ class Node:
             self.raylet.gcs_connected()
 
     def _gcs_heads(self, endpoints: Sequence[str]) -> None:
+        self._resolve_ahead(endpoints)
         known, self.info.gcs_endpoints = self.info.gcs_endpoints, tuple(endpoints)  # who comes later gets these
         if self.membership.registered and set(known) != set(endpoints):
             self._announce_again()
             for client in self.raylet.clients.by_id.values():
                 client.link.send(GcsEndpoints(tuple(endpoints)))
+
+    def _resolve_ahead(self, endpoints: Sequence[str]) -> None:
+        """The name server may fail together with the head that is in use."""
+        for endpoint in endpoints:
+            with contextlib.suppress(ValueError):  # A unix socket.
+                NAMES.resolve(split_address(endpoint)[0])
 
     def _head_failed(self, error: Exception) -> None:
         """This head has no part in the GCS any more."""

@@ -3,7 +3,8 @@
 Role: shell. A lookup takes ten seconds or more when the name server is down.
 
 Rules: each use of a name starts a lookup, unless one is running or ended less than `REFRESH_S` ago. The last good
-answer stays in use during a lookup and after a failed one.
+answer stays in use during a lookup and after a failed one. A node saves its answers in its session, so that its drivers
+and workers can use a name for the first time while the name server is down.
 
 Rejected: lookups with a timeout in the loop (getaddrinfo has none); a resolver of our own (it would ignore /etc/hosts
 and the rest of the machine's configuration).
@@ -11,6 +12,7 @@ and the rest of the machine's configuration).
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import socket
@@ -18,6 +20,8 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
+
+import msgspec
 
 from ftray.wire.endpoints import is_name
 from ftray.wire.threads import start_thread
@@ -59,6 +63,13 @@ class Names:
         """Forgets everything. A forked child must, since it does not inherit the lookup threads."""
         self._lock = threading.Lock()
         self._hosts: dict[str, Resolution] = {}
+        self._saving = threading.Lock()
+        self._shared_path = ""
+        self._saves = False
+
+    def share(self, session_dir: str, saves: bool = False) -> None:
+        """Starts from the answers of this session's node, which is the one process that `saves` them."""
+        self._shared_path, self._saves = f"{session_dir}/sockets/names.json", saves
 
     def resolve(self, host: str) -> Resolution:
         """Returns what is known now, and refreshes it in the background."""
@@ -68,7 +79,7 @@ class Names:
             known, now = self._hosts.get(host, Resolution()), time.monotonic()
             if known.pending_since is None and now >= known.ended + REFRESH_S:
                 try:
-                    start_thread(f"look-up of {host}", self._refresh, host)
+                    start_thread(f"look-up of {host}", self._refresh, host, known.addresses)
                 except RuntimeError as error:
                     return known._replace(error=f"{host} can't be looked up now: {error}")
                 known = self._hosts[host] = known._replace(pending_since=now)
@@ -83,13 +94,33 @@ class Names:
                 return {host: each.addresses for host, each in known.items()}
             sleep(0.005)
 
-    def _refresh(self, host: str) -> None:
+    def _refresh(self, host: str, before: tuple[str, ...]) -> None:
+        before = before or self._load(host)
+        with self._lock:
+            self._hosts[host] = self._hosts[host]._replace(addresses=before)
         try:
             addresses, failure = self._look_up(host), ""
         except Exception as error:
             addresses, failure = (), f"{host} can't be looked up: {getattr(error, 'strerror', None) or error}"
         with self._lock:
-            self._hosts[host] = Resolution(addresses or self._hosts[host].addresses, failure, None, time.monotonic())
+            self._hosts[host] = Resolution(addresses or before, failure, None, time.monotonic())
+        if self._saves and addresses and set(addresses) != set(before):
+            self._save()
+
+    def _load(self, host: str) -> tuple[str, ...]:
+        try:
+            with open(self._shared_path, "rb") as file:
+                return msgspec.json.decode(file.read(), type=dict[str, tuple[str, ...]]).get(host, ())
+        except (OSError, ValueError, msgspec.MsgspecError):
+            return ()
+
+    def _save(self) -> None:
+        with self._saving, contextlib.suppress(OSError):
+            with self._lock:
+                answers = {host: known.addresses for host, known in self._hosts.items()}
+            with open(f"{self._shared_path}.new", "wb") as file:
+                file.write(msgspec.json.encode(answers))
+            os.replace(file.name, self._shared_path)
 
 
 NAMES = Names()

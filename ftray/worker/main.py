@@ -15,6 +15,7 @@ from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
 from ftray.wire.messages import RegisterClient
+from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link
 from ftray.worker import core as core_module
 from ftray.worker import debugging, import_paths, inheritance
@@ -63,6 +64,7 @@ def worker_main(start: WorkerStart) -> None:
     executor = Executor(core, prints)
     executor.interrupts.install()
     core.executor = executor
+    NAMES.share(start.session_dir)
     assemble(core, start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
     core.peers.absent = start.heir

@@ -83,6 +83,14 @@ def test_a_head_restarts_under_the_spelling_in_its_journal(machines: list[Machin
     assert start(head, *own)["address"] == form.format(head.address6)
 
 
+def test_new_programs_run_while_the_name_server_is_down(machines: list[Machine]) -> None:
+    head, node, _ = machines
+    head.names["head"] = node.names["head"] = head.address
+    finish(launch(head, "--head", "--host", "head"), launch(node, "--address", "head:6380"))
+    head.name_server_answers = node.name_server_answers = False
+    assert nodes_used(node, "head:6380") == 2
+
+
 def test_a_head_and_a_node_behind_port_mappings(machines: list[Machine]) -> None:
     head, node, _ = machines
     for machine, role in ((head, HEAD), (node, ("--address", f"{head.address}:9000"))):
