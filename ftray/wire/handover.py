@@ -169,7 +169,7 @@ class Arrivals:
     def _begin(self, link: Link) -> None:
         if not link.closed:
             self._reactor.detach(link)
-            self._reactor.watch(link.fd, partial(self._arrived, link.sock))
+            self._reactor.watch_socket(link.sock, partial(self._arrived, link.sock))
 
     def _arrived(self, sock: socket.socket) -> None:
         try:
@@ -180,7 +180,6 @@ class Arrivals:
             roles, fds = b"", []
         if not roles:
             self._reactor.unwatch(sock.fileno())
-            sock.close()
         for role, fd in zip(roles, fds):
             self._reactor.adopt(socket.socket(fileno=fd), role, self._accept)
         for fd in fds[len(roles) :]:

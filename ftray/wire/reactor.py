@@ -234,6 +234,7 @@ class Reactor:
         self._wants = False
         """What is needed to take a connection has run out; said once."""
         self._callbacks: dict[int, Callable[[], None]] = {}
+        self._owned: dict[int, socket.socket] = {}
         self._timers: list[tuple[float, int, Timer]] = []
         self._timer_count = 0
         self.poll_events = self._epoll.poll
@@ -654,9 +655,16 @@ class Reactor:
         self._callbacks[fd] = callback
         self._epoll.register(fd, EPOLLIN)
 
+    def watch_socket(self, sock: socket.socket, callback: Callable[[], None]) -> None:
+        """As `watch`, and takes the socket over: `unwatch` and `close` close it."""
+        self._owned[sock.fileno()] = sock
+        self.watch(sock.fileno(), callback)
+
     def unwatch(self, fd: int) -> None:
         if self._callbacks.pop(fd, None) is not None:
             self._epoll.unregister(fd)
+        if fd in self._owned:
+            self._owned.pop(fd).close()
 
     def _other_event(self, fd: int) -> None:
         callback = self._callbacks.get(fd)
@@ -726,6 +734,8 @@ class Reactor:
         self.connecting.clear()
         for sock, _ in self._listeners.values():
             sock.close()
+        while self._owned:
+            self._owned.popitem()[1].close()
         self.links.clear()
         self.closed = True
         self._gate.close()
@@ -743,6 +753,8 @@ class Reactor:
             self.drop(link, "shutting down")
         for sock, _ in self._listeners.values():
             sock.close()
+        while self._owned:
+            self._owned.popitem()[1].close()
         self._listeners.clear()
         self._callbacks.clear()
         self._timers.clear()

@@ -104,6 +104,14 @@ def test_messages_and_payloads_arrive_in_order_both_ways(world: World, kind: str
     assert service.links[0].role == ROLE_PEER and service.links[0].incoming
 
 
+def test_closing_a_reactor_closes_the_sockets_that_it_took_over() -> None:
+    reactor = make_reactor()
+    with socket.socket(socket.AF_UNIX) as sock:
+        reactor.watch_socket(sock, lambda: None)
+        reactor.close()
+        assert sock.fileno() == -1
+
+
 def test_on_open_is_called_before_anything_arrives(world: World) -> None:
     seen: list[str] = []
 
