@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from ftray.gcs.compaction import Source, Whole
 from ftray.gcs.journal_format import SNAPSHOT, Record
 from ftray.gcs.state.errors import JournalClosedError, JournalWriteError
+from ftray.gcs.sync_policy import SyncPolicy
 
 CLUSTER = b"C" * 16
 PIECE_BYTES = 150
@@ -41,6 +42,8 @@ class MemoryJournal:
         self.cluster_id = CLUSTER
         self.replica_id = disk.replica_id
         self.syncs = 0
+        self.sync_policy = SyncPolicy()
+        self.busy = False
         self.compaction: MemoryCompaction | None = None
         self.servable = False
         """The snapshot was written in this life."""
@@ -71,6 +74,13 @@ class MemoryJournal:
         self.disk.size += sum(60 + len(record.payload) for record in batch)
         if crash:
             raise CrashError
+
+    def begin_sync(self) -> bool:
+        self.sync()
+        return True
+
+    def poll(self) -> bool:
+        return True
 
     def seal(self) -> None:
         """Nothing: what is on this disk is never damaged."""

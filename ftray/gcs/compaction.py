@@ -14,6 +14,7 @@ How
    got since, in the order in which it was synced there. Read back, the two files say the same.
 4. When only a little is missing, one step copies it, writes the heads (lengths and checksums, which stand in front and
    are known last), syncs that little, renames, syncs the directory. From then on the new file is the journal.
+   On a slow disk these two syncs run in the background, and the next batch waits for them (`Journal.busy`).
 
 What a crash leaves: before the rename the old journal, which is whole, and a file that the next start removes; after it
 the new one, which was durable before it got its name.
@@ -33,6 +34,7 @@ import logging
 import os
 import zlib
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -166,9 +168,15 @@ class Compaction:
         self._sequence = 1
         self._unsynced_bytes = 0
         self._syncing: Syncing | None = None
+        self._last_sync: tuple[Syncing, SnapshotPlace] | None = None
         self._rounds = 0
         self._over = False
         self._fd = self._files.open(journal.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+
+    @property
+    def finishing(self) -> bool:
+        """Whether the new file is complete and in its last sync. A write to the old journal would outdate it."""
+        return self._last_sync is not None
 
     def step(self) -> bool:
         """Goes on by one piece. Returns whether the new file is the journal now.
@@ -202,12 +210,23 @@ class Compaction:
         self._over = True
         self._source = None
         self._keep.clear()
+        if self._last_sync is not None:
+            self._last_sync = None
+            self._journal._record_end()
         if self._journal._compaction is self:
             self._journal._compaction = None
         if fd >= 0:
             self._close(fd)
 
     def _step(self) -> bool:
+        if self._last_sync is not None:
+            syncing, snapshot = self._last_sync
+            if self._carried != self._journal.size_bytes:
+                self._syncing, self._last_sync = syncing, None  # A blocking sync added a frame: copy that too.
+            elif self._journal._has_ended(syncing):
+                self._last_sync = None
+                self._rename(snapshot)
+            return self._over
         budget = SLICE_BYTES
         while budget > 0:
             if self._syncing is not None:
@@ -220,10 +239,12 @@ class Compaction:
                 budget -= max(self._write_snapshot(self._source, budget), SLICE_BYTES // 4)
             elif self._keep:
                 budget -= self._write_keep(budget)
+            elif self._journal.busy:
+                return False  # Its last frame is not durable yet.
             else:
                 copied = self._carry(budget)
                 if copied is None:
-                    return True
+                    return self._over
                 budget -= copied
         return False
 
@@ -325,14 +346,21 @@ class Compaction:
         frame = encode_summed_frame_head(place, 0, len(record) + payload_bytes, crc)
         header = encode_header(journal.cluster_id, journal.replica_id, self._salt, self._size)
         write_all(self._files, self._fd, [header, frame, record, head], 0)
-        self._make_durable()
         snapshot = SnapshotPlace(
             self.index, self._term, self._body_offset - len(head), payload_bytes,
             joined_crc(zlib.crc32(head), self._body_crc, body_bytes),
         )  # fmt: skip
+        if self._wait:
+            self._make_durable()
+        elif (syncing := journal._start(self._make_durable, partial(self._files.begin_sync, self._fd))) is not None:
+            self._last_sync = (syncing, snapshot)
+            return
+        self._rename(snapshot)
+
+    def _rename(self, snapshot: SnapshotPlace) -> None:
         fd, self._fd = self._fd, -1
         try:
-            journal._take_new(fd, self._salt_crc, self._size, self._sequence, snapshot, self._close)
+            self._journal._take_new(fd, self._salt_crc, self._size, self._sequence, snapshot, self._wait)
         except JournalFailedError:
             self._over = True
             raise

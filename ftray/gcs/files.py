@@ -12,6 +12,8 @@ import errno
 import fcntl
 import os
 import threading
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -27,6 +29,10 @@ class Syncing(Protocol):
 
     def done(self) -> bool:
         """Whether what was written before it began is durable. To be asked again until it is. Raises OSError."""
+        ...
+
+    def wait(self, timeout_ms: float | None) -> None:
+        """Blocks until it has ended, or for at most `timeout_ms`. `done` gives the outcome."""
         ...
 
 
@@ -72,6 +78,10 @@ class Files(Protocol):
         """Makes the names in it durable, where a file system leaves that to its users."""
         ...
 
+    def begin_sync_directory(self, path: Path) -> Syncing:
+        """As `sync_directory`, without waiting."""
+        ...
+
     def lock(self, path: Path) -> int:
         """Locks by a file of that name, until the descriptor is closed. Raises JournalLockedError."""
         ...
@@ -80,25 +90,24 @@ class Files(Protocol):
 
 
 class _OsSyncing:
-    """See `Syncing`. It has a descriptor of its own."""
+    """Runs a sync in a thread. Raises OSError if no thread can be started."""
 
-    def __init__(self, fd: int) -> None:
-        self._fd = os.dup(fd)
+    def __init__(self, sync: Callable[[], None]) -> None:
         self._error: OSError | None = None
-        self._thread = threading.Thread(target=self._run, name="ftray-journal", daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(sync,), name="ftray-journal", daemon=True)
         try:
             self._thread.start()
-        except BaseException:
-            os.close(self._fd)
-            raise
+        except RuntimeError as error:
+            raise OSError(errno.EAGAIN, str(error)) from error
 
-    def _run(self) -> None:
+    def _run(self, sync: Callable[[], None]) -> None:
         try:
-            os.fdatasync(self._fd)
+            sync()
         except OSError as error:
             self._error = error
-        finally:
-            os.close(self._fd)
+
+    def wait(self, timeout_ms: float | None) -> None:
+        self._thread.join(None if timeout_ms is None else timeout_ms / 1000.0)
 
     def done(self) -> bool:
         if self._thread.is_alive():
@@ -130,10 +139,22 @@ class OsFiles:
         os.fdatasync(fd)
 
     def begin_sync(self, fd: int) -> Syncing:
+        own = os.dup(fd)
+
+        def sync() -> None:
+            try:
+                self.fdatasync(own)
+            finally:
+                os.close(own)
+
         try:
-            return _OsSyncing(fd)
-        except RuntimeError as error:  # no more threads
-            raise OSError(errno.EAGAIN, str(error)) from error
+            return _OsSyncing(sync)
+        except OSError:
+            os.close(own)
+            raise
+
+    def begin_sync_directory(self, path: Path) -> Syncing:
+        return _OsSyncing(partial(self.sync_directory, path))
 
     def close_later(self, fd: int) -> None:
         try:

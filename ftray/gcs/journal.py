@@ -2,6 +2,7 @@
 
 Role: shell (files only, through `files.py`; their bytes are `journal_format.py`). `append` collects records, `sync`
 writes them as one **frame** and makes it durable; when `sync` has returned, `replay` gives them back after any crash.
+`begin_sync` does the same, but leaves a slow disk to a thread (`sync_policy.py`); `poll` reports the completion.
 
 Rules
 - A frame is written only when all frames before it are durable. So a bad frame with a good one after it was
@@ -27,11 +28,12 @@ import errno
 import os
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from ftray.gcs.compaction import Compaction, SnapshotFile, SnapshotPlace, Source, Whole, write_all
-from ftray.gcs.files import OS_FILES, Files
+from ftray.gcs.files import OS_FILES, Files, Syncing
 from ftray.gcs.journal_format import (
     CLUSTER_ID_BYTES,
     FRAME_HEAD_BYTES,
@@ -60,6 +62,7 @@ from ftray.gcs.state.errors import (
     JournalVersionError,
     JournalWriteError,
 )
+from ftray.gcs.sync_policy import SyncPolicy
 
 _CHUNK_BYTES = 1 << 20
 
@@ -103,7 +106,7 @@ class Journal:
 
     __slots__ = (
         "cluster_id", "replica_id", "note", "path", "_buffer", "_buffer_bytes", "_compaction", "_file", "_files",
-        "_fsync", "_lock_fd", "_snapshot",
+        "_fsync", "_lock_fd", "_now_ms", "_replaced_fd", "_snapshot", "_syncing", "sync_policy",
     )  # fmt: skip
 
     def __init__(
@@ -124,6 +127,12 @@ class Journal:
         """The one under way."""
         self._snapshot: SnapshotPlace | None = None
         """The snapshot in the file, if this process has written it."""
+        self.sync_policy = SyncPolicy()
+        self._now_ms: Callable[[], float] | None = None
+        self._syncing: Syncing | None = None
+        """The background sync of the last frame, or of the journal's name. Nothing is written until it ends."""
+        self._replaced_fd = -1
+        """The file that a compaction replaced, until the new name is durable."""
 
     @classmethod
     def open(
@@ -134,11 +143,13 @@ class Journal:
         *,
         fsync: bool = True,
         files: Files = OS_FILES,
+        now_ms: Callable[[], float] | None = None,
     ) -> Journal:
         """Opens the journal at `path`, or makes it, with the directory.
 
         `replica_id` (16 bytes): the identity that the journal must have; with None any is accepted, and a new journal
-        draws one. `fsync=False` is for sessions whose state need not outlive the machine.
+        draws one. `fsync=False` is for sessions whose state need not outlive the machine. `now_ms` is the clock that
+        measures syncs; without one, every sync blocks.
 
         Raises JournalLockedError, JournalCorruptError (the header), JournalVersionError, JournalClusterError,
         JournalIdentityError, JournalOpenError if the file can't be opened or made, ValueError for an id of the wrong
@@ -148,13 +159,15 @@ class Journal:
             raise ValueError(f"a cluster id has {CLUSTER_ID_BYTES} bytes and a replica id {REPLICA_ID_BYTES}")
         target = Path(path)
         try:
-            return cls._open(target, cluster_id, replica_id, fsync, files)
+            journal = cls._open(target, cluster_id, replica_id, fsync, files)
         except OSError as error:
             raise JournalOpenError(
                 f"the journal {target} can't be opened or made: {error.strerror or error}"
                 f"{f' ({error.filename})' if error.filename not in (None, str(target)) else ''}; "
                 f"{_OPEN_REMEDIES.get(error.errno or 0, 'check the directory and its disk')}"
             ) from error
+        journal._now_ms = now_ms if fsync else None
+        return journal
 
     @classmethod
     def _open(
@@ -316,9 +329,15 @@ class Journal:
         Raises JournalWriteError if they could not be written: they are dropped, and the journal is as it was.
         Raises JournalFailedError if the disk failed: the journal is closed, and what is on the disk is not known.
         """
+        self.begin_sync()
+        self._wait()
+
+    def begin_sync(self) -> bool:
+        """As `sync`, but returns False if the fsync continues in the background. Blocks unless `poll` was true."""
+        self._wait()
         file = self._writable()
         if not self._buffer:
-            return
+            return True
         parts, self._buffer = self._buffer, []
         length, self._buffer_bytes = self._buffer_bytes, 0
         try:
@@ -326,17 +345,70 @@ class Journal:
         except OSError as error:
             self._take_back(file, error)
         try:
-            self._make_durable(file.fd)
+            self._syncing = self._start(partial(self._make_durable, file.fd), partial(self._files.begin_sync, file.fd))
         except OSError as error:
             self._fail(f"made durable ({error})", error)
         end = file.size_bytes + FRAME_HEAD_BYTES + length
         self._file = file._replace(size_bytes=end, sequence=file.sequence + 1, sealed=False)
+        return self._syncing is None
+
+    @property
+    def busy(self) -> bool:
+        """Whether the next batch has to wait for a background sync, as of the last `poll`."""
+        return self._syncing is not None or (self._compaction is not None and self._compaction.finishing)
+
+    def poll(self) -> bool:
+        """Whether everything written is durable. Raises JournalFailedError."""
+        if self._syncing is not None:
+            try:
+                if not self._has_ended(self._syncing):
+                    return False
+            except OSError as error:
+                self._fail(f"made durable ({error})", error)
+            self._syncing = None
+            self._close_replaced(self._files.close_later)
+        return True
+
+    def _wait(self) -> None:
+        if self._syncing is not None:
+            self._syncing.wait(None)
+            self.poll()
+
+    def _start(self, blocking: Callable[[], None], background: Callable[[], Syncing]) -> Syncing | None:
+        """Syncs in one of two ways. Returns None if the sync has completed. Raises OSError."""
+        wait_ms = None if self._now_ms is None else self.sync_policy.start(self._now_ms())
+        if wait_ms is not None:
+            try:
+                syncing = background()
+            except OSError:
+                pass  # Without a free thread or descriptor, the loop has to wait.
+            else:
+                syncing.wait(wait_ms)
+                return None if self._has_ended(syncing) else syncing
+        blocking()
+        self._record_end()
+        return None
+
+    def _has_ended(self, syncing: Syncing) -> bool:
+        done = syncing.done()
+        if done:
+            self._record_end()
+        return done
+
+    def _record_end(self) -> None:
+        if self._now_ms is not None:
+            self.sync_policy.end(self._now_ms())
+
+    def _close_replaced(self, close: Callable[[int], object]) -> None:
+        fd, self._replaced_fd = self._replaced_fd, -1
+        if fd >= 0:
+            close(fd)
 
     def seal(self) -> None:
         """Says that the last frame was complete, if nothing says so yet. Costs a small write, no sync; a disk that does
         not take it is no error. The next frame takes the seal's place."""
         file = self._file
-        if file is None or file.sealed or self._buffer or file.size_bytes <= file.born_bytes:
+        if file is None or file.sealed or self._buffer or self._syncing or file.size_bytes <= file.born_bytes:
             return
         try:
             self._write_frame(file, [], 0)
@@ -355,6 +427,8 @@ class Journal:
         Raises JournalWriteError (the file can't be made), JournalFailedError, JournalClosedError, and RuntimeError with
         a batch that is not synced.
         """
+        if wait or self._replaced_fd >= 0:
+            self._wait()
         self._writable()
         if self._buffer:
             raise RuntimeError("sync the batch before compacting")
@@ -415,7 +489,7 @@ class Journal:
         except BaseException:
             self._files.close(fd)
             raise
-        self._take_new(fd, zlib.crc32(salt), HEADER_BYTES, 0, None, self._files.close)
+        self._take_new(fd, zlib.crc32(salt), HEADER_BYTES, 0, None, wait=True)
 
     def _take_new(
         self,
@@ -424,9 +498,10 @@ class Journal:
         size_bytes: int,
         sequence: int,
         snapshot: SnapshotPlace | None,
-        close: Callable[[int], object],
+        wait: bool,
     ) -> None:
-        """Gives a new file that is durable the journal's name, and goes on with it; `close` closes the old one.
+        """Gives a new file that is durable the journal's name, and goes on with it. Without `wait`, the name may
+        become durable in the background.
 
         Raises OSError, and goes on as before. Raises JournalFailedError.
         """
@@ -437,14 +512,19 @@ class Journal:
             raise
         old, self._file = self._file, _File(fd, salt_crc, size_bytes, size_bytes, sequence)
         self._compaction, self._snapshot = None, snapshot
+        self._replaced_fd = -1 if old is None else old.fd
+        files, directory = self._files, self.path.parent
         try:
-            if self._fsync:
-                self._files.sync_directory(self.path.parent)
+            if self._fsync and wait:
+                files.sync_directory(directory)
+            elif self._fsync:
+                self._syncing = self._start(
+                    partial(files.sync_directory, directory), partial(files.begin_sync_directory, directory)
+                )
         except OSError as error:
             self._fail(f"given its name ({error})", error)
-        finally:
-            if old is not None:
-                close(old.fd)
+        if self._syncing is None:
+            self._close_replaced(files.close if wait else files.close_later)
 
     def _take_back(self, file: _File, error: OSError) -> NoReturn:
         """After a failed write: the file as it was."""
@@ -475,7 +555,8 @@ class Journal:
     def _release(self) -> None:
         if self._compaction is not None:
             self._compaction.abandon()
-        self._snapshot = None
+        self._snapshot = self._syncing = None
+        self._close_replaced(self._files.close)
         file, self._file = self._file, None
         if file is not None:
             self._files.close(file.fd)

@@ -38,7 +38,7 @@ log = logging.getLogger("ftray.gcs")
 
 HEADS_JOURNAL_NAME = "heads.journal"
 DIAL_FIRST_MS = 10.0
-DIAL_MAX_MS = 500.0
+DIAL_MAX_MS = 250.0
 NOTES_MAX = 100
 """When more endpoints than this are remembered, those of heads that were replaced are forgotten."""
 LOOK_MS = 100.0
@@ -103,7 +103,7 @@ class RaftHost:
             raise MembershipMismatchError(f"the directory {path} knows no heads: say which there are (--heads)")
         journal = Journal.open(
             path / HEADS_JOURNAL_NAME, reactor.cluster_id if cluster_id is None else cluster_id, replica_id,
-            fsync=fsync, files=files,
+            fsync=fsync, files=files, now_ms=reactor.now_ms,
         )  # fmt: skip
         try:
             self.replica = replica_kind(

@@ -8,10 +8,10 @@ What the interface promises
   command is durable (on a majority of the replicas, if there are several), and survives any crash from then on.
 - Results and changes come in the order in which commands were applied. Changes are published before the results of the
   batch are given, so whoever has a result finds its effect in every watch fed from here.
-- With one replica `flush` gives all results before it returns. With several, results come in a later `flush`, or, after
-  a change of leader, not at all: then `reply` is called with the code `not_leader`, which says that the outcome is not
-  known. The client repeats the command with the same sequence number at the leader, and it takes effect once.
-- `confirm` is for reads that must be fresh: it calls back from a `flush`, after the results of what came before.
+- With one replica and a fast disk, `flush` gives all results before it returns. Otherwise they come in a later `flush`.
+  After a change of leader `reply` is called with the code `not_leader`, which says that the outcome is not known. The
+  client repeats the command with the same sequence number at the leader, and it takes effect once.
+- `confirm` is for reads that must be fresh: it calls back from a `flush`, when `state` has every acknowledged write.
 - Callbacks may propose, and must not flush. An exception in one is logged and hurts no other.
 - `state` is for reading. At the leader it has every command that has been answered.
 
@@ -30,6 +30,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from ftray.gcs.compaction import Compaction, Compactor
+from ftray.gcs.files import OS_FILES, Files
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, SNAPSHOT, Record
 from ftray.gcs.state.commands import AnyCommand, decode_command
@@ -135,10 +136,14 @@ _encode_entry = msgspec.msgpack.Encoder().encode
 _decode_entry = msgspec.msgpack.Decoder(_Entry).decode
 
 
+_Checked = list[tuple[Request, AnyCommand | Result]]
+"""Requests, each with its decoded command or with the answer that makes writing it unnecessary."""
+
+
 class SingleReplica:
     """The only replica of its cluster: its own leader, durable on one disk.
 
-    Not thread-safe: one thread, which the disk may block for as long as an fsync takes.
+    Not thread-safe.
     """
 
     __slots__ = (
@@ -151,8 +156,11 @@ class SingleReplica:
         "_compactor",
         "_index",
         "_journal",
+        "_now_ms",
         "_queue",
         "_reads",
+        "_replies",
+        "_written",
     )
 
     def __init__(
@@ -164,10 +172,13 @@ class SingleReplica:
         endpoint: str = "",
         value_bytes_max: int = VALUE_BYTES_MAX,
         compact_bytes: int = COMPACT_BYTES,
+        now_ms: Callable[[], float] | None = None,
+        files: Files = OS_FILES,
     ) -> None:
         """Opens the replica in `directory`, with every write that was acknowledged there.
 
         `fsync=False` is for sessions whose state need not outlive the machine. `endpoint` is what `leader_hint` says.
+        With the clock `now_ms`, slow syncs run in the background; without it, `flush` waits for them.
 
         Raises the errors of `Journal.open` and `Journal.replay`: another cluster's directory, one that is in use, one
         of a newer version, or a damaged one.
@@ -177,10 +188,16 @@ class SingleReplica:
         self._queue: list[tuple[Request, ReplyCallback]] = []
         self._callbacks: list[ChangeCallback] = []
         self._reads: list[Confirmed] = []
+        self._now_ms = now_ms
+        self._written: _Checked = []
+        """The batch that is being synced. `_replies` has its callbacks."""
+        self._replies: list[ReplyCallback] = []
         self._busy = False
         self._index = 0
         self.state = GcsState(cluster_id)
-        self._journal: Journal | None = Journal.open(Path(directory) / JOURNAL_NAME, cluster_id, fsync=fsync)
+        self._journal: Journal | None = Journal.open(
+            Path(directory) / JOURNAL_NAME, cluster_id, fsync=fsync, files=files, now_ms=now_ms
+        )
         try:
             snapshot_bytes = self._replay(self._journal)
         except BaseException:
@@ -219,30 +236,47 @@ class SingleReplica:
         """
         if self._busy:
             raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
-        if not self._queue and self._journal is not None:
-            self._journal.seal()
-        if not self._queue and self._compactor.running:
-            self._compact_on()
-        while self._queue:
+        try:
+            if self._journal is not None:
+                self._advance(self._journal)
+        except BaseException as error:
+            self._end(f"this head has stopped: {error}")  # The journal and the state in memory may differ now.
+            raise
+
+    def _advance(self, journal: Journal) -> None:
+        if journal.poll() and self._written:
+            self._finish_batch()
+        elif not self._queue or journal.busy:
+            journal.seal()
+            if self._compactor.running:
+                self._compactor.turn()
+        while self._queue and not journal.busy:
             batch, self._queue = self._queue, []
+            self._replies = [reply for _, reply in batch]
             try:
-                results = self.submit_many([request for request, _ in batch])
+                self._written = self._write(journal, [request for request, _ in batch])
             except JournalWriteError as error:
                 log.error("%s", error)
-                self._answer_all(batch, Code.UNAVAILABLE, f"the command was not carried out: {error}")
+                self._fail_batch(Code.UNAVAILABLE, f"the command was not carried out: {error}")
                 continue
-            except BaseException as error:
-                self._answer_all(batch, Code.NOT_LEADER, f"this head has stopped: {error}")
-                raise
-            for (_, reply), result in zip(batch, results):
-                self._call(reply, result)
+            if not journal.busy:
+                self._finish_batch()
         if self._reads:
             self._end_reads(True)
 
+    def _finish_batch(self) -> None:
+        results = self._apply(self._written)
+        replies, self._replies, self._written = self._replies, [], []
+        for reply, result in zip(replies, results):
+            self._call(reply, result)
+
     def next_wake_ms(self) -> float:
-        """At once while the journal is being compacted; otherwise never: all is done in the `flush` after it was asked
-        for."""
-        return 0.0 if self._compactor.running else NEVER_MS
+        """At once during a compaction, soon during a background sync, otherwise never."""
+        if self._compactor.running:
+            return 0.0
+        if self._journal is not None and self._now_ms is not None and (self._journal.busy or self._written):
+            return self._journal.sync_policy.next_poll_ms(self._now_ms())
+        return NEVER_MS
 
     def confirm(self, confirmed: Confirmed) -> None:
         """Calls back with True from the next `flush`, or with False from `close`. Raises ReplicaClosedError."""
@@ -254,8 +288,9 @@ class SingleReplica:
         for confirmed in reads:
             self._call(confirmed, fresh)
 
-    def _answer_all(self, batch: Sequence[tuple[Request, ReplyCallback]], code: Code, message: str) -> None:
-        for _, reply in batch:
+    def _fail_batch(self, code: Code, message: str) -> None:
+        replies, self._replies, self._written = self._replies, [], []
+        for reply in replies:
             self._call(reply, Result(code, message, self.state.revision))
 
     def submit(self, client_id: bytes, sequence: int, command: bytes) -> Result:
@@ -272,35 +307,46 @@ class SingleReplica:
         journal = self._open_journal()
         if self._busy:
             raise RuntimeError("submit inside a callback of the replica: use propose")
-        results: list[Result | None] = [None] * len(requests)
-        commands: list[tuple[int, AnyCommand]] = []
-        records: list[Record] = []
-        for position, request in enumerate(requests):
-            checked = self._check(request)
-            if isinstance(checked, Result):
-                results[position] = checked
-                continue
-            commands.append((position, checked))
-            payload = _encode_entry(_Entry(request.client_id, request.sequence, request.command))
-            records.append(Record(ENTRY, 0, self._index + len(records) + 1, payload))
-        if records:
-            try:
-                journal.append(records)
-                journal.sync()
-                self._index += len(records)
-                for position, command in commands:
-                    request = requests[position]
-                    checksum = checksum_of(request.command)
-                    results[position] = self.state.apply(request.client_id, request.sequence, command, checksum)
-            except JournalWriteError:
-                self._compactor.put_off()  # the room that it takes is what is missing, perhaps
-                raise
-            except BaseException:
-                self.close()  # What is in the journal and what is in memory may differ now.
-                raise
-            self._publish()
-            self._compact_on()
-        return [result for result in results if result is not None]
+        try:
+            self._wait_for_batch(journal)
+            checked = self._write(journal, requests)
+            journal.sync()
+            return self._apply(checked)
+        except JournalWriteError:
+            raise
+        except BaseException:
+            self.close()  # The journal and the state in memory may differ now.
+            raise
+
+    def _wait_for_batch(self, journal: Journal) -> None:
+        if self._written:
+            journal.sync()
+            self._finish_batch()
+
+    def _write(self, journal: Journal, requests: Sequence[Request]) -> _Checked:
+        """Writes the valid commands and starts their sync."""
+        checked = [(request, self._check(request)) for request in requests]
+        payloads = [_encode_entry(_Entry(*request)) for request, command in checked if not isinstance(command, Result)]
+        try:
+            journal.append(Record(ENTRY, 0, index, payload) for index, payload in enumerate(payloads, self._index + 1))
+            journal.begin_sync()
+        except JournalWriteError:
+            self._compactor.put_off()  # the room that it takes is what is missing, perhaps
+            raise
+        self._index += len(payloads)
+        return checked
+
+    def _apply(self, checked: _Checked) -> list[Result]:
+        """Applies a batch that is durable, and publishes its changes."""
+        results = [
+            command
+            if isinstance(command, Result)
+            else self.state.apply(request.client_id, request.sequence, command, checksum_of(request.command))
+            for request, command in checked
+        ]
+        self._publish()
+        self._compactor.turn()
+        return results
 
     def _check(self, request: Request) -> AnyCommand | Result:
         """The command, or the answer to one that is not to be written."""
@@ -351,19 +397,12 @@ class SingleReplica:
     def compact(self) -> None:
         """Replaces the journal by a snapshot of the state, before it returns: for tools, since nothing else is done
         meanwhile. Raises JournalWriteError (the old one goes on), JournalFailedError, ReplicaClosedError."""
-        self._open_journal()
+        journal = self._open_journal()
         try:
+            self._wait_for_batch(journal)
             self._compactor.at_once()
         except JournalWriteError:
             raise
-        except BaseException:
-            self.close()
-            raise
-
-    def _compact_on(self) -> None:
-        """Begins to compact the journal if it is long, or goes on with that by one step."""
-        try:
-            self._compactor.turn()
         except BaseException:
             self.close()
             raise
@@ -373,12 +412,16 @@ class SingleReplica:
 
     def close(self) -> None:
         """Closes the journal. What has been proposed and not flushed is answered `not_leader`. May be repeated."""
+        self._end("this head is stopping")
+
+    def _end(self, message: str) -> None:
         journal, self._journal = self._journal, None
         if journal is not None:
             self._compactor.abort()
             journal.close()
         batch, self._queue = self._queue, []
-        self._answer_all(batch, Code.NOT_LEADER, "this head is stopping")
+        self._replies += [reply for _, reply in batch]
+        self._fail_batch(Code.NOT_LEADER, message)
         self._end_reads(False)
 
     def _open_journal(self) -> Journal:

@@ -9,7 +9,7 @@ What may go wrong
 - A full disk takes a part of a write and refuses the rest. A sync can be slow, can fail (nobody knows then what is
   on the disk: what was written is shown until the cache is dropped, and later syncs succeed). The machine can die in
   one, before or after the data was durable.
-- A sync in the background ends when it has been asked for often enough, and may end in the same ways. What was written
+- A sync in the background takes as long as any other, and may end in the same ways. What was written
   after it began is not made durable by it.
 - A bit of what was written long ago can flip.
 """
@@ -25,7 +25,7 @@ from pathlib import Path
 SECTOR_BYTES = 512
 FSYNC_MS = (0.1, 0.4)
 POLL_MS = 2.0
-"""How often a process asks whether a sync in the background is done, about."""
+"""How often a process asks whether a sync in the background is done, about: the time base where there is no clock."""
 
 
 class CrashError(BaseException):
@@ -111,6 +111,8 @@ class Disk:
     def __init__(self, rng: random.Random, fsync_ms: tuple[float, float] = FSYNC_MS) -> None:
         self.rng = rng
         self.fsync_ms = fsync_ms
+        self.throttles_ms: list[float] = []
+        """Lasting delays; the longest is added to each sync."""
         self.names: dict[str, _File] = {}
         self.durable_names: dict[str, _File] = {}
         self.full = False
@@ -121,6 +123,9 @@ class Disk:
         self.kill_in_sync = False
         """Then only the process dies, and what it wrote may be shown to the next one without being durable."""
         self.syncs = 0
+
+    def draw_sync_ms(self) -> float:
+        return self.rng.uniform(*self.fsync_ms) + max(self.throttles_ms, default=0.0)
 
     def lose_power(self) -> None:
         """The machine has died."""
@@ -147,27 +152,38 @@ class Disk:
 class SimSyncing:
     """See `ftray.gcs.files.Syncing`."""
 
-    def __init__(self, files: SimFiles, file: _File) -> None:
-        disk = files.disk
+    def __init__(self, files: SimFiles, complete: Callable[[], None]) -> None:
         self._files = files
-        self._file = file
-        self._writes = file.written
-        self._polls = 1 + int(disk.rng.uniform(*disk.fsync_ms) / POLL_MS)
+        self._complete: Callable[[], None] | None = complete
+        self._polled_ms = 0.0
+        self._end_ms = self._now_ms() + files.disk.draw_sync_ms()
+
+    def _now_ms(self) -> float:
+        return self._polled_ms if self._files.now_ms is None else self._files.now_ms()
+
+    def wait(self, timeout_ms: float | None) -> None:
+        left_ms = max(0.0, self._end_ms - self._now_ms())
+        if timeout_ms is None or left_ms <= timeout_ms:
+            self._end_ms, timeout_ms = 0.0, left_ms
+        self._files._spend_ms(timeout_ms)
 
     def done(self) -> bool:
-        self._polls -= 1
-        if self._polls > 0:
+        self._polled_ms += POLL_MS
+        if self._now_ms() < self._end_ms:
             return False
-        if not self._polls:
-            file = self._file
-            self._files._synced(file, max(0, len(file.undo) - (file.written - self._writes)))
+        complete, self._complete = self._complete, None
+        if complete is not None:
+            complete()
         return True
 
 
 class SimFiles:
     """One process's view of a disk; see `ftray.gcs.files.Files`. `spend_ms` is told how long things take."""
 
-    def __init__(self, disk: Disk, spend_ms: Callable[[float], object]) -> None:
+    def __init__(
+        self, disk: Disk, spend_ms: Callable[[float], object], now_ms: Callable[[], float] | None = None
+    ) -> None:
+        self.now_ms = now_ms
         self.disk = disk
         self.dead = False
         self._spend_ms = spend_ms
@@ -218,13 +234,15 @@ class SimFiles:
 
     def fdatasync(self, fd: int) -> None:
         self._alive()
-        self._spend_ms(self.disk.rng.uniform(*self.disk.fsync_ms))
+        self._spend_ms(self.disk.draw_sync_ms())
         file = self._open[fd]
         self._synced(file, len(file.undo))
 
     def begin_sync(self, fd: int) -> SimSyncing:
         self._alive()
-        return SimSyncing(self, self._open[fd])
+        file = self._open[fd]
+        written = file.written
+        return SimSyncing(self, lambda: self._synced(file, max(0, len(file.undo) - (file.written - written))))
 
     def close_later(self, fd: int) -> None:
         self.close(fd)
@@ -268,7 +286,14 @@ class SimFiles:
 
     def sync_directory(self, path: Path) -> None:
         self._alive()
-        self._spend_ms(self.disk.rng.uniform(*self.disk.fsync_ms))
+        self._spend_ms(self.disk.draw_sync_ms())
+        self._directory_synced()
+
+    def begin_sync_directory(self, path: Path) -> SimSyncing:
+        self._alive()
+        return SimSyncing(self, self._directory_synced)
+
+    def _directory_synced(self) -> None:
         if self.disk.fail_sync:
             self.disk.fail_sync = False
             raise OSError(errno.EIO, "the simulated disk has failed")

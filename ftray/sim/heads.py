@@ -131,7 +131,7 @@ class Head(Process):
         self.start(self.config)
 
     def boot(self, reactor: SimReactor) -> None:
-        self.files = SimFiles(self.disk, self.spend)
+        self.files = SimFiles(self.disk, self.spend, lambda: self.sim.now_ms + self.spent_ms)
         self.resigning = False
         self.host = host = SimHost(self, reactor)
         self.hooks.checks.restarted(self)

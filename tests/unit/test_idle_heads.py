@@ -159,9 +159,9 @@ def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluste
     assert not takes_a_turn()
     follows._inbound.append((link, m.Ping(engine.term, 0)))
     assert takes_a_turn()
-    follows._outbox.append((link, same, ""))
+    follows._outbox.add(link, m.Ping(1, 0))
     assert takes_a_turn()
-    follows._outbox.clear()
+    follows._outbox.take_all()
     follows._stalled_ms = 0.0
     assert takes_a_turn()
     follows._stalled_ms = None

@@ -9,6 +9,9 @@ Rules
 - A promise is given to whoever has all that this replica has, unless this replica hears a leader itself.
 - A link to the leader that closes most likely means that its process died. All followers see that at about the same
   time; each waits a small random delay, and asks again a few times, in case others have not seen it yet.
+- Of two replicas that ask at the same time, the one with the shorter log or the smaller id withdraws: on a slow network
+  they would split the vote. It does so once, because the other may be unable to receive answers.
+- Timeouts do not run while this replica's own vote is being synced. Their lengths come from `timeouts.py`.
 - An election that the leader asked for (it is stopping) needs no question.
 
 Rejected: the library's `timeout_now`, injected when a link closes (a follower whose own link broke would unseat a good
@@ -21,6 +24,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from ftray.gcs.raft.messages import PreVote, PreVoteRequest
+from ftray.gcs.raft.timeouts import Timeouts
 
 if TYPE_CHECKING:
     import random
@@ -33,6 +37,8 @@ LOSS_RETRIES = 8
 LOSS_RETRY_MS = (4.0, 20.0)
 ELECTION_MS = (8.0, 25.0)
 """How long an election after such a loss may take before the next attempt; also how long one who has promised waits."""
+ATTEMPTS_TIMED = 16
+"""Answers to so many earlier attempts still measure the round trip."""
 NEVER_MS = float("inf")
 
 
@@ -43,12 +49,18 @@ class Elections:
         self,
         engine: Engine,
         rng: random.Random,
-        election_min_ms: float,
+        timeouts: Timeouts,
         send: Callable[[bytes, PreVoteRequest | PreVote], object],
     ) -> None:
         self._engine = engine
         self._rng = rng
-        self._election_min_ms = election_min_ms
+        self._timeouts = timeouts
+        self._asked_ms: dict[int, float] = {}
+        """When each recent unanswered attempt began."""
+        self._withdrew_for: set[bytes] = set()
+        self._term = engine.term
+        """The last term in which a leader or a campaign was noticed."""
+        self._syncing_vote = False
         self._send = send
         self._heard_ms = -NEVER_MS
         self._attempt = 0
@@ -81,9 +93,14 @@ class Elections:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def heard_leader(self, now_ms: float) -> None:
-        """The leader of this term has said something."""
-        self._heard_ms = now_ms
+    def heard_leader(self, now_ms: float, term: int) -> None:
+        """The leader of `term`, which is this one or a later one, has sent a message."""
+        if term == self._term and self._heard_ms > -NEVER_MS:
+            self._timeouts.leader_gaps.add(now_ms - self._heard_ms, now_ms)
+        self._timeouts.on_leader_works()
+        self._asked_ms.clear()
+        self._withdrew_for.clear()
+        self._heard_ms, self._term = now_ms, term
         self._promises = None
         self._granted = False
         self._lost_at_ms = NEVER_MS
@@ -97,7 +114,7 @@ class Elections:
 
     def hears_leader(self, now_ms: float) -> bool:
         """Something was heard of a leader not so long ago that there is none, or none that reaches this replica."""
-        return now_ms - self._heard_ms < 2 * self._election_min_ms
+        return now_ms - self._heard_ms < 2 * self._timeouts.silence_ms(now_ms)
 
     def first_vote(self, peer: bytes) -> bool:
         """Whether this is the first vote of a voter in this term. The library counts votes, not voters."""
@@ -112,7 +129,13 @@ class Elections:
     def plan(self, now_ms: float) -> None:
         """Before each tick: keeps the library from campaigning on its own, and asks if it is time."""
         engine = self._engine
+        if engine.term != self._term:
+            self._term, self._heard_ms = engine.term, -NEVER_MS
+            self._withdrew_for.clear()
+            self._timeouts.on_campaign()
+            self._restart_timers(now_ms)
         if engine.leads:
+            self._asked_ms.clear()
             self._promises, self._lost_at_ms, self._granted = None, NEVER_MS, False
             return
         if not self._votes:
@@ -124,11 +147,16 @@ class Elections:
             self._granted = False
             self._again(now_ms, ELECTION_MS)
             return
+        if self._syncing_vote or not engine.term_durable:
+            self._syncing_vote = not engine.term_durable
+            self._restart_timers(now_ms)
         if engine.handing_over or not (engine.election_due() or now_ms >= self._lost_at_ms):
             return
         self._lost_at_ms = NEVER_MS
         engine.postpone()
         self._attempt += 1
+        self._asked_ms[self._attempt] = now_ms
+        self._asked_ms.pop(self._attempt - ATTEMPTS_TIMED, None)
         self._asked_term = engine.term
         self._promises = set()
         request = PreVoteRequest(engine.term, engine.last_index, engine.last_term, self._attempt)
@@ -136,23 +164,44 @@ class Elections:
             self._send(peer, request)
         self._count()
 
+    def _restart_timers(self, now_ms: float) -> None:
+        """Gives a campaign in progress the time to finish."""
+        if not (self._engine.handing_over or self._granted):
+            self._engine.postpone()
+        self._delay_retry(now_ms)
+
+    def _delay_retry(self, now_ms: float) -> None:
+        if self._lost_at_ms < NEVER_MS:
+            self._lost_at_ms = now_ms + self._draw(ELECTION_MS)
+
+    def _draw(self, delay_ms: tuple[float, float]) -> float:
+        least_ms, most_ms = self._timeouts.campaign_ms()
+        return self._rng.uniform(delay_ms[0] + least_ms, delay_ms[1] + most_ms)
+
     def on_request(self, peer: bytes, request: PreVoteRequest, now_ms: float) -> None:
         engine = self._engine
         hears_leader = engine.leads or (
-            engine.leader is not None and now_ms - self._heard_ms < self._election_min_ms
+            engine.leader is not None and now_ms - self._heard_ms < self._timeouts.silence_ms(now_ms)
         )
-        complete = (request.last_term, request.last_index) >= (engine.last_term, engine.last_index)
-        granted = request.term >= engine.term and complete and not hears_leader
-        if granted and self._lost_at_ms < NEVER_MS:
-            # Two who campaign at once may both fail.
-            self._lost_at_ms = max(self._lost_at_ms, now_ms + self._rng.uniform(*ELECTION_MS))
+        theirs, ours = (request.last_term, request.last_index), (engine.last_term, engine.last_index)
+        granted = request.term >= engine.term and theirs >= ours and not hears_leader and not self._granted
+        if granted:
+            self._delay_retry(now_ms)  # Two who campaign at once may both fail.
+            outranked = (theirs, peer) > (ours, engine.me.replica_id)
+            if self._promises is not None and outranked and peer not in self._withdrew_for:
+                self._withdrew_for.add(peer)
+                self._promises = None
+                self._again(now_ms, ELECTION_MS)
         self._send(peer, PreVote(engine.term, request.attempt, granted))
 
     def on_answer(self, peer: bytes, answer: PreVote, now_ms: float) -> None:
         engine = self._engine
+        asked_ms = self._asked_ms.pop(answer.attempt, None)
+        if asked_ms is not None:
+            self._timeouts.on_round_trip(now_ms - asked_ms)
         if answer.term > engine.term:
             # Without a leader this replica would never learn of that term, and never be promised anything.
-            if not engine.leads and now_ms - self._heard_ms >= self._election_min_ms:
+            if not engine.leads and now_ms - self._heard_ms >= self._timeouts.silence_ms(now_ms):
                 engine.observe(answer.term)
                 self._promises = None
             return
@@ -169,7 +218,7 @@ class Elections:
         """After the loss of a leader: asks again before the election timeout, a few times."""
         if self._retries > 0 and self._lost_at_ms == NEVER_MS:
             self._retries -= 1
-            self._lost_at_ms = now_ms + self._rng.uniform(*delay_ms)
+            self._lost_at_ms = now_ms + self._draw(delay_ms)
 
     def _count(self) -> None:
         if self._promises is not None and len(self._promises) + 1 > (len(self._voters) + 1) / 2:

@@ -7,6 +7,7 @@ Rules
   election: the library's `timeout_now`, which it answers by campaigning.
 - Nobody is waited for for ever. When no head was named, another one is asked after a while. After GIVE_UP_MS this head
   takes commands again, unless it is about to stop: a follower that is frozen would stop the cluster otherwise.
+- The limits below hold on a fast network and disk. Each grows with the measured time to replicate an entry.
 - Who asked is answered when another head leads.
 """
 
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING
 from ftray.gcs.raft.desk import Desk
 from ftray.gcs.raft.elections import NEVER_MS
 from ftray.gcs.raft.membership import find, show
+from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.state.tables import Code
 
 if TYPE_CHECKING:
@@ -37,7 +39,7 @@ BEHIND_MAX = 1_000
 class HandOver:
     """See the module."""
 
-    def __init__(self, engine: Engine, raft_log: RaftLog, me: bytes, desk: Desk) -> None:
+    def __init__(self, engine: Engine, raft_log: RaftLog, me: bytes, desk: Desk, timeouts: Timeouts) -> None:
         self.on = False
         """Another head is to lead."""
         self._engine = engine
@@ -46,7 +48,8 @@ class HandOver:
         self._desk = desk
         self._to = b""
         """Who is to lead; empty: any."""
-        self._until_ms = NEVER_MS
+        self._timeouts = timeouts
+        self._began_ms = NEVER_MS
         self._asked = b""
         self._next_ms = -NEVER_MS
         """When another one is to be asked."""
@@ -71,7 +74,7 @@ class HandOver:
         if not engine.is_linked(to):
             return f"{member.endpoint} is not connected to the leader: start it first"
         silent_ms = now_ms - engine.heard_ms(to)
-        if silent_ms > SILENT_MS:
+        if silent_ms > max(SILENT_MS, 2 * self._timeouts.ack_gaps.value_ms(now_ms)):
             return f"{member.endpoint} has not answered for {silent_ms:.0f} ms, so it can't lead"
         behind = engine.last_index - engine.match_index(to)
         if behind > BEHIND_MAX:
@@ -82,20 +85,25 @@ class HandOver:
         """At the leader: lets that head lead, or any; `reply` gets the result when another one does."""
         if not self.on:
             self.on, self._to = True, to
-            self._until_ms = now_ms + GIVE_UP_MS
+            self._began_ms = now_ms
             if reply is not None:
                 self._desk.wait_for_leader(reply)
 
-    def next_wake_ms(self) -> float:
-        return self._until_ms if self._desk.handing_over else NEVER_MS
+    def next_wake_ms(self, now_ms: float) -> float:
+        return self._until_ms(now_ms) if self._desk.handing_over else NEVER_MS
+
+    def _until_ms(self, now_ms: float) -> float:
+        """The successor has to catch up, win an election and announce itself."""
+        return self._began_ms + GIVE_UP_MS + 3 * self._timeouts.replication_ms(now_ms)
 
     def go_on(self, now_ms: float, stopping: bool) -> None:
         """At the leader, after each tick while it is to give the lead away."""
         engine = self._engine
-        if self.on and now_ms >= self._until_ms:
+        if self.on and now_ms >= self._until_ms(now_ms):
             member = find(self._log.members, self._to or self._asked)
             who = "no other head" if member is None else member.endpoint
-            self._end(Code.UNAVAILABLE, f"{who} did not take over within {GIVE_UP_MS / 1000:g} s: this head leads on")
+            waited_s = (now_ms - self._began_ms) / 1000.0
+            self._end(Code.UNAVAILABLE, f"{who} did not take over within {waited_s:.0f} s: this head leads on")
             if not stopping:
                 return
         if now_ms >= self._asked_ms + RETRY_MS:
@@ -110,7 +118,7 @@ class HandOver:
             if self._asked in others and len(others) > 1:
                 others.remove(self._asked)
             self._asked = others[0] if others else b""
-            self._next_ms = now_ms + NEXT_MS
+            self._next_ms = now_ms + NEXT_MS + self._timeouts.replication_ms(now_ms)
         return self._asked
 
     def follow(self, now_ms: float) -> None:
@@ -126,9 +134,9 @@ class HandOver:
             else:
                 where = leader.hex() if member is None else member.endpoint
                 self._end(Code.UNAVAILABLE, f"{where} leads now: another election was faster")
-        elif now_ms >= self._until_ms:
+        elif now_ms >= self._until_ms(now_ms):
             self._end(Code.UNAVAILABLE, "this head gave the lead away, and no other one leads yet: elections go on")
 
     def _end(self, code: Code, message: str) -> None:
-        self.on, self._until_ms = False, NEVER_MS
+        self.on, self._began_ms = False, NEVER_MS
         self._desk.handed_over(code, message)

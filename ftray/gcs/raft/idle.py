@@ -79,7 +79,7 @@ class Idle:
             or not engine.rests_under(peer)
         ):  # fmt: skip
             return None
-        self._elections.heard_leader(self._now_ms())
+        self._elections.heard_leader(self._now_ms(), event.term)
         engine.postpone()
         ack = m.Ack(event.term, event.round, event.previous_index + 1, False, True)
         self._unanswered += 1

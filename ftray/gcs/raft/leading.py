@@ -24,6 +24,7 @@ from ftray.gcs.raft.desk import UNKNOWN, Desk
 from ftray.gcs.raft.hand_over import RETRY_MS, HandOver
 from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
 from ftray.gcs.raft.snapshots import Sender
+from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.state.commands import AnyCommand, decode_command, edition_of
 from ftray.gcs.state.errors import CommandError
 from ftray.gcs.state.sessions import checksum_of
@@ -74,6 +75,7 @@ class Leading:
         follow_table: Callable[[], None],
         value_bytes_max: int,
         older_than: Callable[[int], list[str]],
+        timeouts: Timeouts,
     ) -> None:
         """`older_than` tells which heads can't read commands of an edition."""
         self.stopping = False
@@ -91,7 +93,10 @@ class Leading:
         self._rounds: dict[bytes, int] = {}
         """The latest round that each peer has answered in this term."""
         self._led_term = -1
-        self._hand_over = HandOver(engine, raft_log, me, desk)
+        self._hand_over = HandOver(engine, raft_log, me, desk, timeouts)
+        self._timeouts = timeouts
+        self._timed: tuple[int, float] | None = None
+        """The entry whose commit is being timed, and when it was appended."""
 
     @property
     def resigning(self) -> bool:
@@ -111,7 +116,7 @@ class Leading:
         """When to try again to hand over."""
         if self.resigning and self._engine.leads:
             return now_ms + RETRY_MS
-        return self._hand_over.next_wake_ms()
+        return self._hand_over.next_wake_ms(now_ms)
 
     # --- before the tick ----------------------------------------------------------------------------------------------
 
@@ -221,13 +226,24 @@ class Leading:
         if self._led_term != engine.term:
             self._led_term = engine.term
             self._rounds.clear()
+            self._timed = None
             log.info("head %s leads in term %d", self._endpoint, engine.term)
+        self._time_commits(now_ms)
         if engine.own_term_applied:
             self._end_reads()
         if self.resigning:
             self._hand_over.go_on(now_ms, self.stopping)
         elif engine.own_term_applied and self._log.members_index <= engine.commit_index:
             self._go_on_with_table(now_ms)
+
+    def _time_commits(self, now_ms: float) -> None:
+        engine = self._engine
+        if self._timed is not None and engine.commit_index >= self._timed[0]:
+            self._timeouts.on_commit(now_ms - self._timed[1])
+            self._timeouts.on_leader_works()
+            self._timed = None
+        if self._timed is None and engine.last_index > engine.commit_index:
+            self._timed = (engine.last_index, now_ms)
 
     def _end_reads(self) -> None:
         others = self.others()

@@ -32,6 +32,7 @@ from typing import Any, Protocol
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import LibraryMovedError
 from ftray.gcs.raft.log import RaftLog
+from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.raft.window import Window
 
 VERSION_MIN = (0, 3, 16)
@@ -224,11 +225,11 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
     def __init__(self, engine: Engine, owner: Owner, rng: random.Random, log: RaftLog, conf: Any) -> None:
         self._ftray_owner = owner
         self._ftray_rng = rng
+        self._ftray_engine = engine
         super().__init__(engine.me, [], conf, transport=_Transport(engine, owner, log))
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        conf = self._SyncObj__conf
-        return float(self._ftray_rng.uniform(conf.raftMinTimeout, conf.raftMaxTimeout))
+        return self._ftray_rng.uniform(*self._ftray_engine.election_ms()) / 1000.0
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
         index = self._SyncObj__raftLastApplied + 1
@@ -271,12 +272,11 @@ class Engine:
         me: bytes,
         now_ms: Callable[[], float],
         rng: random.Random,
-        *,
-        election_min_ms: float,
-        election_max_ms: float,
-        append_ms: float,
-        fallback_ms: float,
+        timeouts: Timeouts,
     ) -> None:
+        self._now_ms = now_ms
+        self._timeouts = timeouts
+        timing = timeouts.timing
         self._clock: Callable[[], float] = lambda: now_ms() / 1000.0
         self._log = log
         self._nodes: dict[bytes, PeerNode] = {}
@@ -287,10 +287,10 @@ class Engine:
         self._enter()
         conf = _lib.SyncObjConf(
             autoTick=False,
-            raftMinTimeout=election_min_ms / 1000.0,
-            raftMaxTimeout=election_max_ms / 1000.0,
-            appendEntriesPeriod=append_ms / 1000.0,
-            leaderFallbackTimeout=fallback_ms / 1000.0,
+            raftMinTimeout=timing.election_min_ms / 1000.0,
+            raftMaxTimeout=timing.election_max_ms / 1000.0,
+            appendEntriesPeriod=timing.append_ms / 1000.0,
+            leaderFallbackTimeout=timing.fallback_ms / 1000.0,
             connectionTimeout=1e9,  # that is for its own sockets
             appendEntriesUseBatch=False,  # followers learn at once what is committed
             appendEntriesBatchSizeBytes=1 << 62,  # so it never cuts an entry into pieces, which it does wrongly
@@ -379,6 +379,14 @@ class Engine:
             and not raft._SyncObj__transferInProgress
         )
 
+    @property
+    def term_durable(self) -> bool:
+        return self._log.term_durable
+
+    def election_ms(self) -> tuple[float, float]:
+        """The range of the next election timeout."""
+        return self._timeouts.election_ms(self._now_ms())
+
     def election_due(self) -> bool:
         return bool(self._raft._SyncObj__raftElectionDeadline < self._clock())
 
@@ -392,6 +400,8 @@ class Engine:
 
     def tick(self) -> None:
         self._enter()
+        if self.leads:
+            self._raft._SyncObj__conf.leaderFallbackTimeout = self._timeouts.step_down_ms(self._now_ms()) / 1000.0
         self._raft.doTick(0.0)
         self._put_back()
 
@@ -496,7 +506,9 @@ class Engine:
         """At the leader: the peer is there, though what it said is no acknowledgement."""
         node, times = self.node(peer), self._raft._SyncObj__lastResponseTime
         if node in times:
-            times[node] = self._clock()
+            now_ms = self._now_ms()
+            self._timeouts.ack_gaps.add(now_ms - times[node] * 1000.0, now_ms)
+            times[node] = now_ms / 1000.0
 
     def postpone(self) -> None:
         """No election before another timeout."""

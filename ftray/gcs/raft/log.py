@@ -30,6 +30,7 @@ from ftray.gcs.raft.membership import Table, decode_table
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP
 from ftray.gcs.raft.snapshots import Made
 from ftray.gcs.state.errors import JournalCorruptError, JournalVersionError
+from ftray.gcs.sync_policy import SyncPolicy
 
 KEEP_ENTRIES = 4096
 """Entries before a snapshot that stay in memory, so that a follower that is a little behind needs no snapshot..."""
@@ -47,12 +48,17 @@ class JournalLike(Protocol):
 
     replica_id: bytes
     cluster_id: bytes
+    sync_policy: SyncPolicy
 
+    @property
+    def busy(self) -> bool: ...
     @property
     def size_bytes(self) -> int: ...
     def replay(self) -> Iterator[Record]: ...
     def append(self, records: Iterable[Record]) -> None: ...
     def sync(self) -> None: ...
+    def begin_sync(self) -> bool: ...
+    def poll(self) -> bool: ...
     def seal(self) -> None: ...
     def compact(self, snapshot: bytes, term: int, index: int, keep: Iterable[Record] = ()) -> None: ...
     def begin_compaction(
@@ -122,6 +128,7 @@ class RaftLog:
         """Tables in the log, and the one in the snapshot, with their entries."""
         self._pending: list[Record] = []
         self._meta_due = False
+        self._syncing = self._meta_syncing = False
 
     # --- reading back -------------------------------------------------------------------------------------------------
 
@@ -263,25 +270,50 @@ class RaftLog:
 
     @property
     def dirty(self) -> bool:
-        """Whether something waits for `sync`."""
+        """Whether something is not durable yet."""
+        return self._syncing or self.unwritten
+
+    @property
+    def unwritten(self) -> bool:
+        """Whether something waits for the next `begin_sync`."""
         return self._meta_due or bool(self._pending)
+
+    @property
+    def term_durable(self) -> bool:
+        """Whether term, vote and first table of members are durable."""
+        return not (self._meta_due or self._meta_syncing)
 
     def sync(self) -> None:
         """Makes everything durable. Raises JournalWriteError (try again), JournalFailedError, JournalClosedError."""
-        if self.dirty:
-            self.journal.append([*self._pending, self._meta()])
+        self.begin_sync()
+        if self._syncing:
             self.journal.sync()
+            self.poll()
+
+    def begin_sync(self) -> None:
+        """As `sync`, but on a slow disk the log stays `dirty` until `poll` finds the sync complete."""
+        if self.unwritten:
+            self.journal.append([*self._pending, self._meta()])
+            self._syncing = not self.journal.begin_sync()
+            self._meta_syncing = self._syncing and self._meta_due
             self._pending.clear()
             self._meta_due = False
         else:
             self.journal.seal()
+
+    def poll(self) -> bool:
+        """Whether the last `begin_sync` has completed. Raises JournalFailedError."""
+        if self.journal.poll():
+            self._syncing = self._meta_syncing = False
+        return not self._syncing
 
     def begin_compaction(self, index: int, state: Source, wait: bool = False) -> Compacting:
         """Begins to replace what is before entry `index` by the state after it. When that has been done: `compacted`.
 
         Raises what `Journal.begin_compaction` and `sync` raise.
         """
-        self.sync()
+        if self.unwritten:
+            self.sync()
         first = self._entries[0][1]
         term = self._entries[index - first][2]
         members, members_index = self.members_at(index)

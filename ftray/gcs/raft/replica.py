@@ -1,12 +1,14 @@
 """One head's replica of the GCS state, which agrees with the others through Raft.
 
-Role: shell without I/O of its own: links, clock and randomness are handed in, the journal is the only file, and there
-is no thread. It stands behind the interface of `ftray.gcs.replica.Replica`.
+Role: shell without I/O of its own: links, clock and randomness are handed in, and the journal is the only file.
+It stands behind the interface of `ftray.gcs.replica.Replica`.
 
 How it is driven
 - `link_opened`, `link_message`, `link_closed` and `propose` only queue. `flush` does the work: everything that has
   arrived, then Raft's tick, then **one sync of the journal, and only then** what was said to peers and clients leaves.
   So nothing that is told anybody can be lost by a crash.
+- On a slow disk the sync runs in the background and turns continue. Messages wait in `outbox.py`; heartbeats and the
+  results of committed entries, which are durable on a majority, do not wait.
 - `flush` must be called after each batch of events, and by `next_wake_ms` at the latest.
 
 Rules
@@ -39,10 +41,12 @@ from ftray.gcs.raft.leading import Leading, decode_entry
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.log import JournalLike, RaftLog
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP, REGULAR
+from ftray.gcs.raft.outbox import Item, Outbox
 from ftray.gcs.raft.peers import Link, Peers, check_heads
 from ftray.gcs.raft.saving import Saving, restore, sent
 from ftray.gcs.raft.shell import Closed, Opened, PeerTransport, Timing
 from ftray.gcs.raft.snapshots import Made, Receiver, part_of
+from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.replica import COMPACT_BYTES, ChangeCallback, ReplicaClosedError, ReplyCallback, Request
 from ftray.gcs.state.errors import CommandError, JournalWriteError
 from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState
@@ -89,7 +93,7 @@ class RaftReplica:
         self._transport = transport
         self._now_ms = now_ms
         self._rng = rng
-        self._timing = timing
+        self._timeouts = Timeouts(timing, journal.sync_policy)
         self._log = RaftLog(journal)
         self.state = GcsState(journal.cluster_id)
         snapshot = self._log.replay()
@@ -110,8 +114,7 @@ class RaftReplica:
         self._receiver = Receiver()
 
         self._inbound: list[tuple[Link, m.PeerMessage | Opened | Closed]] = []
-        self._outbox: list[tuple[Link, bytes | None, str]] = []
-        """What leaves after the next sync; None closes the link."""
+        self._outbox = Outbox()
         self._desk = Desk(lambda: self.state.revision)
         self.round_seen = 0
         """As a follower: the round of the leader's message that is being answered."""
@@ -176,7 +179,7 @@ class RaftReplica:
         if journal is not None:
             self._saving.end()
             journal.close()
-            self._outbox.clear()
+            self._outbox.take_all()
             self._inbound.clear()
             self._desk.close(message)
 
@@ -276,7 +279,11 @@ class RaftReplica:
 
     @property
     def _rests(self) -> bool:
-        return not (self._inbound or self._outbox) and self._stalled_ms is None and self._journal is not None
+        return not (self._inbound or self._outbox or self._journal is None or self._waits_for_disk)
+
+    @property
+    def _waits_for_disk(self) -> bool:
+        return self._stalled_ms is not None or self._log.journal.busy
 
     def beat(self) -> bool:
         """At a leader that has nothing else to do: shows the others that it is there. False: `flush` is due instead."""
@@ -297,7 +304,9 @@ class RaftReplica:
             return NEVER_MS
         if self._stalled_ms is not None:
             return self._now_ms() + STALL_RETRY_MS
-        if self._inbound or self._desk.pending:
+        if self._journal.busy:
+            return self._journal.sync_policy.next_poll_ms(self._now_ms())
+        if self._inbound or self._desk.pending or self._log.dirty:
             return self._now_ms()
         if self._engine is None or self._elections is None or self._leading is None:
             return NEVER_MS
@@ -325,18 +334,31 @@ class RaftReplica:
     def _turn(self) -> bool:
         """Returns whether there is more to do at once."""
         now_ms = self._now_ms()
-        if self._stalled_ms is not None and not self._write(now_ms):
+        was_busy = self._log.journal.busy
+        if self._log.poll():
+            self._send(self._outbox.take_synced())
+            if was_busy:
+                self._saving.on_sync_ended()
+        if self._stalled_ms is not None:
+            self._write(now_ms)
+        if self._stalled_ms is not None:
             self._wait_for_disk(now_ms)
             return False
+        hung = self._timeouts.is_disk_hung(now_ms)
+        if hung:
+            self._drop_raft_messages()  # A leader then steps down, and the others elect a head whose disk works.
         inbound, self._inbound = self._inbound, []
         for link, event in inbound:
             self._deliver(link, event, now_ms)
             self._follow_table()
         engine, elections, leading = self._engine, self._elections, self._leading
         if engine is not None and elections is not None and leading is not None:
-            leading.take_requests(self.is_leader, now_ms)
+            # A sole voter commits whatever is in its log, so it ticks only when that is durable. After a background
+            # sync it commits before it takes more.
+            if not was_busy or leading.others():
+                leading.take_requests(self.is_leader, now_ms)
             if not leading.others() and not self._write(now_ms):
-                return False  # alone, an entry counts as soon as it is in the log, so that is made durable first
+                return False
             elections.plan(now_ms)
             engine.tick()
             leading.after_tick(now_ms)
@@ -344,13 +366,21 @@ class RaftReplica:
             self._desk.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
         if self._write(now_ms):
             self._release()
-            self._saving.turn(now_ms)
-        return self._desk.pending
+        elif self._stalled_ms is not None:
+            return self._desk.pending
+        elif self._log.term_durable:
+            early = self._outbox.take_early()
+            self._send([] if hung else early)
+            self._release_results()
+        self._saving.turn(now_ms)
+        return self._desk.pending and not self._log.journal.busy
 
     def _write(self, now_ms: float) -> bool:
-        """Makes everything durable. False if the disk is full: nothing may leave then."""
+        """Starts a sync unless one is running. Returns whether the whole log is durable."""
+        if self._log.journal.busy:
+            return not self._log.dirty
         try:
-            self._log.sync()
+            self._log.begin_sync()
         except JournalWriteError as error:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
@@ -360,24 +390,32 @@ class RaftReplica:
         if self._stalled_ms is not None:
             self._stalled_ms = None
             log.warning("the disk takes what this head writes again")
-        return True
+        if self._log.dirty:
+            self._outbox.on_sync_started()
+        return not self._log.dirty
+
+    def _drop_raft_messages(self) -> None:
+        self._inbound = [each for each in self._inbound if isinstance(each[1], (Opened, Closed, m.Hello, m.Refused))]
 
     def _wait_for_disk(self, now_ms: float) -> None:
-        self._inbound = [
-            each for each in self._inbound if isinstance(each[1], (Opened, Closed, m.Hello, m.Refused))
-        ]  # Raft's own messages may get lost
+        self._drop_raft_messages()
         self._desk.refuse(Code.UNAVAILABLE, "the command was not carried out: the disk of this head is full")
-        if self._stalled_ms is not None and now_ms - self._stalled_ms > self._timing.fallback_ms:
+        if self._stalled_ms is not None and now_ms - self._stalled_ms > self._timeouts.step_down_ms(now_ms):
             self._desk.fail_waiting("the disk of this head is full: the outcome is not known")
 
     def _release(self) -> None:
         """What has become durable is told."""
-        outbox, self._outbox = self._outbox, []
-        for link, data, reason in outbox:
-            if data is None:
-                self._transport.close(link, reason)
+        self._send(self._outbox.take_all())
+        self._release_results()
+
+    def _send(self, items: list[Item]) -> None:
+        for link, message in items:
+            if isinstance(message, str):
+                self._transport.close(link, message)
             else:
-                self._transport.send(link, data)
+                self._transport.send(link, m.encode(message))
+
+    def _release_results(self) -> None:
         if self._replaced:
             self._replaced = False
             self._desk.reset()
@@ -434,7 +472,7 @@ class RaftReplica:
             self.on_send(peer, m.Ack(engine.term, 0, 0, False, False))
             return
         self.round_seen = event.round
-        elections.heard_leader(now_ms)
+        elections.heard_leader(now_ms, event.term)
         if isinstance(event, m.Append):
             engine.on_append(peer, event)
             return
@@ -461,11 +499,12 @@ class RaftReplica:
         """For the engine: a message to a member, after the next sync. Without a link to it, it is dropped."""
         link = self._peers.link_to(peer)
         if link is not None:
-            self._outbox.append((link, m.encode(message), ""))
+            self._outbox.add(link, message)
 
     def on_snapshot_needed(self, peer: bytes) -> None:
         """For the engine: the log does not go back to what that peer needs."""
-        self._sender.needed(peer, self._now_ms(), self._log[0][1])
+        now_ms = self._now_ms()
+        self._sender.needed(peer, now_ms, self._log[0][1], self._timeouts.replication_ms(now_ms))
 
     def on_apply(self, index: int, term: int, command: bytes) -> None:
         """For the engine: an entry is committed. Raises what must stop the replica."""
@@ -514,15 +553,11 @@ class RaftReplica:
     def on_active(self) -> None:
         """For the links: this replica takes part from now on."""
         if self._engine is None:
-            timing = self._timing
-            self._engine = Engine(
-                self, self._log, self.replica_id, self._now_ms, self._rng, election_min_ms=timing.election_min_ms,
-                election_max_ms=timing.election_max_ms, append_ms=timing.append_ms, fallback_ms=timing.fallback_ms,
-            )  # fmt: skip
-            self._elections = Elections(self._engine, self._rng, timing.election_min_ms, self.on_send)
+            self._engine = Engine(self, self._log, self.replica_id, self._now_ms, self._rng, self._timeouts)
+            self._elections = Elections(self._engine, self._rng, self._timeouts, self.on_send)
             self._leading = Leading(
                 self.endpoint, self.replica_id, self._engine, self._log, self._desk, self._sender, lambda: self.state,
-                self._follow_table, self.value_bytes_max, self._peers.older_than,
+                self._follow_table, self.value_bytes_max, self._peers.older_than, self._timeouts,
             )  # fmt: skip
             self._leading.stopping = self._resigning
             self._idle = Idle(self._engine, self._elections, self._leading, self._desk, self._log, self._now_ms)
@@ -544,11 +579,11 @@ class RaftReplica:
 
     def queue(self, link: Link, message: m.PeerMessage) -> None:
         """For the links: sends after the next sync."""
-        self._outbox.append((link, m.encode(message), ""))
+        self._outbox.add(link, message)
 
     def queue_close(self, link: Link, reason: str) -> None:
         """For the links: closes after what was queued."""
-        self._outbox.append((link, None, reason))
+        self._outbox.add(link, reason)
 
     def tell(self, link: Link, message: m.Refused) -> None:
         """For the links: sends at once."""

@@ -74,14 +74,19 @@ class Saving:
     def turn(self, now_ms: float) -> None:
         """Takes a step, if one is due. Raises JournalFailedError."""
         compactor = self.compactor
-        if now_ms < self._step_ms:
-            return
+        if now_ms < self._step_ms or (self._log.unwritten and not compactor.running):
+            return  # A compaction that began with unwritten entries would block on their sync.
         if self._wanted and now_ms >= self._again_ms:
             self._again_ms = now_ms + AGAIN_MS
             compactor.hurry()
         compactor.turn(2 if self.sender.busy else 1)
         if compactor.running:
             self._step_ms = now_ms + STEP_PAUSE_MS
+
+    def on_sync_ended(self) -> None:
+        """Takes a step between two background syncs: a compaction can only finish there. Raises JournalFailedError."""
+        if self.compactor.running:
+            self.compactor.turn()
 
     def put_off(self) -> None:
         """The disk is full."""

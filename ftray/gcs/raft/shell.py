@@ -11,7 +11,7 @@ from ftray.gcs.raft.peers import Link
 
 
 class Timing(NamedTuple):
-    """Times of Raft, in milliseconds."""
+    """Raft's times on a fast network, in milliseconds. `timeouts.py` lengthens them."""
 
     election_min_ms: float = 200.0
     election_max_ms: float = 400.0

@@ -30,7 +30,7 @@ from ftray.gcs.raft.messages import SnapshotAck, SnapshotPart
 
 PART_BYTES = 256 << 10
 RESEND_MS = 1_000.0
-"""A part that was not acknowledged for so long is sent again."""
+"""A part that was not acknowledged for so long, plus two round trips, is sent again."""
 REFUSED_MAX = 3
 """A snapshot that was sent whole so many times, and not taken, is taken to be damaged: another one is made."""
 
@@ -85,7 +85,7 @@ class Sender:
         """Whether one is under way to that peer."""
         return peer in self._sending
 
-    def needed(self, peer: bytes, now_ms: float, first_index: int) -> None:
+    def needed(self, peer: bytes, now_ms: float, first_index: int, round_trip_ms: float = 0.0) -> None:
         """The peer needs a snapshot; `first_index` is the oldest entry in the log."""
         sending = self._sending.get(peer)
         if sending is None:
@@ -94,7 +94,7 @@ class Sender:
             if made is None:
                 return
             sending = self._sending[peer] = _Sending(made)
-        elif now_ms - sending.sent_ms < RESEND_MS:
+        elif now_ms - sending.sent_ms < RESEND_MS + 2 * round_trip_ms:
             return
         self._send_part(peer, sending, now_ms)
 
