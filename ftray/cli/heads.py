@@ -1,7 +1,8 @@
 """`ftray heads`: the heads of a cluster with several: what each of them is doing, and changes to them.
 
-Role: shell. Every head is asked itself, by the endpoint at which the others reach it; what changes the cluster is asked
-of the leader, and again of the next one if that hands over meanwhile. A command returns when what it asked for is done.
+Role: shell. Every head is asked itself, through a given address that leads to it, or else at the endpoint that it
+advertises. What changes the cluster is asked of the leader, and again of the next one if that hands over meanwhile.
+A command returns when what it asked for is done.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, FtrayError, ProtocolError
 
 ASK_TIMEOUT_S = 3.0
+CHANGE_TIMEOUT_S = 20.0
 DONE_TIMEOUT_S = 60.0
+ALIAS_TRIES = 12
+"""How often an address that may be a load balancer is dialled to reach a particular head."""
 GUEST_TIMEOUT_S = 5.0
 """So long a new head may take, once it is ready, to find the leader."""
 POLL_S = 0.05
@@ -154,29 +158,38 @@ class _Heads:
         self.failures: dict[str, str] = {}
         self.silent: set[str] = set()
         """Those of them at which nobody answers at all."""
+        self._routes: dict[str, str] = {}
+        """For each head's advertised endpoint, the address through which it last answered."""
 
-    def ask(self, at: str, what: str, **arguments: Any) -> Any:
-        with ToolClient(at, self.token, timeout_s=ASK_TIMEOUT_S) as client:
-            return client.query(what, **arguments)
+    def ask(self, head: str, what: str, **arguments: Any) -> Any:
+        """Asks a head for a change, which takes as long as its disks and network need."""
+        route = self._routes.get(head, head)
+        for _ in range(ALIAS_TRIES):
+            with ToolClient(route, self.token, timeout_s=CHANGE_TIMEOUT_S) as client:
+                if route == head or client.query("heads")["endpoint"] == head:
+                    return client.query(what, **arguments)
+        raise ConnectionError(f"{_short(route)} no longer leads to {_short(head)}")
 
     def statuses(self) -> dict[str, dict[str, Any]]:
-        """What each head says of itself, by endpoint; those that are named by the others are asked, too."""
+        """The status of each head, by its advertised endpoint. Heads that others name are asked too."""
         found: dict[str, dict[str, Any]] = {}
         self.failures, self.silent = {}, set()
         todo = list(dict.fromkeys(self.endpoints))
-        known = set(todo)
-        while todo:
+        tried_at: set[str] = set()
+        for _ in range(ALIAS_TRIES):
+            tried_at.update(todo)
             with ThreadPoolExecutor(len(todo)) as pool:  # all at once: one that is frozen takes its time
-                answers = list(pool.map(self._status, todo))
-            found |= {endpoint: status for endpoint, status in zip(todo, answers, strict=True) if status is not None}
-            named = [
+                answers = [(at, status) for at, status in zip(todo, pool.map(self._status, todo)) if status is not None]
+            for at, status in answers:
+                found[status["endpoint"]], self._routes[status["endpoint"]] = status, at
+            missing = {
                 endpoint
-                for status in answers
-                if status is not None
+                for status in found.values()
                 for endpoint in (*status["heads"], *(guest["endpoint"] for guest in status["guests"]))
-            ]
-            todo = [endpoint for endpoint in dict.fromkeys(named) if endpoint not in known]
-            known.update(todo)
+            }.difference(found)
+            todo = [*sorted(missing - tried_at), *(at for at, status in answers if status["endpoint"] != at)]
+            if not (missing and todo):
+                break
         if not found:
             tried = "; ".join(f"{_short(endpoint)}: {why}" for endpoint, why in self.failures.items())
             if self.silent == set(self.failures):
@@ -188,7 +201,8 @@ class _Heads:
 
     def _status(self, endpoint: str) -> dict[str, Any] | None:
         try:
-            status: dict[str, Any] = self.ask(endpoint, "heads")
+            with ToolClient(endpoint, self.token, timeout_s=ASK_TIMEOUT_S) as client:
+                status: dict[str, Any] = client.query("heads")
         except AuthenticationError:
             raise Failure(f"the head at {_short(endpoint)} does not accept the token", TOKEN_REMEDY) from None
         except (OSError, FtrayError) as error:
@@ -197,6 +211,13 @@ class _Heads:
                 self.silent.add(endpoint)
             return None
         return status
+
+    def advertised(self, name: str) -> str:
+        """The endpoint of the head that an alias leads to. Any other name is returned as it is."""
+        if ":" not in name or any(name in status["heads"] for status in self.statuses().values()):
+            return name
+        status = self._status(name)
+        return name if status is None else str(status["endpoint"])
 
     def leader(self) -> str:
         found = self.statuses()
@@ -293,7 +314,7 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
 
 
 def _transfer(heads: _Heads, name: str) -> dict[str, Any]:
-    former = heads.leader()
+    name, former = heads.advertised(name), heads.leader()
     try:
         answer = heads.ask(former, "transfer", to=name)
     except ToolError as error:

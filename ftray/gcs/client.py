@@ -32,10 +32,9 @@ from typing import Any
 
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
-from ftray.gcs.links import BEHIND_MS as BEHIND_MS
-from ftray.gcs.links import NO_LEADER_MS as NO_LEADER_MS
-from ftray.gcs.links import RECONNECT_MAX_MS as RECONNECT_MAX_MS
-from ftray.gcs.links import SILENCE_MS as SILENCE_MS
+from ftray.gcs.leader_search import NO_LEADER_MS as NO_LEADER_MS
+from ftray.gcs.leader_search import RECONNECT_MAX_MS as RECONNECT_MAX_MS
+from ftray.gcs.leader_search import SILENCE_MS as SILENCE_MS
 from ftray.gcs.links import HeadLinks
 from ftray.gcs.state.commands import AnyCommand, encode_command
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
@@ -251,6 +250,11 @@ class GcsClient:
         return self._links.open and self._links.leads
 
     @property
+    def responsive(self) -> bool:
+        """Whether it is `connected`, and that head has left no ping unanswered."""
+        return self.connected and not self._links.silent
+
+    @property
     def own_endpoint(self) -> str:
         """The head that is in this very process, if one is; empty otherwise."""
         return self._links.own_endpoint
@@ -272,17 +276,22 @@ class GcsClient:
 
     @property
     def endpoints(self) -> list[str]:
-        """Where the heads are, the serving one first if it is known."""
-        return self._links.endpoints
+        """Where the heads are reached, aliases included; the serving one first if it is known."""
+        return self._links.search.endpoints
 
     @endpoints.setter
     def endpoints(self, endpoints: Sequence[str]) -> None:
-        self._links.endpoints = list(endpoints)
+        self._links.search.endpoints = list(endpoints)
+
+    @property
+    def heads(self) -> tuple[str, ...]:
+        """The heads under the names they were started with. Empty for a head started without `--heads`."""
+        return self._links.search.heads
 
     def heads_are(self, endpoints: Sequence[str]) -> None:
         """Where all heads are, as somebody has learnt it who is told by a leader. Who is told himself knows already."""
         if endpoints and not self.connected:
-            self._links.endpoints[:] = endpoints
+            self.endpoints[:] = endpoints
 
     @property
     def failures(self) -> dict[str, str]:

@@ -11,7 +11,7 @@ What the interface promises
 - With one replica and a fast disk, `flush` gives all results before it returns. Otherwise they come in a later `flush`.
   After a change of leader `reply` is called with the code `not_leader`, which says that the outcome is not known. The
   client repeats the command with the same sequence number at the leader, and it takes effect once.
-- `confirm` is for reads that must be fresh: it calls back from a `flush`, when `state` has every acknowledged write.
+- `confirm` is for reads that must be fresh: it calls back from a `flush`, after the results of what came before.
 - Callbacks may propose, and must not flush. An exception in one is logged and hurts no other.
 - `state` is for reading. At the leader it has every command that has been answered.
 
@@ -39,6 +39,7 @@ from ftray.gcs.state.errors import (
     CommandVersionError,
     GcsError,
     JournalCorruptError,
+    JournalFailedError,
     JournalVersionError,
     JournalWriteError,
     SnapshotError,
@@ -151,6 +152,7 @@ class SingleReplica:
         "note",
         "state",
         "value_bytes_max",
+        "_batch_reads",
         "_busy",
         "_callbacks",
         "_compactor",
@@ -192,6 +194,8 @@ class SingleReplica:
         self._written: _Checked = []
         """The batch that is being synced. `_replies` has its callbacks."""
         self._replies: list[ReplyCallback] = []
+        self._batch_reads = 0
+        """How many of `_reads` wait for no later batch than that one."""
         self._busy = False
         self._index = 0
         self.state = GcsState(cluster_id)
@@ -224,7 +228,7 @@ class SingleReplica:
     # --- commands ----------------------------------------------------------------------------------------------------
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
-        """Queues a command; `reply` gets its result from the next `flush`. Raises ReplicaClosedError."""
+        """Queues a command; `reply` gets its result from a `flush`. Raises ReplicaClosedError."""
         self._open_journal()
         self._queue.append((request, reply))
 
@@ -240,12 +244,15 @@ class SingleReplica:
             if self._journal is not None:
                 self._advance(self._journal)
         except BaseException as error:
-            self._end(f"this head has stopped: {error}")  # The journal and the state in memory may differ now.
+            if self._written or isinstance(error, JournalFailedError):  # Journal and state may differ now.
+                self._end(f"this head has stopped: {error}")
+            self._fail_batch(Code.NOT_LEADER, f"this head has failed: {error!r}")
             raise
 
     def _advance(self, journal: Journal) -> None:
         if journal.poll() and self._written:
             self._finish_batch()
+            self._end_reads(True, self._batch_reads)
         elif not self._queue or journal.busy:
             journal.seal()
             if self._compactor.running:
@@ -261,8 +268,10 @@ class SingleReplica:
                 continue
             if not journal.busy:
                 self._finish_batch()
-        if self._reads:
-            self._end_reads(True)
+        if not self._queue:
+            self._batch_reads = len(self._reads)
+            if self._reads and not self._written:
+                self._end_reads(True, self._batch_reads)
 
     def _finish_batch(self) -> None:
         results = self._apply(self._written)
@@ -279,12 +288,12 @@ class SingleReplica:
         return NEVER_MS
 
     def confirm(self, confirmed: Confirmed) -> None:
-        """Calls back with True from the next `flush`, or with False from `close`. Raises ReplicaClosedError."""
+        """Calls back with True from a `flush`, or with False from `close`. Raises ReplicaClosedError."""
         self._open_journal()
         self._reads.append(confirmed)
 
-    def _end_reads(self, fresh: bool) -> None:
-        reads, self._reads = self._reads, []
+    def _end_reads(self, fresh: bool, count: int) -> None:
+        reads, self._reads, self._batch_reads = self._reads[:count], self._reads[count:], 0
         for confirmed in reads:
             self._call(confirmed, fresh)
 
@@ -332,6 +341,9 @@ class SingleReplica:
             journal.begin_sync()
         except JournalWriteError:
             self._compactor.put_off()  # the room that it takes is what is missing, perhaps
+            raise
+        except BaseException as error:
+            self._end(f"this head has stopped: {error}")
             raise
         self._index += len(payloads)
         return checked
@@ -422,7 +434,7 @@ class SingleReplica:
         batch, self._queue = self._queue, []
         self._replies += [reply for _, reply in batch]
         self._fail_batch(Code.NOT_LEADER, message)
-        self._end_reads(False)
+        self._end_reads(False, len(self._reads))
 
     def _open_journal(self) -> Journal:
         if self._journal is None:

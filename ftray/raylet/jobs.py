@@ -53,7 +53,10 @@ class Jobs:
         namespace = hello.namespace or raylet.reactor.draw(16).hex()
 
         def late() -> None:
-            if not client.gone:
+            nonlocal timer
+            if raylet.gcs.responsive and not client.gone:  # A leader answers, so the writes are only slow.
+                timer = raylet.reactor.call_later(raylet.config.job_wait_ms, late)
+            elif not client.gone:
                 why = f"the job could not be entered: {raylet.gcs.unavailable()}"
                 raylet.answer(client, why, gcs_away=True)
                 client.link.close("the GCS does not answer")

@@ -16,7 +16,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from ftray.sim.disk import FSYNC_MS
 from ftray.sim.network import Direction
@@ -35,10 +35,18 @@ KINDS: dict[str, tuple[tuple[str, int], ...]] = {
         ("compact", 2),
     ),
     "clock": (("jump", 2), ("rate", 2)),
+    "lag": (("latency", 1), ("slow_disk", 1), ("loss", 1)),
 }  # fmt: skip
 """What may be asked for, and what it stands for, with weights."""
 
+LAGS = tuple(name for name, _ in KINDS["lag"])
+T = TypeVar("T")
 LEADER = -1
+LASTING = 10
+"""Faults of the kind `lag` last so many times their duration."""
+ROUND_TRIP_MAX_MS = 200.0
+SYNC_MAX_MS = 600.0
+LOSS_MAX = 0.1
 KILL_IN_SYNC = 0.4
 """Of the deaths in a sync, how many are those of a process, and not of its machine."""
 
@@ -114,6 +122,8 @@ def apply(world: World, fault: Fault) -> None:
         _split(world, fault, head)
     elif kind in ("slow", "slow_pair"):
         _slow(world, fault, head)
+    elif kind in LAGS:
+        _lag(world, fault, head)
     elif kind == "break":
         others = [each.name for each in (*world.heads, *world.clients) if each is not head]
         for name in others if fault.flag else [world.heads[fault.other].name]:
@@ -190,7 +200,6 @@ def _slow(world: World, fault: Fault, head: Head) -> None:
     others = [each.name for each in world.heads if each is not head]
     if fault.flag and others:
         others = [others[fault.other % len(others)]]
-    slow = world.network.slow
     directions = [(head.name, name) for name in others]
     if fault.kind == "slow_pair" and others:
         name = others[fault.other % len(others)]
@@ -199,6 +208,7 @@ def _slow(world: World, fault: Fault, head: Head) -> None:
         direction: 20.0 + 1500.0 * (fault.amount * (1.6 * number + 1.0) % 1.0) ** 2
         for number, direction in enumerate(directions)
     }
+    slow = world.network.slow
     for direction, ms in extra_ms.items():
         slow.setdefault(direction, []).append(ms)
 
@@ -209,6 +219,22 @@ def _slow(world: World, fault: Fault, head: Head) -> None:
                 del slow[direction]
 
     world.until(fault.duration_ms * 2, end)
+
+
+def _lag(world: World, fault: Fault, head: Head) -> None:
+    """Lasting slowness, under which the cluster has to keep serving."""
+
+    def add(values: list[T], value: T) -> None:
+        values.append(value)
+        world.until(fault.duration_ms * LASTING, partial(values.remove, value))
+
+    for each in world.heads if fault.flag else [head]:
+        if fault.kind == "latency":
+            add(world.network.latencies, (each.name, fault.amount * ROUND_TRIP_MAX_MS))
+        elif fault.kind == "loss":
+            add(world.network.losses, (each.name, fault.amount * LOSS_MAX))
+        else:
+            add(each.disk.throttles_ms, fault.amount * SYNC_MAX_MS)
 
 
 def _of_disk(world: World, fault: Fault, head: Head) -> None:

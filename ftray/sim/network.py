@@ -6,7 +6,9 @@ What is simulated
 - Each message takes a time of its own; on one connection none overtakes another, between connections they do.
 - A *cut* stops one direction between two machines, or both. What is sent meanwhile waits, as TCP would repeat it, and
   arrives when the cut ends; or the connection breaks then, and it never does.
-- A *slow* direction adds a time to each message.
+- A *slow* direction adds a time to each message. So does a machine's *latency*, with three round trips per handshake.
+- On a *lossy* machine, a message is delayed by TCP's retransmission timeout, doubled for each further loss.
+- An *alias* is another endpoint for one machine, or for several in turn, like a load balancer.
 - A connection breaks: both ends are told. A machine that loses its power tells nobody; the other ends are told when it
   is there again, or when `DEAD_PEER_MS` have passed (keep-alives).
 - A frozen process takes part as far as its kernel does: connections are made and messages taken, which wait for it, and
@@ -23,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import ProtocolError
 from ftray.sim.engine import Simulation
+from ftray.wire.frames import FrameDecoder
 from ftray.wire.messages import decode, encode
 
 if TYPE_CHECKING:
@@ -33,7 +36,13 @@ Direction = tuple[str, str]
 
 DEAD_PEER_MS = 3_000.0
 SOCKET_BYTES = 256 << 10
-CONNECT_TIMEOUT_MS = 1_500.0
+CONNECT_TIMEOUT_MS = 10_000.0
+CONNECT_RETRY_MS = 250.0
+RETRANSMIT_MS = 200.0
+
+
+def _worst(values: list[tuple[str, float]], direction: Direction) -> float:
+    return max((value for machine, value in values if machine in direction), default=0.0)
 
 
 class _Out:
@@ -55,6 +64,9 @@ class SimLink:
         "arrives_ms", "closed", "error", "handler", "held", "incoming", "number", "on_drained", "on_open", "other",
         "out", "peer", "process", "reached", "reactor", "refused", "remote", "role", "tag",
     )  # fmt: skip
+
+    decoder = FrameDecoder(0)
+    """Always empty: simulated messages arrive whole."""
 
     def __init__(self, process: Process, remote: str, role: int, number: int) -> None:
         assert process.reactor is not None
@@ -129,6 +141,13 @@ class Network:
         self.cuts: dict[Direction, int] = {}
         """How many cuts lie on a direction."""
         self.slow: dict[Direction, list[float]] = {}
+        self.latencies: list[tuple[str, float]] = []
+        """Machines, each with its round trip to all others. Between two machines, the longest counts."""
+        self.losses: list[tuple[str, float]] = []
+        """Machines, each with the share of its messages that need a retransmission."""
+        self.aliases: dict[str, list[str]] = {}
+        self.behind_nat: set[str] = set()
+        """Machines whose connections arrive only through aliases."""
         self.messages = 0
         self.bytes = 0
         self._links = 0
@@ -137,12 +156,26 @@ class Network:
 
     def dial(self, process: Process, endpoint: str, link: SimLink) -> None:
         """Makes a connection: asks, is answered, and the handler of the other end is chosen in between."""
-        target = self.machines.get(endpoint)
         self.sim.later(CONNECT_TIMEOUT_MS, lambda: self._late(process, link))
+        if backends := self.aliases.get(endpoint):
+            backends.append(backends.pop(0))
+            link.remote = endpoint = backends[-1]
+        elif process.name in self.behind_nat:
+            return
+        target = self.machines.get(endpoint)
         if target is None:
             self._deliver_to(link, lambda: link.drop("cannot connect: no such host"), self._latency(endpoint, process))
             return
-        self._cross(process.name, endpoint, None, lambda: self._asked(process, target, link), process)
+        self._send_syn(process, target, link)
+
+    def _send_syn(self, process: Process, target: Process, link: SimLink) -> None:
+        there, back = (process.name, target.name), (target.name, process.name)
+        if link.closed:
+            return
+        if target.power_lost or there in self.cuts or back in self.cuts:
+            self.sim.later(CONNECT_RETRY_MS, lambda: self._send_syn(process, target, link))
+        else:
+            self._cross(*there, None, lambda: self._asked(process, target, link), process)
 
     def _late(self, process: Process, link: SimLink) -> None:
         def late() -> None:
@@ -154,11 +187,12 @@ class Network:
             process.handle(late)
 
     def _asked(self, process: Process, target: Process, link: SimLink) -> None:
-        if target.power_lost:
+        if target.power_lost or (target.name, process.name) in self.cuts:
+            self._send_syn(process, target, link)
             return
         if link.closed:
             return
-        link.reached = (target.name, process.name) not in self.cuts
+        link.reached = True
         if target.reactor is None or target.reactor.accept is None:
             self._cross(target.name, process.name, None, lambda: self._run(link, link.refuse), process)
             return
@@ -176,7 +210,9 @@ class Network:
             other.close("nothing here serves that role")
             return
         other.handler = handler
-        self._cross(target.name, process.name, link, lambda: self._run(link, lambda: self._opened(link)), process)
+        back = (target.name, process.name)
+        handshake_ms = 2 * _worst(self.latencies, back)
+        self._cross(*back, link, lambda: self._run(link, lambda: self._opened(link)), process, handshake_ms)
 
     def _opened(self, link: SimLink) -> None:
         on_open, link.on_open = link.on_open, None
@@ -260,6 +296,14 @@ class Network:
             latency_ms += self.rng.expovariate(1 / (5 * high))
         if self.slow:
             latency_ms += sum(self.slow.get((source, target or process.name), ()))
+        if self.latencies:
+            latency_ms += _worst(self.latencies, (source, target or process.name)) / 2
+        if self.losses:
+            share = _worst(self.losses, (source, target or process.name))
+            timeout_ms = RETRANSMIT_MS
+            while self.rng.random() < share:
+                latency_ms += timeout_ms
+                timeout_ms *= 2
         return latency_ms
 
     def _deliver_to(self, link: SimLink, fn: Callable[[], None], delay_ms: float) -> None:

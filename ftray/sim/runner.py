@@ -4,7 +4,7 @@ Role: shell around `World`.
 
 A run has failed when
 - *safety*: something that must never be was seen;
-- *liveness*: something that must come about after the faults did not;
+- *liveness*: something that must come about after the faults did not, or slowness alone stalled a write;
 - *crash*: code raised what nobody expected;
 - *nondeterminism*: the same seed and options gave another trace.
 """
@@ -15,11 +15,12 @@ import shlex
 import time
 from dataclasses import dataclass, field, replace
 
-from ftray.sim.faults import Fault
+from ftray.sim.faults import LAGS, Fault
 from ftray.sim.heads import Hooks
 from ftray.sim.world import Options, World
 
 SAFETY, LIVENESS, CRASH, NONDETERMINISM = "safety", "liveness", "crash", "nondeterminism"
+LAGGED_WRITE_MS = 15_000.0
 LOG_LINES = 80
 """Of the event log, in a report."""
 
@@ -93,7 +94,7 @@ def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Ou
     world = World(seed, options, hooks_kind)
     kind = message = ""
     try:
-        stuck = world.run()
+        stuck = world.run() or _stalled_write(world)
     except Exception as error:
         stuck = ""
         kind, message = CRASH, f"{type(error).__name__}: {error}"
@@ -107,6 +108,15 @@ def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Ou
         seed, options, kind, message, world.sim.trace, world.sim.now_ms, time.process_time() - began_s,
         world.histories.operations, world.checks.undecided, _wanted(world.schedule, options), list(world.sim.log),
     )  # fmt: skip
+
+
+def _stalled_write(world: World) -> str:
+    """Latency, loss and slow disks alone must not stop the cluster, however long they last."""
+    if all(fault.kind in LAGS for fault in _wanted(world.schedule, world.options)):
+        for invoked_ms, acknowledged_ms in world.histories.increments:
+            if acknowledged_ms - invoked_ms > LAGGED_WRITE_MS:
+                return f"a write at {invoked_ms:.0f} ms took {acknowledged_ms - invoked_ms:.0f} ms with all heads up"
+    return ""
 
 
 def faults_of(seed: int, options: Options) -> list[Fault]:

@@ -64,7 +64,7 @@ class GcsAccess:
     def trouble(self) -> str:
         """Why nothing is answered for which a leader is needed, and who answers, if something waits for that."""
         client = self.client
-        return str(client.unavailable()) if client.waits() and not client.connected else ""
+        return str(client.unavailable()) if client.waits() and not client.responsive else ""
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
         """Sends a command; `callback(result)`."""

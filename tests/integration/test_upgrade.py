@@ -89,6 +89,8 @@ class MixedCluster:
 
     def python(self, release: Path, node: str, *arguments: str) -> subprocess.Popen[str]:
         environ = {"PYTHONPATH": str(release), "FTRAY_TOKEN": self._token, "FTRAY_SESSION_ROOT": f"{self._root}/{node}"}
+        # Dozens of processes start, so each release is compiled only once.
+        environ |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{self._root}/bytecode"}
         process = self._stack.enter_context(subprocess.Popen(
             [sys.executable, "-P", *arguments], env={**os.environ, **environ}, cwd=self._root, text=True,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,

@@ -12,7 +12,7 @@ from heads_world import Head, HeadsWorld
 from wire_hosts import Recorder, install_clock, make_reactor
 
 from ftray.gcs import held as held_module
-from ftray.gcs.client import BEHIND_MS, NO_LEADER_MS, GcsClient
+from ftray.gcs.client import NO_LEADER_MS, GcsClient
 from ftray.gcs.codec import decode_changes
 from ftray.gcs.held import Held
 from ftray.gcs.raft import log as raft_log
@@ -140,11 +140,9 @@ def test_a_follower_that_is_behind_holds_what_it_is_asked(world: HeadsWorld) -> 
     world.until(lambda: events)
     assert events.of("immutable")[0].value == b"1"  # as the caller wanted it: whoever has it
     assert status(late)["held"] == 2
-    first = client._links.link
-    world.until(lambda: client._links.link is not first, 2 * BEHIND_MS)
-    world.settle(3 * BEHIND_MS)
+    world.settle(5 * NO_LEADER_MS)
     assert not events.of("cached") and not told
-    assert "behind" in str(client.failures) or client.served_by == late.endpoint
+    assert client.served_by == late.endpoint
     other.start(world.endpoints)
     world.until(lambda: events.of("cached") and told)
     assert events.of("cached")[0].value == b"2"
@@ -255,7 +253,6 @@ def test_a_head_that_begins_to_lead_serves_its_clients_on_the_link_that_they_hav
     told: list[Change] = []
     client.watch([Table.KV], None, told.append)
     leader.frozen = True
-    client._links._failed_ms[leader.endpoint] = world.clock.now_s * 1000.0  # so it is not looked for there
     world.until(lambda: told)
     client.command(put(b"b"), events.note("result"))
     link = client._links.link

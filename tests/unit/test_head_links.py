@@ -19,6 +19,7 @@ from ftray.gcs.codec import encode_change, encode_result, join_changes
 from ftray.gcs.raft.library import BATCH_BYTES
 from ftray.gcs.state.tables import Change, Code, KvRecord, Result, Table, kv_key
 from ftray.wire import messages as m
+from ftray.wire.frames import PREFIX
 from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsPing
 from ftray.wire.reactor import Link
 
@@ -306,22 +307,32 @@ def test_who_was_silent_before_another_head_led_is_asked_at_once_when_it_leads(p
     assert play.client.served_by == first.endpoint and play.client.connected
 
 
-def test_a_frozen_head_that_is_still_named_is_asked_again_when_it_is_elected(play: Play) -> None:
+def test_a_silent_leader_is_kept_until_a_follower_has_lost_it_too(play: Play) -> None:
     first, second, _ = play.heads
     first.role, second.role = play.leads(0), play.follows(0)
     play.client.command(put(b"k"), lambda result: None)
     play.until(lambda: play.client.served_by == first.endpoint)
     freeze(first)
-    play.until(lambda: play.client.served_by == second.endpoint)
-    links = len(first.links)
-    play.settle()
-    assert len(first.links) == links  # the follower has not noticed yet
+    play.until(lambda: second.of(m.GcsHello))
+    assert play.client.served_by == first.endpoint and not play.client.responsive
     second.say(play.follows(None))
     play.settle()
-    thaw(first, play.leads(0))
-    second.say(play.follows(0))
+    assert play.client.served_by == second.endpoint
+    first.say(play.leads(0))
     play.settle()
-    assert play.client.served_by == first.endpoint and play.client.connected
+    assert play.client.served_by == first.endpoint and play.client.responsive
+
+
+def test_a_large_answer_in_transit_is_not_silence(play: Play) -> None:
+    first, second, _ = play.heads
+    first.role, first.awake = play.leads(0), False
+    play.client.command(put(b"k"), lambda result: None)
+    play.settle()
+    first.links[0].sock.send(PREFIX.pack(10, 1 << 20))
+    for _ in range(30):
+        first.links[0].sock.send(bytes(1_000))
+        play.settle(SILENCE_MS / 2)
+    assert len(first.links) == 1 and not second.links
 
 
 def test_a_client_without_a_link_hears_of_new_heads(play: Play) -> None:
@@ -344,12 +355,12 @@ def test_a_client_without_a_link_hears_of_new_heads(play: Play) -> None:
 
 def test_nothing_is_left_of_a_client_that_was_closed(play: Play) -> None:
     first, second, _ = play.heads
-    first.role, second.role = play.follows(1, revision=-1), play.follows(None)
+    first.role, second.role = play.follows(1, revision=-1), None
     play.client.watch([Table.KV], None, lambda change: None)
     play.client.command(put(b"k"), lambda result: None)
     play.settle()
     links = play.client._links
-    assert links._behind is not None and links._scout is not None  # a timer of each kind is running
+    assert links._ping_timer and links._search_timer and links._probes  # a timer of each kind is running
     play.client.close()
     play.settle()
     assert [timer for _, _, timer in play.reactors[-1]._timers if timer.fn is not None] == []

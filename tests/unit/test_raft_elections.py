@@ -191,7 +191,7 @@ def test_promises_count_that_were_given_now_by_voters() -> None:
         elections.on_answer(other.disk.replica_id, m.PreVote(term + 1, attempt, True), world.now_ms)
     assert elections._granted
     elections.lost_leader(world.now_ms)
-    elections.heard_leader(world.now_ms)
+    elections.heard_leader(world.now_ms, host.engine.term)
     assert not elections._granted and elections.next_wake_ms() == float("inf")
 
 

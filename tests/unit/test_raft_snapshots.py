@@ -238,7 +238,9 @@ def test_one_that_somebody_waits_for_is_tried_again_after_a_while(monkeypatch: p
         raise JournalWriteError("the disk is full")
 
     monkeypatch.setattr(MemoryJournal, "begin_compaction", full)
-    saving = Saving(raft_log(5), 1 << 30, 0, lambda: (5, Whole(b"state")), lambda *part: None)
+    log = raft_log(5)
+    log.sync()
+    saving = Saving(log, 1 << 30, 0, lambda: (5, Whole(b"state")), lambda *part: None)
     saving.sender.needed(b"peer", 0.0, 1)
     for now_ms in (0.0, 10.0, 500.0, 999.0, 1000.0, 1001.0):
         saving.turn(now_ms)

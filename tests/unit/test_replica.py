@@ -81,7 +81,7 @@ def test_every_acknowledged_write_is_there_after_a_crash(tmp_path: Path) -> None
 def test_one_sync_for_a_batch_and_none_for_repeats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = opened(tmp_path)
     syncs: list[int] = []
-    monkeypatch.setattr(Journal, "sync", lambda self: syncs.append(1))
+    monkeypatch.setattr(Journal, "_make_durable", lambda self, fd: syncs.append(1))
     replica.submit_many([Request(ME, n, put(str(n))) for n in range(10)] + [Request(ME, 9, put("again"))])
     assert len(syncs) == 1
     replica.submit(ME, 9, put("9"))
@@ -95,14 +95,14 @@ def test_one_sync_for_a_batch_and_none_for_repeats(tmp_path: Path, monkeypatch: 
 def test_the_disk_comes_before_the_state_and_the_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = opened(tmp_path)
     order: list[str] = []
-    real = Journal.sync
+    real = Journal._make_durable
 
-    def sync(journal: Journal) -> None:
+    def sync(journal: Journal, fd: int) -> None:
         assert replica.state.revision == 0
-        real(journal)
+        real(journal, fd)
         order.append("disk")
 
-    monkeypatch.setattr(Journal, "sync", sync)
+    monkeypatch.setattr(Journal, "_make_durable", sync)
     replica.on_change(lambda changes: order.append("changes"))
     replica.propose(Request(ME, 1, put("a")), lambda result: order.append("reply"))
     assert order == []

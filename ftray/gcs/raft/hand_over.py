@@ -94,7 +94,7 @@ class HandOver:
 
     def _until_ms(self, now_ms: float) -> float:
         """The successor has to catch up, win an election and announce itself."""
-        return self._began_ms + GIVE_UP_MS + 3 * self._timeouts.replication_ms(now_ms)
+        return self._began_ms + max(GIVE_UP_MS, 6 * self._timeouts.replication_ms(now_ms))
 
     def go_on(self, now_ms: float, stopping: bool) -> None:
         """At the leader, after each tick while it is to give the lead away."""

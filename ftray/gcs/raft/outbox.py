@@ -51,17 +51,17 @@ class Outbox:
     def take_early(self) -> list[Item]:
         """What may be sent during a sync, provided that term and vote are durable.
 
-        Appends and acknowledgements stay. A heartbeat goes in their place, which keeps the leader in office and
-        confirms fresh reads.
+        Appends and acknowledgements stay. A heartbeat goes in their place, which keeps the leader in office. It
+        has no round, so that a fresh read does not overtake the writes before it.
         """
         early: list[Item] = []
         heartbeats: dict[Link, m.PeerMessage] = {}
         items, self._new = self._new, []
         for link, message in items:
             if isinstance(message, m.Append):
-                heartbeats[link] = m.Ping(message.term, message.round)
+                heartbeats[link] = m.Ping(message.term, 0)
             elif isinstance(message, m.Ack):
-                heartbeats[link] = m.Ack(message.term, message.round, 0, False, False)
+                heartbeats[link] = m.Ack(message.term, 0, 0, False, False)
                 if message == heartbeats[link]:
                     continue
             (early if isinstance(message, _NEED_ONLY_THE_TERM) else self._waiting).append((link, message))

@@ -341,9 +341,9 @@ class RaftReplica:
                 self._saving.on_sync_ended()
         if self._stalled_ms is not None:
             self._write(now_ms)
-        if self._stalled_ms is not None:
-            self._wait_for_disk(now_ms)
-            return False
+            if self._stalled_ms is not None:
+                self._wait_for_disk(now_ms)
+                return False
         hung = self._timeouts.is_disk_hung(now_ms)
         if hung:
             self._drop_raft_messages()  # A leader then steps down, and the others elect a head whose disk works.
@@ -364,16 +364,20 @@ class RaftReplica:
             leading.after_tick(now_ms)
         else:
             self._desk.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
+        self._end_turn(now_ms, hung)
+        return self._desk.pending and not self._log.journal.busy
+
+    def _end_turn(self, now_ms: float, hung: bool) -> None:
+        """Starts the sync, and sends what need not wait for it."""
         if self._write(now_ms):
             self._release()
         elif self._stalled_ms is not None:
-            return self._desk.pending
+            return
         elif self._log.term_durable:
             early = self._outbox.take_early()
             self._send([] if hung else early)
             self._release_results()
         self._saving.turn(now_ms)
-        return self._desk.pending and not self._log.journal.busy
 
     def _write(self, now_ms: float) -> bool:
         """Starts a sync unless one is running. Returns whether the whole log is durable."""

@@ -1,0 +1,299 @@
+"""Heads and their clients on slow networks and disks, through outages, and behind aliases; in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import pytest
+
+from ftray.config import Config
+from ftray.gcs.client import GcsClient
+from ftray.gcs.raft.shell import Timing
+from ftray.gcs.replica import SingleReplica
+from ftray.gcs.server import GcsServer
+from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.tables import Result, Table, kv_key
+from ftray.sim.checks import Checks
+from ftray.sim.disk import Disk, SimFiles
+from ftray.sim.engine import Simulation
+from ftray.sim.faults import Fault
+from ftray.sim.heads import CLUSTER, Head, Hooks
+from ftray.sim.network import Network
+from ftray.sim.process import Process
+from ftray.sim.runner import LIVENESS, run_seed
+from ftray.sim.world import Options
+
+COMPACT_BYTES = 1_000
+
+
+class Lag(NamedTuple):
+    round_trip_ms: float = 0.0
+    sync_ms: float = 0.0
+    loss: float = 0.0
+
+    @property
+    def failover_ms(self) -> float:
+        """Three election timeouts, and the round trips and syncs of an election, a connection and a write."""
+        return 1_200.0 + 12 * self.round_trip_ms + 8 * self.sync_ms + 60_000 * self.loss
+
+
+FAR, THROTTLED, BOTH, LOSSY = Lag(150.0), Lag(0.0, 500.0), Lag(150.0, 500.0), Lag(loss=0.1)
+FAILURES: dict[str, Callable[[Head], None]] = {
+    "kill": Head.crash, "freeze": Head.freeze, "power": lambda head: head.crash(power=True),
+}  # fmt: skip
+
+
+class SingleHead(Process):
+    """A head that was started without `--heads`."""
+
+    def __init__(self, sim: Simulation, network: Network) -> None:
+        super().__init__(sim, network, "tcp:head:1")
+        self.disk = Disk(sim.stream("disk"))
+
+    def run(self) -> None:
+        self.start(Config())
+
+    def boot(self, reactor: Any) -> None:
+        files = SimFiles(self.disk, self.spend, reactor.now_ms)
+        self.replica = SingleReplica("/gcs", CLUSTER, compact_bytes=COMPACT_BYTES, now_ms=reactor.now_ms, files=files)
+        reactor.listen(self.name, GcsServer(reactor, self.replica, reactor.config).accept)
+
+    def crash(self, power: bool = False, why: str = "killed") -> None:
+        self.disk.lose_power()
+        super().crash(power, why)
+
+
+class Writer(Process):
+    """A raylet's GCS client."""
+
+    endpoints: list[str]
+
+    def boot(self, reactor: Any) -> None:
+        self.gcs = GcsClient(reactor, self.endpoints, reactor.draw(16), reactor.draw(16))
+        self.results: list[Result] = []
+
+    def put(self, again: bool = False) -> None:
+        def done(result: Result) -> None:
+            assert result.ok, result
+            self.results.append(result)
+            if again:
+                self.put(again)
+
+        self.gcs.command(KvPut(self.name, b"%d" % len(self.results), b"v", False), done)
+
+
+class Cluster:
+    """`heads` Raft heads, or a `SingleHead` for 0."""
+
+    def __init__(self, seed: int = 0, heads: int = 3, lag: Lag | None = None) -> None:
+        self.sim = Simulation(seed)
+        self.network = Network(self.sim, (0.1, 0.5))
+        self.checks = Checks()
+        names = [f"tcp:head{number}:1" for number in range(heads)]
+        hooks = Hooks(Timing(), COMPACT_BYTES, self.checks)
+        self.checks.heads = [Head(self.sim, self.network, name, names, Config(), hooks) for name in names]
+        self.heads: list[Any] = list(self.checks.heads) or [SingleHead(self.sim, self.network)]
+        self.set_lag(lag or Lag())
+        for head in self.heads:
+            head.run()
+        self.writer = self.add_writer()
+        self.write_ms()
+
+    def add_writer(self, *endpoints: str) -> Writer:
+        writer = Writer(self.sim, self.network, f"writer{len(self.network.machines)}")
+        writer.endpoints = list(endpoints) or [head.name for head in self.heads]
+        writer.start(Config())
+        return writer
+
+    def add_load(self) -> list[Writer]:
+        writers = [self.add_writer() for _ in range(3)]
+        for writer in writers:
+            writer.handle(lambda writer=writer: writer.put(again=True))
+            self.run(170.0)
+        return writers
+
+    def set_lag(self, lag: Lag, *only: Head) -> None:
+        heads = only or self.heads
+        self.network.latencies = [(head.name, lag.round_trip_ms) for head in heads]
+        self.network.losses = [(head.name, lag.loss) for head in heads]
+        for head in heads:
+            head.disk.throttles_ms = [lag.sync_ms]
+
+    @property
+    def leader(self) -> Any:
+        self.run(20_000.0, lambda: any(head.leads for head in self.heads))
+        return max((head for head in self.heads if head.leads), key=lambda head: head.engine.term)
+
+    def run(self, duration_ms: float, done: Callable[[], Any] | None = None) -> None:
+        assert self.sim.run(self.sim.now_ms + duration_ms, done) or done is None, "\n".join(self.sim.log)
+        assert not self.checks.problems
+        for process in self.network.machines.values():
+            assert not process.errors and not (process.reactor and process.reactor.handler_errors)
+
+    def write_ms(self) -> float:
+        began_ms, count = self.sim.now_ms, len(self.writer.results)
+        self.writer.handle(self.writer.put)
+        self.run(30_000.0, lambda: len(self.writer.results) > count)
+        return self.sim.now_ms - began_ms
+
+
+def failover_ms(seed: int, lag: Lag, failure: str, sudden: bool, heads: int = 3) -> float:
+    cluster = Cluster(seed, heads, None if sudden else lag)
+    cluster.run(1_500.0)
+    leader = cluster.leader
+    cluster.set_lag(lag)
+    FAILURES[failure](leader)
+    return cluster.write_ms()
+
+
+@pytest.mark.parametrize("sudden", [False, True])
+@pytest.mark.parametrize("failure", FAILURES)
+@pytest.mark.parametrize("lag", [FAR, THROTTLED, BOTH, LOSSY, Lag(600.0)], ids=str)
+def test_slow_heads_form_a_cluster_and_fail_over(lag: Lag, failure: str, sudden: bool) -> None:
+    assert failover_ms(1, lag, failure, sudden) < lag.failover_ms
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_distant_heads_do_not_split_the_vote(seed: int) -> None:
+    cluster = Cluster(seed, lag=FAR)
+    term = cluster.leader.engine.term
+    cluster.leader.crash()
+    assert cluster.leader.engine.term == term + 1
+
+
+@pytest.mark.parametrize("which", ["all", "leader", "follower"])
+def test_the_leader_stays_when_slowness_starts_and_ends(which: str) -> None:
+    cluster = Cluster()
+    cluster.run(1_500.0)
+    leader, term = cluster.leader, cluster.leader.engine.term
+    follower = next(head for head in cluster.heads if head is not leader)
+    cluster.set_lag(BOTH, *{"all": [], "leader": [leader], "follower": [follower]}[which])
+    assert max(cluster.write_ms() for _ in range(4)) < (50.0 if which == "follower" else 3_500.0)
+    cluster.set_lag(Lag())
+    cluster.run(2_000.0)
+    assert cluster.write_ms() < 20.0 and cluster.leader.engine.term == term
+
+
+@pytest.mark.parametrize(("failure", "limit_ms"), [("kill", 50.0), ("freeze", 600.0)])
+def test_failover_is_fast_again_after_slowness(failure: str, limit_ms: float) -> None:
+    cluster = Cluster(lag=BOTH)
+    cluster.set_lag(Lag())
+    cluster.run(3_000.0)
+    cluster.write_ms()
+    FAILURES[failure](cluster.leader)
+    assert cluster.write_ms() < limit_ms
+
+
+def test_a_lossy_network_causes_few_elections() -> None:
+    cluster = Cluster(lag=LOSSY)
+    cluster.run(40_000.0)
+    assert cluster.leader.engine.term <= 3
+
+
+def test_leadership_is_transferred_between_slow_heads() -> None:
+    cluster = Cluster(lag=BOTH)
+    cluster.add_load()
+    leader, results = cluster.leader, []
+    successor = next(head for head in cluster.heads if head is not leader)
+    leader.replica.hand_over(successor.replica_id, results.append)
+    cluster.run(10_000.0, lambda: results)
+    assert results[0].ok and cluster.leader is successor
+
+
+def test_a_leader_whose_disk_hangs_is_replaced() -> None:
+    cluster = Cluster()
+    cluster.run(1_500.0)
+    cluster.set_lag(Lag(sync_ms=60_000.0), cluster.leader)
+    assert cluster.write_ms() < 3_500.0
+
+
+@pytest.mark.parametrize("heads", [0, 1, 3])
+def test_slow_syncs_and_compactions_do_not_block_the_loop(heads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(heads=heads, lag=THROTTLED)
+    journals = list(cluster.heads[0].disk.durable_names.values())
+    for name in ("fdatasync", "sync_directory"):
+        monkeypatch.setattr(SimFiles, name, lambda *_: pytest.fail("a sync on the loop"))
+    writers = cluster.add_load()
+    cluster.run(12_000.0)
+    assert all(len(writer.results) >= 4 for writer in writers)
+    assert not set(journals) & set(cluster.heads[0].disk.durable_names.values()), "no compaction has finished"
+
+
+@pytest.mark.parametrize("heads", [0, 1, 3])
+def test_a_fresh_read_waits_for_the_write_before_it(heads: int) -> None:
+    cluster = Cluster(heads=heads, lag=THROTTLED)
+    cluster.add_load()
+    writer, records = cluster.writer, []
+    writer.handle(writer.put)
+    writer.handle(lambda: writer.gcs.read(Table.KV, kv_key(writer.name, b"1"), records.append))
+    cluster.run(5_000.0, lambda: records)
+    assert records[0] is not None
+
+
+@pytest.mark.parametrize("heads", [0, 1, 3])
+def test_acknowledged_writes_survive_power_losses_during_background_syncs(heads: int) -> None:
+    cluster = Cluster(heads=heads, lag=Lag(sync_ms=40.0))
+    writers = cluster.add_load()
+    for number in range(8):
+        cluster.run(13.0 * number)
+        cluster.write_ms()
+        for head in cluster.heads:
+            head.crash(power=True)
+            head.run()
+    cluster.write_ms()
+    state = (cluster.leader if heads else cluster.heads[0]).replica.state
+    for writer in (cluster.writer, *writers):
+        assert writer.results and all(state.kv_get(writer.name, b"%d" % key) for key in range(len(writer.results)))
+
+
+def reconnect_ms(seed: int, heads: int, everyone: bool, outage_ms: float) -> float:
+    cluster = Cluster(seed, heads)
+    names = list(cluster.network.machines)
+    cut = [(a, b) for a in names for b in names if a != b and (everyone or cluster.writer.name in (a, b))]
+    cluster.network.cut(cut)
+    cluster.run(outage_ms)
+    for link in cluster.writer.reactor.links.values():
+        link.arrives_ms = cluster.sim.now_ms + outage_ms if link.other else 0.0  # TCP has backed off
+    cluster.network.heal(cut, broken=everyone and heads > 0)
+    return cluster.write_ms()
+
+
+@pytest.mark.parametrize("outage_ms", [8_000.0, 45_000.0])
+@pytest.mark.parametrize(("heads", "everyone"), [(0, True), (3, False), (3, True)])
+def test_a_raylet_is_served_within_a_second_after_an_outage(heads: int, everyone: bool, outage_ms: float) -> None:
+    assert reconnect_ms(0, heads, everyone, outage_ms) < 1_000.0
+
+
+@pytest.mark.parametrize("balanced", [False, True])
+@pytest.mark.parametrize("heads", [0, 1, 3])
+def test_a_client_that_reaches_heads_only_through_aliases_follows_the_leader(heads: int, balanced: bool) -> None:
+    cluster = Cluster(heads=heads)
+    names = [head.name for head in cluster.heads]
+    forwarded = {f"tcp:gateway:{port}": [name] for port, name in enumerate(names)}
+    cluster.network.aliases = {"tcp:balancer:1": names} if balanced else forwarded
+    cluster.writer = cluster.add_writer(*cluster.network.aliases)
+    cluster.network.behind_nat.add(cluster.writer.name)
+    for _ in range(5):
+        assert cluster.write_ms() < 2_000.0
+        leader = cluster.leader if heads else cluster.heads[0]
+        leader.crash()
+        cluster.run(300.0)
+        leader.run()
+    assert set(cluster.network.aliases) <= set(cluster.writer.gcs.endpoints)
+    assert set(cluster.writer.gcs.heads) == set(names if heads else ())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_random_lag_stalls_no_write(seed: int) -> None:
+    outcome = run_seed(seed, Options(faults=("lag",), seconds=30.0, clients=6, nodes=1))
+    assert outcome.ok, outcome
+
+
+@pytest.mark.slow
+def test_the_simulator_reports_a_cluster_that_lag_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ftray.gcs.raft.timeouts.Timeouts.step_down_ms", lambda timeouts, now_ms: 110.0)
+    latency = Fault(0, 0.0, "latency", 0, 0, 3_000.0, 1.0, True)
+    outcome = run_seed(0, Options(schedule=(latency,), seconds=25.0, clients=2, nodes=1))
+    assert outcome.kind == LIVENESS and "a write at" in outcome.message
