@@ -162,10 +162,10 @@ class _Heads:
         """For each head's advertised endpoint, the address through which it last answered."""
 
     def ask(self, head: str, what: str, **arguments: Any) -> Any:
-        """Asks a head for a change, which takes as long as its disks and network need."""
-        route = self._routes.get(head, head)
+        """Asks for the status at an address, or a particular head for a change, which takes longer."""
+        route, wait_s = (head, ASK_TIMEOUT_S) if what == "heads" else (self._routes.get(head, head), CHANGE_TIMEOUT_S)
         for _ in range(ALIAS_TRIES):
-            with ToolClient(route, self.token, timeout_s=CHANGE_TIMEOUT_S) as client:
+            with ToolClient(route, self.token, timeout_s=wait_s) as client:
                 if route == head or client.query("heads")["endpoint"] == head:
                     return client.query(what, **arguments)
         raise ConnectionError(f"{_short(route)} no longer leads to {_short(head)}")
@@ -201,8 +201,7 @@ class _Heads:
 
     def _status(self, endpoint: str) -> dict[str, Any] | None:
         try:
-            with ToolClient(endpoint, self.token, timeout_s=ASK_TIMEOUT_S) as client:
-                status: dict[str, Any] = client.query("heads")
+            status: dict[str, Any] = self.ask(endpoint, "heads")
         except AuthenticationError:
             raise Failure(f"the head at {_short(endpoint)} does not accept the token", TOKEN_REMEDY) from None
         except (OSError, FtrayError) as error:

@@ -19,6 +19,7 @@ from ftray.ids import JOB_ID_BYTES
 from ftray.raylet.clients import Client, Job
 from ftray.raylet.visitors import FarLink
 from ftray.wire.messages import RegisterClient
+from ftray.wire.reactor import Timer
 
 if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
@@ -51,6 +52,7 @@ class Jobs:
         job_id = raylet.reactor.draw(JOB_ID_BYTES)
         # Without a name, a namespace of its own: what one program names is not met by another by chance.
         namespace = hello.namespace or raylet.reactor.draw(16).hex()
+        timer: Timer
 
         def late() -> None:
             nonlocal timer
