@@ -345,6 +345,21 @@ def silence_is_death(patch: Patch) -> None:
     patch.setattr(NodeHealth, "__init__", init)
 
 
+def an_outage_is_death(patch: Patch) -> None:
+    """A node whose machine is unreachable for a second is declared dead."""
+    silence_is_death(patch)
+
+
+def background_sync_not_awaited(patch: Patch) -> None:
+    """A sync counts as complete as soon as its thread has started."""
+    real = Journal._start
+
+    def start(journal: Journal, *ways: Any) -> None:
+        real(journal, *ways)
+
+    patch.setattr(Journal, "_start", start)
+
+
 def _options(
     *kinds: str, heads: int = 3, pause_ms: float = 180.0, small: bool = False, nodes: int = 1
 ) -> Options:
@@ -389,4 +404,6 @@ PLANTED = (
     Planted(nodes_not_asked_again_for_bundles, _options("crash", "cut", nodes=3), 40, first=2),
     Planted(bundles_freed_under_their_tasks, _options("crash", "cut", nodes=3), 20),
     Planted(silence_is_death, _options("freeze", nodes=3), 20),
+    Planted(an_outage_is_death, _options("outage", nodes=3), 10),
+    Planted(background_sync_not_awaited, _options("crash", "lag"), 20),
 )

@@ -91,7 +91,7 @@ command.add_command(week)
 @command.command("run")
 @click.option("--seeds", callback=_seeds, metavar="A..B", help="Which seeds to run, both ends included. [0..19]")
 @click.option("--seed", type=click.IntRange(min=0), help="One seed: what failed, once more. Shows the event log.")
-@click.option("--faults", callback=_kinds, metavar="KINDS", help="Fault kinds: crash,freeze,cut,disk,clock,lag. [all]")
+@click.option("--faults", callback=_kinds, metavar="KINDS", help="Any of crash,freeze,cut,disk,clock,lag,outage. [all]")
 @click.option(
     "--schedule", "schedule_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="These faults, in place of what the seed would draw.",

@@ -36,6 +36,7 @@ KINDS: dict[str, tuple[tuple[str, int], ...]] = {
     ),
     "clock": (("jump", 2), ("rate", 2)),
     "lag": (("latency", 1), ("slow_disk", 1), ("loss", 1)),
+    "outage": (("outage", 1),),
 }  # fmt: skip
 """What may be asked for, and what it stands for, with weights."""
 
@@ -43,10 +44,12 @@ LAGS = tuple(name for name, _ in KINDS["lag"])
 T = TypeVar("T")
 LEADER = -1
 LASTING = 10
-"""Faults of the kind `lag` last so many times their duration."""
+"""Faults of the kinds `lag` and `outage` last so many times their duration."""
 ROUND_TRIP_MAX_MS = 200.0
 SYNC_MAX_MS = 600.0
 LOSS_MAX = 0.1
+OUTAGE_MAX_MS = 8_000.0
+OUTAGE_RECOVERY_MS = 3_000.0
 KILL_IN_SYNC = 0.4
 """Of the deaths in a sync, how many are those of a process, and not of its machine."""
 
@@ -100,6 +103,9 @@ def apply(world: World, fault: Fault) -> None:
     kind = fault.kind
     if kind.endswith("_client"):
         _of_client(world, fault)
+        return
+    if kind == "outage":
+        _outage(world, fault)
         return
     head = world.leader_or(fault.target)
     world.sim.note(f"{fault} -> {head.name}")
@@ -162,6 +168,25 @@ def _of_client(world: World, fault: Fault) -> None:
         if fault.flag:
             directions = directions[: 1 + (fault.amount < 0.5)]
         _cut_now(world, directions, fault)
+
+
+def _outage(world: World, fault: Fault) -> None:
+    """Cuts off one node (`amount` selects it), or every machine (`flag`, with the leader as target).
+
+    No node may be declared dead for it. So it is left out if it would extend a silence that has another cause.
+    """
+    nodes, names, now_ms = [world.home, *world.raylets], list(world.network.machines), world.sim.now_ms
+    everything = fault.flag and fault.target == LEADER
+    victims = nodes if everything else [nodes[int(fault.amount * len(nodes)) % len(nodes)]]
+    if any(node.frozen or now_ms < node.spared_until_ms for node in victims):
+        return
+    duration_ms = min(fault.duration_ms * LASTING, OUTAGE_MAX_MS)
+    world.sim.note(f"{fault} -> {'every machine' if everything else victims[0].name}")
+    for node in victims:
+        node.spared_until_ms = now_ms + duration_ms + OUTAGE_RECOVERY_MS
+    directions = [(a, b) for a in names for b in names if a != b and (everything or victims[0].name in (a, b))]
+    world.network.cut(directions)
+    world.until(duration_ms, lambda: world.network.heal(directions, broken=fault.other > 0))
 
 
 def _cut(world: World, fault: Fault, head: Head) -> None:

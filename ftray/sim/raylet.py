@@ -61,10 +61,16 @@ class Raylet(Process):
         """The incarnation of each actor that is here."""
         self.ended: set[tuple[bytes, int]] = set()
         self.started = 0
+        self.spared_until_ms = 0.0
+        """Until then it is not silenced again: silences in a row could add up to a rightful death."""
         self.gcs: GcsClient
 
     def run(self) -> None:
         self.start(self.config)
+
+    def freeze(self) -> None:
+        if self.sim.now_ms >= self.spared_until_ms:
+            super().freeze()
 
     def boot(self, reactor: SimReactor) -> None:
         reactor.listen(self.name, lambda link: None)

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ftray.config import Config
-from ftray.gcs import links, raft_host
+from ftray.gcs import leader_search, raft_host
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.shell import Timing
 from ftray.gcs.replica import COMPACT_BYTES
@@ -53,8 +53,7 @@ END_MS = 1_200_000.0
 TIMING = Timing(election_min_ms=30_000.0, election_max_ms=60_000.0, append_ms=9_000.0, fallback_ms=60_000.0)
 CONFIG = {"heartbeat_late_ms": 600_000, "heartbeat_timeout_ms": 600_000, "infeasible_timeout_ms": 10**9}
 CALM: tuple[tuple[Any, str, float], ...] = (
-    (links, "SILENCE_MS", 100_000.0),
-    (links, "SILENCE_MAX_MS", 200_000.0),
+    (leader_search, "SILENCE_MS", 100_000.0),
     (raft_host, "LOOK_MS", 5_000.0),
     (sim_heads, "OPERATOR_MS", 1e9),
 )

@@ -54,10 +54,10 @@ def test_the_node_is_asked_only_when_the_placement_is_durable(world: World, monk
     driver = world.client(WORKER)
     world.add_job(driver)
     order: list[str] = []
-    sync, send = journal_module.Journal.sync, Link.send
+    sync, send = journal_module.Journal._make_durable, Link.send
 
-    def noted_sync(journal: Any) -> None:
-        sync(journal)
+    def noted_sync(journal: Any, fd: int) -> None:
+        sync(journal, fd)
         order.append("sync")
 
     def noted_send(link: Link, message: m.Message, payload: Any = b"") -> None:
@@ -65,7 +65,7 @@ def test_the_node_is_asked_only_when_the_placement_is_durable(world: World, monk
             order.append(type(message).__name__)
         send(link, message, payload)
 
-    monkeypatch.setattr(journal_module.Journal, "sync", noted_sync)
+    monkeypatch.setattr(journal_module.Journal, "_make_durable", noted_sync)
     monkeypatch.setattr(Link, "send", noted_send)
     world.run(driver, register_actor())
     assert order == ["sync", "GcsResult", "sync", "StartActor"]

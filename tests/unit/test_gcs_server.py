@@ -100,10 +100,10 @@ def test_commands_survive_a_restart_of_the_head(world: World, size: int) -> None
 
 def test_persist_before_reply_and_one_sync_for_a_batch(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     events = Events()
-    sync, send = journal_module.Journal.sync, Link.send
+    sync, send = journal_module.Journal._make_durable, Link.send
 
-    def noted_sync(journal: Any) -> None:
-        sync(journal)
+    def noted_sync(journal: Any, fd: int) -> None:
+        sync(journal, fd)
         events.append(("sync", None))
 
     def noted_send(link: Link, message: m.Message, payload: Any = b"") -> None:
@@ -115,7 +115,7 @@ def test_persist_before_reply_and_one_sync_for_a_batch(world: World, monkeypatch
     watcher.watch([Table.KV], None, lambda change: None)
     raws = [RawClient(world, b"client%d" % number) for number in range(5)]
     world.settle()
-    monkeypatch.setattr(journal_module.Journal, "sync", noted_sync)
+    monkeypatch.setattr(journal_module.Journal, "_make_durable", noted_sync)
     monkeypatch.setattr(Link, "send", noted_send)
     for number, raw in enumerate(raws):
         raw.send(m.GcsCommand(1, 1), encode_command(put(b"%d" % number)))
@@ -166,7 +166,7 @@ def test_a_fault_in_the_replica_leaves_nobody_waiting(world: World, monkeypatch:
     assert world.run(client, put(b"before")).ok
     results: list[Result] = []
     with monkeypatch.context() as patch:
-        patch.setattr(SingleReplica, "submit_many", lambda replica, requests: 1 // 0)
+        patch.setattr(SingleReplica, "_check", lambda replica, request: 1 // 0)
         client.command(put(b"k"), results.append)
         world.settle()
     assert results == []

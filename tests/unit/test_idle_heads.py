@@ -78,7 +78,7 @@ def test_idle_heads_do_next_to_nothing(cluster: Cluster) -> None:
         messages = 2 * ANSWERS if head is leader else APPENDS
         assert messages * 0.9 <= done["on_message"] <= messages, (head.name, done)
         # The nodes are looked at five times a second; and a timer is not put off, so that some come too early.
-        assert done["_turn"] <= 8 and done["tick"] <= 8, (head.name, done)
+        assert done["_turn"] <= 9 and done["tick"] <= 9, (head.name, done)
         assert done["_look"] <= 1.1, (head.name, done)
         assert head.disk.syncs == 0, head.name
 

@@ -86,7 +86,7 @@ class Timeouts:
 
     def step_down_ms(self, now_ms: float) -> float:
         """How long a leader goes on without an answer from a majority."""
-        return max(self.timing.fallback_ms, 3 * self.ack_gaps.value_ms(now_ms)) + 2 * self.campaign_ms()[1]
+        return max(self.timing.fallback_ms, 4 * self.ack_gaps.value_ms(now_ms)) + 2 * self.campaign_ms()[1]
 
     def replication_ms(self, now_ms: float) -> float:
         """The expected time for a round trip with a sync at both ends."""
