@@ -100,7 +100,7 @@ class ClassQueue:
     """Tasks with the same needs, and the leases that serve them."""
 
     __slots__ = (
-        "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "group",
+        "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "index", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
         "said", "speculative", "spread", "want", "want_max", "where",
     )  # fmt: skip
@@ -129,6 +129,8 @@ class ClassQueue:
         """A variant for backups of stragglers."""
         self.failed_on: tuple[bytes, ...] = ()
         """Of a variant for retries: the nodes on which its tasks have failed."""
+        self.full_nodes: tuple[bytes, ...] = ()
+        """Of the same: the nodes that had no space for them."""
         self.paused: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
         """Nodes to stay away from: for all tasks of the family, and for retries (`node_failures.py`)."""
         self.queue: deque[TaskRecord] = deque()
@@ -150,7 +152,7 @@ class ClassQueue:
 
     @property
     def excluded(self) -> tuple[bytes, ...]:
-        return (self.base or self).paused[bool(self.failed_on)]
+        return (self.base or self).paused[bool(self.failed_on)] + self.full_nodes
 
 
 class TaskDispatcher:
@@ -234,15 +236,16 @@ class TaskDispatcher:
         made.prefer = node_id
         return made
 
-    def after_failure(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
+    def after_failure(self, cls: ClassQueue, node_id: bytes, full_nodes: tuple[bytes, ...]) -> ClassQueue:
         """The variant for the retry of a task that has failed on this node."""
         pinned = cls.where is not None and cls.where.node and not cls.where.soft
-        if not self.has_variants(cls) or pinned or cls.failed_on[-1:] == (node_id,):
+        if not self.has_variants(cls) or pinned:
             return cls
         earlier = () if node_id in cls.failed_on else cls.failed_on  # else the others were tried too, or are full
         nodes = (*earlier, node_id)[-FAILED_ON_MAX:]
-        made = self._variant(cls, "retry", nodes)
-        made.failed_on = nodes
+        # With a pause the variant changes, so that a lease which was granted before it cannot take the task.
+        made = self._variant(cls, "retry", nodes, full_nodes, node_id in cls.family.paused[1])
+        made.failed_on, made.full_nodes = nodes, full_nodes
         return made
 
     def pause(self, family: ClassQueue, for_all: Iterable[bytes], for_retries: Iterable[bytes]) -> None:

@@ -146,10 +146,6 @@ class Lineage:
                     left.append(maker)
         return inputs
 
-    def is_idle(self, found: Remembered) -> bool:
-        """Whether this record is current, and its task is not running again."""
-        return self.tasks.get(found.task_id) is found and not found.runs
-
     # --- inside ------------------------------------------------------------------------------------------------------
 
     def _look(self, found: Remembered, gone: list[Remembered]) -> None:

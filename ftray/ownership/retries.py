@@ -8,7 +8,7 @@ from the task's node budget (`TaskRecord.spend_node_retry`).
 | an exception that `retry_exceptions` allows | `max_retries` | prefers another node |
 | its worker crashed | `max_retries`, of the oldest task in flight | prefers another node |
 | its node was lost | the node budget, of each task in flight | runs anywhere |
-| its node's store and disk are full | the node budget, once for each node | prefers another node |
+| its node's store and disk are full | the node budget, once for each node | waits for another node |
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from ftray.wire.messages import TaskFailed
 _ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))
 """Exceptions that end the worker, which are never retried."""
 _NODE_FULL = frozenset(("ftray.exceptions.OutOfDiskError", "ftray.exceptions.ObjectStoreFullError"))
+FULL_NODES_MAX = 5
+"""An object that did not fit on so many nodes is too large, and must not get the whole cluster avoided."""
 _PASSED_ON = "ftray.exceptions.TaskError"
 """A base class of errors that came from another task, and so say nothing about this node."""
 
@@ -54,8 +56,9 @@ class Retries:
         raised_here = _PASSED_ON not in failure.mro
         retried = False
         if raised_here and self.has_peers and _NODE_FULL.intersection(failure.mro):
-            retried = lease.node_id not in task.full_nodes and task.spend_node_retry()
-            task.full_nodes += (lease.node_id,)
+            if lease.node_id not in task.full_nodes and len(task.full_nodes) < FULL_NODES_MAX:
+                retried = task.spend_node_retry()
+                task.full_nodes += (lease.node_id,)
         retried = retried or (is_retriable(task, failure) and task.spend_retry())
         if raised_here and self.has_peers and self._avoids_nodes():
             self.nodes.on_failure(task, lease, now_ms, False, retried and not task.retries_left)
@@ -89,7 +92,7 @@ class Retries:
 
     def _requeue(self, lease: Lease, task: TaskRecord) -> None:
         if self.has_peers:
-            task.cls = self._dispatcher.after_failure(task.cls, lease.node_id)
+            task.cls = self._dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
             if task.cls is not lease.cls:
                 self._dispatcher.trim(lease.cls)
         self._dispatcher.requeue([task])

@@ -32,6 +32,7 @@ from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
 from ftray.ownership.lives import Word, pause_ms
 from ftray.raylet.clients import Client
+from ftray.raylet.copy_search import CopySearches
 from ftray.raylet.dividing import Dividing
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import (
@@ -41,6 +42,7 @@ from ftray.wire.messages import (
     DoomedSeen,
     KillWorker,
     LeaseDemand,
+    LeaseEnvironmentFailed,
     LeaseGranted,
     LeaseInfeasible,
     LifeKnown,
@@ -59,7 +61,6 @@ from ftray.wire.node_messages import (
     ClientTold,
     CopiesFreed,
     DropCopies,
-    FindObjects,
     LeasesOver,
     NodeGone,
     NodeHello,
@@ -89,17 +90,18 @@ ANSWER_MS = 200.0
 """How long other nodes may take to say their load, if somebody waits for that."""
 LAST_OUTPUT_MS = 2_000.0
 """And to send the last lines of a program that ends. An old load does no harm, but these would never be shown."""
-FIND_MS = 2_000.0
-"""The longest that other nodes are waited for when a copy of an object is looked for."""
 
 
 class Other:
     """Another node that lives."""
 
-    __slots__ = ("address", "avoidable", "causes", "doubts", "heard_ms", "link", "node_id", "recent", "tries")
+    __slots__ = (
+        "address", "avoidable", "causes", "doubts", "heard_ms", "incarnation", "link", "node_id", "recent", "tries",
+    )  # fmt: skip
 
-    def __init__(self, node_id: bytes, address: str) -> None:
+    def __init__(self, node_id: bytes, address: str, incarnation: int) -> None:
         self.node_id = node_id
+        self.incarnation = incarnation
         self.address = address
         self.link: Link | None = None
         """None while it is not open."""
@@ -132,7 +134,7 @@ class Cluster:
         """Workers on other nodes that clients here have, or have had, leased -> the node."""
         self._listed = False
         """The control service has told of this node, and with it of all others."""
-        self._searches: dict[int, _Search] = {}
+        self._searches = CopySearches(raylet.reactor)
         self._requests = 0
         self._load_questions: list[_Question] = []
         self._output_questions: list[_Question] = []
@@ -166,8 +168,10 @@ class Cluster:
             self._listed = True
             return
         if isinstance(record, NodeRecord) and record.state is NodeState.ALIVE:
+            if node_id in self.others and self.others[node_id].incarnation < record.incarnation:
+                self._died(node_id, "its node is dead: it was fenced and has joined again", routine=False)
             if node_id not in self.others and record.endpoint.startswith("tcp:"):
-                other = self.others[node_id] = Other(node_id, record.endpoint)
+                other = self.others[node_id] = Other(node_id, record.endpoint, record.incarnation)
                 self.dead.pop(node_id, None)
                 self.dividing.view.label(node_id, record.labels)
                 self.dividing.view.report(node_id, record.resources, {})
@@ -288,6 +292,7 @@ class Cluster:
         if self.suspicion.on_heartbeat(other.node_id, other.heard_ms):
             log.info("node %s is reachable again", short(other.node_id))
             self._publish_states()  # before any lease from it is passed on
+            self.raylet.leases.on_peer_state(other.node_id, suspect=False)
         if isinstance(message, NodeLoad):
             other.avoidable = message.avoided is not None
             self.dividing.load(other.node_id, message)
@@ -302,9 +307,7 @@ class Cluster:
         elif isinstance(message, OwnerHosted):
             self.raylet.heirs.hosted(message)
         elif isinstance(message, ObjectsFound):
-            search = self._searches.get(message.request)
-            if search is not None:
-                search.answered(other.node_id, message.object_ids)
+            self._searches.on_answer(other.node_id, message)
         else:
             self.raylet.reactor.drop(link, f"a node answered with an unexpected {type(message).__name__}")
 
@@ -330,11 +333,12 @@ class Cluster:
             self._publish_states()
         for node_id in found:
             log.warning("node %s is suspect: it gets no new work until its next heartbeat", short(node_id))
+            raylet.leases.on_peer_state(node_id, suspect=True)
             self.dividing.view.silence(node_id)
             self.dividing.soon()
             raylet.pulls.transfers.node_died(self.others[node_id].address)
             self._causes_unknown(self.others[node_id])
-            self._end_searches_at(node_id)
+            self._searches.skip(node_id)
         self.dividing.age(suspicion.period_ms)
 
     def _is_given_up(self, node_id: bytes) -> bool:
@@ -357,11 +361,7 @@ class Cluster:
         """The requests to this peer were lost with its link."""
         self._causes_unknown(other)
         self._no_answers(other.node_id)
-        self._end_searches_at(other.node_id)
-
-    def _end_searches_at(self, node_id: bytes) -> None:
-        for search in list(self._searches.values()):
-            search.skip(node_id)
+        self._searches.skip(other.node_id)
 
     # --- what clients here say ---------------------------------------------------------------------------------------
 
@@ -387,6 +387,9 @@ class Cluster:
             return
         if isinstance(message, ObjectsPrefetched):
             self.raylet.prefetches.answered(other.node_id, client, message)
+            return
+        if isinstance(message, LeaseEnvironmentFailed):
+            self.dividing.environment_failed(other.node_id, client, message)
             return
         if isinstance(message, LeaseGranted):
             if not self.dividing.granted(other.node_id, client, message):
@@ -513,24 +516,13 @@ class Cluster:
     ) -> None:  # fmt: skip
         """Looks for copies on all reachable nodes. `done` gets a node for each object that was found, and the nodes
         that did not answer and may still have one. Those of `origins` count until they are dead."""
-        asked = {x for x, other in self.others.items() if other.link is not None and self.reachable(x)}
-        self._requests += 1
-        request = self._requests
 
         def finished(found: dict[bytes, bytes], answered: set[bytes]) -> None:
-            self._searches.pop(request, None)
             nodes = {x for x in self.others if not self._is_given_up(x)} | {x for x in origins if x not in self.dead}
             done(found, tuple(sorted(nodes - answered - {self.node_id})))
 
-        if not asked:
-            finished({}, set())
-            return
-        search = self._searches[request] = _Search(asked, len(object_ids), finished)
-        for node_id in asked:
-            link = self.others[node_id].link
-            assert link is not None
-            link.send(FindObjects(request, object_ids))
-        self.raylet.reactor.call_later(FIND_MS, search.late)
+        links = {x: other.link for x, other in self.others.items() if other.link is not None and self.reachable(x)}
+        self._searches.start(object_ids, links, finished)
 
 
 class _Question:
@@ -541,32 +533,3 @@ class _Question:
     def __init__(self, waits: set[bytes], done: Callable[[], object]) -> None:
         self.waits = waits
         self.done = done
-
-
-class _Search:
-    """Copies of objects are looked for."""
-
-    __slots__ = ("_answered", "_count", "_done", "_found", "_waits")
-
-    def __init__(self, asked: set[bytes], count: int, done: Callable[[dict[bytes, bytes], set[bytes]], None]) -> None:
-        self._waits = set(asked)
-        self._answered: set[bytes] = set()
-        self._count = count
-        self._done: Callable[[dict[bytes, bytes], set[bytes]], None] | None = done
-        self._found: dict[bytes, bytes] = {}
-
-    def answered(self, node_id: bytes, object_ids: tuple[bytes, ...]) -> None:
-        self._answered.add(node_id)
-        for object_id in object_ids:
-            self._found.setdefault(object_id, node_id)
-        self.skip(node_id)
-
-    def skip(self, node_id: bytes) -> None:
-        self._waits.discard(node_id)
-        if not self._waits or len(self._found) == self._count:
-            self.late()
-
-    def late(self) -> None:
-        done, self._done = self._done, None
-        if done is not None:
-            done(self._found, self._answered)

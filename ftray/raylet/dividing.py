@@ -13,6 +13,7 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.state.lost_resources import LostResources
@@ -20,7 +21,7 @@ from ftray.raylet.clients import Client
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, Key, Level
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.messages import LeaseDemand, LeaseGranted, LeaseInfeasible, ReturnLeases
+from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases
 from ftray.wire.node_messages import LeaseCutOff, NodeLoad
 from ftray.wire.store_messages import Whereabouts
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from ftray.raylet.cluster import Cluster, Other
 
 NOTHING: Mapping[bytes, Whereabouts] = {}
+AWAITING_SHOWN = 10
 
 
 class Dividing:
@@ -40,6 +42,7 @@ class Dividing:
         self.lost_resources = LostResources()
         self._demands = Demands(self.view, raylet.leases.scheduler.held, self.lost_resources.reason)
         self.avoided: Mapping[bytes, str] = self._demands.avoided
+        self._awaiting_elsewhere: dict[bytes, tuple[tuple[str, str], ...]] = {}
         self._said: dict[Key, LeaseDemand] = {}
         """What clients have said of each class, with all that they say only once."""
         self._own_changed = False
@@ -120,6 +123,7 @@ class Dividing:
         """The link to a node has ended, or the node has."""
         self._demands.forget_node(node_id, dead=dead)
         if dead:
+            self._awaiting_elsewhere.pop(node_id, None)
             self._given_up.pop(node_id, None)
         self.soon()
 
@@ -138,6 +142,13 @@ class Dividing:
         self.soon()
         return True
 
+    def environment_failed(self, node_id: bytes, client: Client, message: LeaseEnvironmentFailed) -> None:
+        """The fault may be the node's, such as a full disk: the owner is told only if no other node is worth trying."""
+        if self._demands.try_elsewhere((client.worker_id, message.class_id), node_id):
+            self.soon()
+        else:
+            client.link.send(message)
+
     def leaves(self, node_id: bytes) -> None:
         """A node is being drained: what waits for it is asked for elsewhere."""
         self.view.leave(node_id)
@@ -151,6 +162,7 @@ class Dividing:
     def load(self, node_id: bytes, message: NodeLoad) -> None:
         """A node says what is free there."""
         self.view.report(node_id, message.total, message.available, message.store_used)
+        self._awaiting_elsewhere[node_id] = message.awaiting
         self.set_avoided(node_id, message.avoided or "")
 
     def set_avoided(self, node_id: bytes, reason: str) -> None:
@@ -162,9 +174,13 @@ class Dividing:
         if self._demands.age(elapsed_ms):
             self.soon()
 
+    def awaiting_here(self) -> tuple[tuple[str, str], ...]:
+        return tuple((self._said[key].name, why) for key, why in islice(self._demands.awaiting.items(), AWAITING_SHOWN))
+
     def awaiting(self) -> list[dict[str, Any]]:
-        """For status: the tasks of this node's clients that wait for the replacement of a lost node."""
-        return [{"name": self._said[key].name, "reason": why} for key, why in self._demands.awaiting.items()]
+        """For status: the kinds of tasks in the cluster that wait for the replacement of a lost node."""
+        rows = set(self.awaiting_here()).union(*self._awaiting_elsewhere.values())
+        return [{"name": name, "reason": why} for name, why in sorted(rows)]
 
     # --- this node ---------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from ftray.raylet.clients import Client
 from ftray.raylet.environments import Environment
 from ftray.raylet.pool import FAILURES_MAX, State, Worker, WorkerPool
 from ftray.raylet.processes import Process
+from ftray.raylet.suspended_owners import SuspendedOwners
 from ftray.scheduling.bundles import BundleToken
 from ftray.scheduling.leases import DedicatedInfeasible, DemandError, Grant, LeaseScheduler
 from ftray.wire.messages import (
@@ -96,6 +97,7 @@ class Leases:
         """Why workers do not start, as long as they do not."""
         self.on_settled: Callable[[], None] = lambda: None
         """Told at the end of each settling: what is free may have changed."""
+        self._suspended = SuspendedOwners(scheduler, self._is_waiting)
         self._settle_due = False
         self._timer: Timer | None = None
 
@@ -106,6 +108,8 @@ class Leases:
         class_id = message.class_id
         if not client.job_id:
             raise ProtocolError(f"client {short(client.worker_id)} asks for leases before it belongs to a job")
+        if client.node_id:
+            self._suspended.resume(client.worker_id, with_demand=not self.raylet.draining.on)
         pulls = self.raylet.pulls
         if (message.arguments or pulls.bringing) and pulls.bring(client, message):
             return  # which comes back when they are here
@@ -155,10 +159,27 @@ class Leases:
 
     def reclaim_all(self) -> None:
         """Asks the owners to return each lease when its running task has ended."""
-        for lease in self.given.values():
+        for lease in list(self.given.values()):
             link = self.raylet.clients.link_of(lease.client_id)
-            if link is not None:
+            if not lease.worker_id:
+                self._end(lease)
+            elif link is not None:
                 link.send(LeaseReclaim(lease.lease_id))
+
+    def on_peer_state(self, node_id: bytes, suspect: bool) -> None:
+        """Suspends or resumes the owners on another node."""
+        owners = [x for x, client in self.raylet.clients.elsewhere.items() if client.node_id == node_id]
+        if suspect:
+            self._suspended.suspend(set(owners))
+        else:
+            for owner in owners:
+                self._suspended.resume(owner, with_demand=not self.raylet.draining.on)
+        self.settle_soon()
+
+    def _is_waiting(self, lease_id: int) -> bool:
+        lease = self.given.get(lease_id)
+        worker = self.pool.workers.get(lease.worker_id) if lease is not None else None
+        return worker is not None and worker.blocked
 
     def _works_here(self, client_id: bytes) -> bool:
         return client_id in self.pool.workers
@@ -179,6 +200,7 @@ class Leases:
         tasks have returned, and others may hold that."""
         job = self.raylet.clients.jobs.get(client.job_id)
         goes_on = job is not None and not job.ended
+        self._suspended.resume(client.worker_id, with_demand=False)
         for lease_id in self.scheduler.drop_client(client.worker_id):
             lease = self.given.get(lease_id)
             if lease is None:
@@ -218,7 +240,7 @@ class Leases:
             return
         if blocked:
             self.scheduler.block(client.lease_id)
-        else:
+        elif client.lease_id not in self._suspended.lent:
             self.scheduler.unblock(client.lease_id)
         self.pool.block(client.worker_id, blocked)
         self.settle_soon()
@@ -295,6 +317,7 @@ class Leases:
         log.error("%s", text)
         self.failing = [text, *(f"    {line}" for line in (process.stderr_tail() if process is not None else ()))]
         self.raylet.logs.tell_all(self.failing)
+        self.raylet.quarantine.begin(text)
 
     def assign(
         self,
@@ -451,7 +474,8 @@ class Leases:
         if error:
             self.withdraw(lease.client_id, lease.class_id)
             if owner is not None:
-                owner.link.send(LeaseEnvironmentFailed(lease.class_id, error))
+                failed = LeaseEnvironmentFailed(lease.class_id, error)
+                self.raylet.cluster.dividing.environment_failed(self.raylet.node_id, owner, failed)
         elif owner is not None and self.given.get(lease.lease_id) is lease:
             self._grant(lease, client, owner)
 

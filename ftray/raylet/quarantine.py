@@ -1,8 +1,9 @@
 """The time during which this node asks the cluster to avoid it.
 
 Role: shell, under the reactor's lock. A node is avoided when an owner reports that it fails tasks which succeed
-elsewhere, or when its store and disk are full. The node itself keeps this state and sends it with its load reports and
-heartbeats, so all raylets and the leader agree. Work that fits no other node still runs here.
+elsewhere, when its workers do not start, or when its store and disk are full. The node itself keeps this state and
+sends it with its load reports and heartbeats, so all raylets and the leader agree. Work that fits no other node still
+runs here.
 """
 
 from __future__ import annotations

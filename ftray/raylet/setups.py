@@ -119,7 +119,8 @@ class Setups:
 
     def _tell(self, client: Client, class_id: int, error: str) -> None:
         log.warning("client %s: the environment of class %d: %s", short(client.worker_id), class_id, error)
-        client.link.send(LeaseEnvironmentFailed(class_id, error))
+        failed = LeaseEnvironmentFailed(class_id, error)
+        self.raylet.cluster.dividing.environment_failed(self.raylet.node_id, client, failed)
 
     def of_class(self, client_id: bytes, class_id: int) -> Environment | None:
         """The environment of a client's scheduling class."""

@@ -208,7 +208,8 @@ class Visitors:
 
     def _load(self, asked: bool = False) -> NodeLoad:
         scheduler, store, avoided = self.raylet.leases.scheduler, self.raylet.store, self.raylet.quarantine.reason
-        return NodeLoad(scheduler.total, scheduler.available, round(store.used_share, 2), asked, avoided)
+        awaiting = self.raylet.cluster.dividing.awaiting_here()
+        return NodeLoad(scheduler.total, scheduler.available, round(store.used_share, 2), asked, avoided, awaiting)
 
     def load_changed(self) -> None:
         """Something may have been taken, or given back."""

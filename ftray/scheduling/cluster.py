@@ -127,6 +127,16 @@ class ClusterView:
         """Whether a link leads to a node that could run it."""
         return any(not node.silent for node in self._able(request, where).values())
 
+    def next_in_line(
+        self, who: Hashable, request: ResourceSet, where: Where | None, excluded: Collection[bytes]
+    ) -> list[bytes]:
+        """The nodes that have room for the request, or had it when `who` last asked them."""
+        asked = {node_id for node_id, _, _ in self._promises.get(who, ())}
+        return [
+            node_id for node_id, node in self._able(request, where, excluded).items()
+            if not node.silent and (node_id in asked or all(free >= units for free, _, units in node.left(request)))
+        ]  # fmt: skip
+
     def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a node could run it that is not being drained."""
         return not self._leaving.issuperset(self._able(request, where))

@@ -21,6 +21,8 @@ from ftray.wire.where import Where
 Key = tuple[bytes, int]
 """A client and its scheduling class."""
 STARVED_MS = 5_000.0
+UNFIT_MAX = 2
+"""An environment that has failed on more nodes, and works on none, is broken itself."""
 
 
 class Level(NamedTuple):
@@ -36,7 +38,7 @@ class Level(NamedTuple):
 class _Demand:
     __slots__ = (
         "excluded", "failed_on", "held", "hopeless", "last", "prefer", "request", "said", "starved_ms", "told", "turns",
-        "want", "where",
+        "unfit", "want", "where",
     )  # fmt: skip
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
@@ -48,6 +50,8 @@ class _Demand:
         self.want = 0
         self.failed_on: tuple[bytes, ...] = ()
         self.excluded: tuple[bytes, ...] = ()
+        self.unfit: set[bytes] = set()
+        """Nodes that could not set up its runtime environment."""
         self.starved_ms = 0.0
         self.hopeless = False
         """No node could ever grant it, as far as was known."""
@@ -114,6 +118,7 @@ class Demands:
         demand = self._demands[key]
         demand.want, demand.last, demand.failed_on, demand.excluded = count, last, failed_on, excluded
         if not count:
+            demand.unfit.clear()
             self.awaiting.pop(key, None)
         if not count and demand.turns:
             demand.turns.clear()
@@ -127,16 +132,33 @@ class Demands:
                 del self.avoided[node_id]
             self._unmet.update((key, None) for key, demand in self._demands.items() if demand.want)
 
+    def try_elsewhere(self, key: Key, node_id: bytes) -> bool:
+        """A node could not set up a class. Moves the demand away and returns True if another node serves the class, or
+        could start on it now."""
+        demand = self._demands.get(key)
+        if demand is None:
+            return False
+        demand.unfit.add(node_id)
+        closed = demand.unfit.union(self.avoided, demand.excluded)
+        serving = {*demand.held, *([self.view.own] if self._own_held(*key) else ())}
+        if len(demand.unfit) <= UNFIT_MAX:
+            serving.update(self.view.next_in_line(key, demand.request, demand.where, closed))
+        self._unmet[key] = None
+        if demand.starved_ms >= STARVED_MS or closed.issuperset(serving):
+            demand.unfit.clear()
+            return False
+        return True
+
     def age(self, elapsed_ms: float) -> bool:
         """Counts the time that demands have starved beside avoided nodes. Returns whether to divide again."""
         due = False
         serving: dict[bytes, set[bytes]] | None = None
         for key in self._unmet:
             demand = self._demands[key]
-            if not (self.avoided or demand.excluded):
+            if not (self.avoided or demand.excluded or demand.unfit):
                 continue
             serving = self._serving() if serving is None else serving
-            if serving[key[0]].difference(self.avoided, demand.excluded):
+            if serving[key[0]].difference(self.avoided, demand.excluded, demand.unfit):
                 demand.starved_ms = 0.0
             else:
                 demand.starved_ms += elapsed_ms
@@ -249,7 +271,7 @@ class Demands:
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
-            excluded, failed_on = (*self.avoided, *demand.excluded), demand.failed_on
+            excluded, failed_on = (*self.avoided, *demand.excluded, *demand.unfit), demand.failed_on
             if not excluded:
                 demand.starved_ms = 0.0
             elif demand.starved_ms >= STARVED_MS:

@@ -31,6 +31,8 @@ class NodeLoad(Message, tag=101):
     asked: bool = False
     avoided: str | None = None
     """Why the node asks for no new work, or ''. None from releases that do not know `AvoidNode`."""
+    awaiting: tuple[tuple[str, str], ...] = ()
+    """For status: names of its clients' tasks that wait for the replacement of a lost node, with the reasons."""
 
 
 class AskLoad(Message, tag=114):

@@ -9,7 +9,7 @@ Rules
 - Nothing is kept for this until an object of ours lies on another node: what is on this one is lost only with its
   owner.
 - A task that runs again is another attempt of it, and spends a node retry. Its results keep their ids; those that are
-  still there stay what they are. A rebuilt input is kept for its other lost consumers, so one loss costs it one run.
+  still there stay what they are.
 - An object fails only when no node that may have it is alive. Until then it keeps its location, and readers try again.
 - An object on a suspect node is rebuilt *provisionally*: if the node comes back first, or the task fails, the object
   returns to its old location. Actor calls are not repeated for that.
@@ -24,12 +24,9 @@ Rules
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
-
-from msgspec.structs import replace
 
 from ftray.exceptions import (
     ActorDiedError,
@@ -44,6 +41,7 @@ from ftray.exceptions import (
 from ftray.ids import PUT_INDEX, short, short_object
 from ftray.ownership.calls import DEAD
 from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.rebuilds import Loss, Rebuilds
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
@@ -63,22 +61,6 @@ WARY_MS = 60_000.0
 PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
 
 
-class _Loss:
-    """Reconstruction of the objects of one suspect or dead node."""
-
-    __slots__ = ("failed", "inputs", "provisional", "retained")
-
-    def __init__(self) -> None:
-        self.inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
-        """See `Lineage.inputs_at_risk`."""
-        self.retained: list[tuple[bytes, Remembered]] = []
-        """Rebuilt inputs, and the consumers that hold them."""
-        self.provisional: set[bytes] = set()
-        """Tasks that run again while the node is only suspect."""
-        self.failed: set[bytes] = set()
-        """Those that failed, and are not tried again until it is dead."""
-
-
 class Recovery:
     """See the module. Methods run under the core's lock unless they say otherwise."""
 
@@ -96,7 +78,7 @@ class Recovery:
         self._sought: dict[bytes, None] = {}
         """Those of which copies are looked for at the end of this turn."""
         self.suspects: frozenset[bytes] = frozenset()
-        self._losses: dict[bytes, _Loss] = {}
+        self._rebuilds = Rebuilds(self.lineage, core.table, self._is_pending)
         self._wary_ms = 0.0
         """Until when more nodes are expected to die."""
         self.awaited: dict[bytes, set[bytes]] = {}
@@ -150,7 +132,7 @@ class Recovery:
         core.outcomes.release(task)
         task.holds = tuple(kept)
         core.table.remove_submitted(needs)
-        self._let_go(gone)
+        self._rebuilds.forget(gone)
 
     def _results(self, task: TaskRecord, yielded: int, state: int) -> list[bytes]:
         count = task.num_returns if task.num_returns >= 0 else yielded
@@ -172,16 +154,11 @@ class Recovery:
             self.stranded.pop(object_id, None)
             self._missed.pop(object_id, None)
             node_id = EVERYWHERE
-            if self._losses and not self.stranded:
+            if self._rebuilds.losses and not self.stranded:
                 self._prune_losses()
         self.core.objects.free_in_store(object_id, node_id)
         if self.several:
-            self._let_go(self.lineage.freed(object_id))
-
-    def _let_go(self, gone: Iterable[Remembered]) -> None:
-        for each in gone:
-            holds, each.task.holds = each.task.holds, ()
-            self.core.table.remove_submitted(holds)
+            self._rebuilds.forget(self.lineage.freed(object_id))
 
     def brought_away(self, message: ObjectsMoved) -> None:
         """A node that is to end has handed on objects of ours."""
@@ -203,7 +180,7 @@ class Recovery:
     def node_gone(self, node_id: bytes, why: str) -> int:
         """A node is dead, and with it what it knew of copies. Returns the number of our objects that were on it."""
         self.suspects -= {node_id}
-        self._losses.pop(node_id, None)
+        self._rebuilds.losses.pop(node_id, None)
         self._prune_losses()
         count = self._strand(node_id, why)
         if count:
@@ -226,13 +203,13 @@ class Recovery:
                 self.moved.add(object_id)
                 there.append(object_id)
         if inputs := self.lineage.inputs_at_risk(there):
-            self._losses.setdefault(node_id, _Loss()).inputs = inputs
+            self._rebuilds.losses.setdefault(node_id, Loss()).inputs = inputs
         return len(there)
 
     def _prune_losses(self) -> None:
         """Forgets the dead nodes whose objects have all been reconstructed or freed."""
         needed = self.suspects.union(node_id for node_id, _ in self.stranded.values())
-        self._losses = {node_id: loss for node_id, loss in self._losses.items() if node_id in needed}
+        self._rebuilds.losses = {x: loss for x, loss in self._rebuilds.losses.items() if x in needed}
 
     def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
         """Whether the copy on this node may be the one that counts. If so, it is freed with the object."""
@@ -379,8 +356,7 @@ class Recovery:
                     self._pending_again(result, entry, why)
         for each in tasks:
             self._run(each)
-        for each in tasks:
-            self._retain_results(each)
+        self._rebuilds.retain_results(tasks)
         core.submitter.after()
         return None
 
@@ -401,39 +377,9 @@ class Recovery:
         self.awaited.setdefault(task.task_id, set()).add(object_id)
         return None
 
-    def _hold(self, consumer: Remembered, inputs: Sequence[bytes]) -> None:
-        """Keeps inputs for a remembered task. Those that were freed are pending until their tasks have run again."""
-        for object_id in inputs:
-            if object_id not in self.core.entries:
-                self.core.entries[object_id] = Entry(None, "")
-                if (maker := self.lineage.of(object_id)) is not None:
-                    maker.awaited = maker.awaited or set()
-                    maker.awaited.add(object_id)
-        self.core.table.add_submitted(inputs)
-        consumer.task.holds = (*consumer.task.holds, *inputs)
-
-    def _release(self, consumer: Remembered, inputs: Iterable[bytes]) -> None:
-        """Undoes `_hold`."""
-        held = Counter(consumer.task.holds)
-        released = held & Counter(inputs)
-        consumer.task.holds = tuple((held - released).elements())
-        self.core.table.remove_submitted(list(released.elements()))
-
-    def _retain_results(self, maker: Remembered) -> None:
-        """Keeps the results of a task that runs again for lost consumers that nobody has asked for yet."""
-        for loss in self._losses.values() if maker.runs else ():
-            for object_id, consumer in loss.inputs.pop(maker.task_id, ()):
-                if self.lineage.is_idle(consumer):
-                    self._hold(consumer, (object_id,))
-                    loss.retained.append((object_id, consumer))
-
     def _run(self, found: Remembered) -> None:
         core, task = self.core, found.task
-        found.runs = True
-        self._hold(found, found.needs)
-        task.spend_node_retry()
-        task.pushed = False
-        task.deps_left = 0
+        self._rebuilds.begin(found)
         log.debug("%s runs again, because what it had returned is lost", task.function.name)
         if task.deps:
             if core.submitter.waits(task, task.args):
@@ -450,8 +396,7 @@ class Recovery:
         """A task lets go of its arguments. If it is still remembered, its lineage keeps those that it held before."""
         found = self.lineage.tasks.get(task.task_id)
         if found is not None and found.runs and found.task is task:
-            found.task, task.holds = replace(task), ()
-            self._release(found, found.needs)
+            self._rebuilds.detach(found)
         self._over(task)
 
     def _over(self, task: TaskRecord) -> None:
@@ -463,7 +408,7 @@ class Recovery:
         if left:
             self._fail(left, ObjectReconstructionFailedError(left[0].hex(), "its task ran again, and did not make it"))
         found.held -= {x for x in found.held if x not in self.core.entries}
-        self._let_go(self.lineage.ran(task.task_id))
+        self._rebuilds.forget(self.lineage.ran(task.task_id))
 
     def unmade(self, task: TaskRecord) -> None:
         """A task has ended: what was lost of it, and has not come once more, is lost for good."""
@@ -493,7 +438,7 @@ class Recovery:
         found = self.lineage.of(object_id)
         if found is None or node_id not in self.suspects:
             return False
-        loss = self._losses.setdefault(node_id, _Loss())
+        loss = self._rebuilds.losses.setdefault(node_id, Loss())
         tasks = (found, *self.lineage.plan(object_id, self.core.entries.__contains__))
         if found.task_id in loss.failed or any(each.task.actor is not None for each in tasks):
             return False
@@ -506,64 +451,36 @@ class Recovery:
             entry = self.core.entries[object_id]
             self.core.objects.resolve(object_id, entry, waiting.IN_STORE, self._missed[object_id][0])
 
-    def _restore_results(self, found: Remembered, node_id: bytes) -> None:
-        for object_id in [x for x in found.held if self._is_missed_on(x, node_id)]:
-            self._restore(object_id)
-
     def _on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back, with its objects."""
         self.stranded = {x: place for x, place in self.stranded.items() if place[0] != node_id}
-        loss = self._losses.pop(node_id, None)
-        if loss is None:
-            return
-        for object_id, consumer in loss.retained:
-            if self.lineage.tasks.get(consumer.task_id) is consumer:
-                self._release(consumer, (object_id,))
-        rebuilding = [found for x in sorted(loss.provisional) if (found := self.lineage.tasks.get(x)) is not None]
+        rebuilding = self._rebuilds.on_reachable(node_id)
         missed = {x for found in rebuilding for x in found.held if self._is_missed_on(x, node_id)}
-        self._stop_unneeded(rebuilding, missed)  # first: restored arguments would start some of them
+        self._stop(self._rebuilds.undo_unneeded(rebuilding, missed))  # first: restored arguments would start some
         for object_id in sorted(missed):
             self._restore(object_id)
 
     def on_failed(self, task: TaskRecord) -> bool:
         """A task is about to fail. True if that does not matter, because it only ran to replace unreachable objects."""
         found = self.lineage.tasks.get(task.task_id)
-        losses = {x: loss for x, loss in self._losses.items() if task.task_id in loss.provisional}
+        losses = {x: loss for x, loss in self._rebuilds.losses.items() if task.task_id in loss.provisional}
         if found is None or not found.runs or not losses:
             return False
         for node_id, loss in losses.items():
             loss.failed.add(task.task_id)
-            self._restore_results(found, node_id)
-        if self._is_needed(found, ()):
+            for object_id in [x for x in found.held if self._is_missed_on(x, node_id)]:
+                self._restore(object_id)
+        if self._rebuilds.is_needed(found):
             return False
-        self.core.submitter.unfinished.pop(task.task_id, None)
-        self._stop_unneeded(self._reset(found), ())
         task.cancelled = True
+        self.core.submitter.unfinished.pop(task.task_id, None)
+        self._stop(self._rebuilds.undo_unneeded([found]))
         return True
 
-    def _is_needed(self, found: Remembered, restored: Collection[bytes]) -> bool:
-        return any(x not in restored and self._is_pending(x) for x in (*found.held, *(found.awaited or ())))
-
-    def _stop_unneeded(self, tasks: list[Remembered], restored: Collection[bytes]) -> None:
-        """Stops the reconstructions among these, and of their inputs, for which nothing waits."""
-        while tasks:
-            found = tasks.pop()
-            if found.runs and found.task.actor is None and not self._is_needed(found, restored):
-                task = found.task
-                tasks += self._reset(found)
-                self.core.submitter.abandon(task)
-
-    def _reset(self, found: Remembered) -> list[Remembered]:
-        """Remembers a task as it was before it ran again. Returns the tasks that make its inputs."""
-        task, found.task = found.task, replace(found.task, cancelled=False)
-        task.holds = ()
-        if not task.pushed:
-            found.task.refund_node_retry()
-        makers = [maker for x in found.needs if (maker := self.lineage.of(x)) is not None]
-        self.core.outcomes.partial.pop(task.task_id, None)
-        self._release(found, found.needs)
-        self._let_go(self.lineage.ran(found.task_id))
-        return makers
+    def _stop(self, tasks: Iterable[TaskRecord]) -> None:
+        for task in tasks:
+            self.core.outcomes.partial.pop(task.task_id, None)
+            self.core.submitter.abandon(task)
 
     # --- why not -----------------------------------------------------------------------------------------------------
 

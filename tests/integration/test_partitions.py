@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import is_running, wait_for_file, wait_until
+from integration.harness import wait_for_file, wait_until
 
 import ftray
 from ftray.chaos.conditions import Condition
@@ -42,7 +42,10 @@ def stuck_once(path: Path) -> str:
     if not path.exists():
         path.with_suffix(".new").write_text(str(os.getpid()))
         path.with_suffix(".new").rename(path)
-        signal.pause()
+        try:
+            signal.pause()
+        finally:
+            path.with_suffix(".ended").touch()
     return ftray.get_runtime_context().get_node_id()
 
 
@@ -57,7 +60,7 @@ def test_what_can_moves_and_the_rest_waits_until_it_is_over(cluster: LayeredClus
     ftray.wait([stored], fetch_local=False)
     moves = stuck_once.options(**there(cluster, True)).remote(tmp_path / "moves")
     dies = stuck_once.options(**there(cluster, False)).remote(tmp_path / "dies")
-    left_behind, doomed = begun(tmp_path / "moves"), begun(tmp_path / "dies")
+    _, doomed = begun(tmp_path / "moves"), begun(tmp_path / "dies")
     cluster.board.hold("apart", [Condition("cut", "node 0", "node 1")])
     del stored
     os.kill(doomed, signal.SIGKILL)
@@ -65,6 +68,6 @@ def test_what_can_moves_and_the_rest_waits_until_it_is_over(cluster: LayeredClus
     assert ftray.get(moves, timeout=LIMIT_S) == home
     cluster.board.clear()
     assert ftray.get([waits, dies], timeout=LIMIT_S) == [other, other]
-    wait_until(lambda: not is_running(left_behind), LIMIT_S, "the end of the run that was given up")
+    wait_for_file(tmp_path / "moves.ended")
     wait_until(lambda: not ask(cluster, "memory")["objects"], LIMIT_S, "that what was freed meanwhile is gone")
     wait_until(lambda: not ask(cluster, "node")["leases"], LIMIT_S, "the end of all leases")

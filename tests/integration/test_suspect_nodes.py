@@ -111,6 +111,25 @@ def test_the_first_attempt_counts_if_its_backup_is_slower_or_fails(cluster, tmp_
     assert winner(ref) == 0
 
 
+def test_the_children_of_an_unreachable_task_do_not_keep_its_backup_waiting(cluster, tmp_path):
+    home = NodeAffinitySchedulingStrategy(cluster.nodes[0].node_id, soft=False)
+    cpus = ask(cluster, cluster.nodes[0], "node")["resources"]["total"]["CPU"]
+
+    @ftray.remote
+    def parent():
+        if ftray.get_runtime_context().get_attempt_number() == 0:
+            child = scripted.options(scheduling_strategy=home, num_cpus=cpus)
+            ftray.get([child.remote(tmp_path, "wait", "return") for _ in range(2)])
+        return bytes([ftray.get_runtime_context().get_attempt_number()])
+
+    ref = far(cluster, parent).remote()
+    wait_for_file(tmp_path / "0")
+    with unreachable(cluster):
+        (tmp_path / "go0").touch()
+        assert winner(ref) == 1
+    wait_for_file(tmp_path / "1")
+
+
 def test_cancel_ends_all_attempts(cluster, tmp_path):
     ref = far(cluster, scripted).remote(tmp_path, "wait", "wait")
     wait_for_file(tmp_path / "0")

@@ -26,3 +26,13 @@ def test_an_older_clusters_settings_are_understood() -> None:
 def test_settings_of_a_newer_cluster_that_are_not_known_here_are_left_out() -> None:
     stored = {**msgspec.structs.asdict(Config()), "warp_factor": 9}
     assert config_from({}, settings_of_cluster(stored)) == Config()
+
+
+def test_the_heartbeat_timeout_serves_for_protected_nodes_too_if_it_alone_is_set() -> None:
+    assert config_from({}).node_timeout_max_ms == 60_000
+    assert config_from({"FTRAY_HEARTBEAT_TIMEOUT_MS": "10000"}).node_timeout_max_ms == 10_000
+    both = {"heartbeat_timeout_ms": 2_000, "heartbeat_timeout_protected_ms": 5_000}
+    assert config_from({}, both).node_timeout_max_ms == 5_000
+    for stored_ms, expected_ms in ((10_000, 60_000), (3_000, 3_000)):
+        earlier_release = {"heartbeat_late_ms": 1_000, "heartbeat_timeout_ms": stored_ms}
+        assert config_from({}, settings_of_cluster(earlier_release)).node_timeout_max_ms == expected_ms

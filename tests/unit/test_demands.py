@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
+from ftray.gcs.state.lost_resources import LostResources
+from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.demands import Demands
+from ftray.scheduling.demands import STARVED_MS, Demands
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.where import Where
+from ftray.wire.where import IN, NODE_ID_LABELS, LabelRule, Where
 
 OWN, OTHER = b"own" + bytes(13), b"other" + bytes(11)
 
@@ -41,3 +45,69 @@ def test_only_leases_that_others_could_grant_are_given_up_on_a_node_out_of_reach
         demands.granted((b"client", number), OTHER, 10 + number)
     demands.forget_node(OTHER, dead=False)
     assert demands.replaceable_at(OTHER) == [((b"client", 0), 10)]
+
+
+KEY = (b"client", 1)
+
+
+def two_nodes(free_there=1.0, resources=None, where=None):
+    view = ClusterView(OWN)
+    view.report(OWN, {"CPU": 4.0}, {"CPU": 4.0})
+    view.report(OTHER, {"CPU": 1.0}, {"CPU": free_there})
+    dead = NodeRecord(b"dead", "tcp:x:1", {"CPU": 1.0, "tape": 2.0}, {"zone": "b"}, 1, "x", 1, NodeState.DEAD)
+    demands = Demands(view, lambda client, class_id: 0, LostResources([dead]).reason)
+    demands.declare(KEY, ResourceSet.of(resources or {"CPU": 1.0}), where=where)
+    demands.want(KEY, 1)
+    return demands
+
+
+def asked(demands):
+    return {level.node_id for level in demands.divide() if level.leases}
+
+
+@pytest.mark.parametrize(("free_there", "expected"), [(1.0, OTHER), (0.0, OWN)])
+def test_a_retry_returns_to_the_node_of_its_failure_only_if_the_others_are_full(free_there, expected):
+    demands = two_nodes(free_there)
+    demands.want(KEY, 1, failed_on=(OWN,))
+    assert asked(demands) == {expected}
+
+
+def test_an_avoided_node_is_used_when_a_client_starves_or_nothing_else_fits():
+    demands, large = two_nodes(free_there=0.0), two_nodes(resources={"CPU": 2.0})
+    for each in (demands, large):
+        each.set_avoided(OWN, "its disk is full")
+    assert asked(large) == {OWN} and asked(demands) == {OTHER}
+    demands.want(KEY, 2)
+    demands.granted(KEY, OTHER, 7)
+    assert not demands.age(STARVED_MS), "it is being served"
+    demands.ended(7)
+    assert demands.age(STARVED_MS) and OWN in asked(demands)
+
+
+def test_an_environment_is_tried_on_another_node_that_has_room():
+    demands, busy = two_nodes(), two_nodes(free_there=0.0)
+    assert asked(demands) == asked(busy) == {OWN}
+    assert not busy.try_elsewhere(KEY, OWN)
+    assert demands.try_elsewhere(KEY, OWN) and asked(demands) == {OTHER}
+    assert not demands.try_elsewhere(KEY, OTHER)
+
+
+@pytest.mark.parametrize(
+    ("resources", "where", "waits"),
+    [
+        ({"tape": 2.0}, None, True),
+        ({"tape": 3.0}, None, False),
+        ({"tape": 1.0, "CPU": 2.0}, None, False),
+        (None, Where(hard=(LabelRule("zone", IN, ("b",)),)), True),
+        (None, Where(hard=(LabelRule("zone", IN, ("c",)),)), False),
+        (None, Where(b"dead"), False),
+        (None, Where(hard=(LabelRule(NODE_ID_LABELS[0], IN, (b"dead".hex(),)),)), False),
+    ],
+)
+def test_work_waits_only_for_what_a_replacement_of_a_lost_node_could_run(resources, where, waits):
+    demands = two_nodes(resources=resources, where=where)
+    demands.divide()
+    assert (KEY in demands.awaiting) == waits
+    demands.view.label(b"new", {"zone": "b"})
+    demands.view.report(b"new", {"CPU": 1.0, "tape": 2.0}, {})
+    assert (b"new" in asked(demands)) == waits and not demands.awaiting

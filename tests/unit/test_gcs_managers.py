@@ -415,3 +415,12 @@ def test_an_actor_waits_for_the_replacement_of_its_node_across_leaders() -> None
         leader.new_leader()
     leader.do(c.RegisterNode(N3, "unix:/3", {"CPU": 4.0}, {}, 1, "host", 1))
     assert [effect.node_id for effect in leader.plan()] == [N3]
+
+
+def test_an_actor_whose_process_crashed_restarts_on_another_node() -> None:
+    leader = Leader(4, 4)
+    leader.register(restarts=1)
+    (first,) = leader.plan()
+    leader.do(c.WorkerDied(leader.start(), first.node_id, c.DeathCauseRecord(first.node_id.hex())))
+    (second,) = leader.plan()
+    assert second.node_id != first.node_id

@@ -25,6 +25,7 @@ from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
     Change,
+    DeathKind,
     GroupRecord,
     GroupState,
     JobRecord,
@@ -318,7 +319,10 @@ class ActorManager:
         watched.due_ms = 0.0
         asked = to_units(actor.resources)
         shape = (tuple(sorted(asked.items())), actor.where)
-        node_id = None if shape in no_room else self._placement.choose(asked, actor.owner_node_id, actor.where)
+        node_id = None
+        if shape not in no_room:
+            crashed_on = actor.cause.node_id if actor.cause is not None and actor.kind is DeathKind.WORKER_DIED else ""
+            node_id = self._placement.choose(asked, actor.owner_node_id, actor.where, crashed_on)
         if node_id is not None:
             watched.proposed = actor.incarnation
             watched.infeasible_ms, watched.reported, watched.reason = None, False, "is being placed"

@@ -183,9 +183,12 @@ class Placement:
         able = {node_id: node for node_id, node in able.items() if not node.leaving} or able
         return {node_id: node for node_id, node in able.items() if where.likes(node_id, node.labels)} or able
 
-    def choose(self, asked: dict[str, int], prefer: bytes, where: Where | None = None) -> bytes | None:
-        """The node for an actor that asks for this, or None if no node has room; `prefer` breaks ties."""
-        best: tuple[bool, bool, bool, float, int, bool, bytes] | None = None
+    def choose(
+        self, asked: dict[str, int], prefer: bytes, where: Where | None = None, crashed_on: str = ""
+    ) -> bytes | None:
+        """The node for an actor that asks for this, or None if no node has room; `prefer` breaks ties.
+        `crashed_on` is the id, in hexadecimal, of the node where its last process died."""
+        best: tuple[bool, bool, bool, bool, float, int, bool, bytes] | None = None
         no_cpu = CPU not in asked
         for node_id, node in (self._nodes if where is None else self._allowed(asked, where)).items():
             if node.has_room(asked):
@@ -193,6 +196,7 @@ class Placement:
                     no_cpu and CPU not in node.own,
                     node.avoided,
                     not node.reports_room(asked),
+                    bool(crashed_on) and node_id.hex() == crashed_on,
                     node.pressure(asked),
                     node.actors,
                     node_id != prefer,

@@ -1,0 +1,114 @@
+"""A queue of tasks on three nodes in virtual time: broken nodes are found, and healthy ones are not blamed."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+
+from ftray.ownership.dispatch import Lease, TaskDispatcher
+from ftray.ownership.node_failures import FORGET_MS
+from ftray.ownership.retries import Retries
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.wire.messages import TaskFailed
+
+NODES = [b"a", b"b", b"c"]
+STEP_MS = 10
+
+
+class Run:
+    """Each node has one CPU. `fails(number, node)` says whether a task fails there, which takes one step."""
+
+    def __init__(self, fails, work_ms=200, retries=3, mro=("builtins.OSError",)):
+        self.dispatcher = dispatcher = TaskDispatcher(256, 100, 4000.0)
+        self.retries = Retries(dispatcher, lambda: True)
+        self.retries.has_peers = True
+        cls, function = dispatcher.class_for("c", {"CPU": 1.0}, "f"), FunctionInfo(b"f", "f")
+        for number in range(60):
+            dispatcher.enqueue(TaskRecord(bytes([number]), function, 1, retries, True, cls=cls))
+        self.failed = self.now_ms = 0
+        self.ids, running = itertools.count(1), {}
+        while dispatcher.waiting():
+            self.now_ms += STEP_MS
+            self.retries.nodes.tick(self.now_ms)
+            for node_id in NODES:
+                if node_id not in running and (lease := self.grant(node_id)):
+                    bad = fails(next(iter(lease.inflight))[0], node_id)
+                    running[node_id] = lease, bad, self.now_ms + (STEP_MS if bad else work_ms)
+            for node_id, (lease, bad, end_ms) in list(running.items()):
+                if end_ms <= self.now_ms:
+                    del running[node_id]
+                    task = dispatcher.done(lease, next(iter(lease.inflight)), -1)
+                    if not bad:
+                        self.retries.nodes.on_success(task, node_id)
+                    elif not self.retries.on_exception(lease, task, TaskFailed(b"", 0, mro=mro), self.now_ms):
+                        self.failed += 1
+
+    @property
+    def reported(self):
+        return {report.node_id for report in self.retries.nodes.reports}
+
+    def grant(self, node_id):
+        for cls in reversed(self.dispatcher.by_id.values()):
+            excluded = self.reported.union(cls.excluded)
+            if cls.queue and (node_id not in excluded or excluded == set(NODES)):
+                lease = Lease(next(self.ids), cls, b"w", "", node_id, 1)
+                self.dispatcher.grant(cls.class_id, lease, once=True)
+                return lease
+        return None
+
+
+@pytest.mark.parametrize("work_ms", [200, 10_000])
+@pytest.mark.parametrize("broken", [{b"a"}, {b"a", b"c"}])
+def test_broken_nodes_fail_no_retriable_task_and_are_reported(broken, work_ms):
+    run = Run(lambda number, node_id: node_id in broken, work_ms)
+    assert (run.failed, run.reported) == (0, broken)
+
+
+def test_without_retries_a_broken_node_fails_only_a_few_tasks():
+    run = Run(lambda number, node_id: node_id == b"a", retries=0)
+    assert run.failed <= 5 and run.reported == {b"a"}
+
+
+def test_a_function_that_fails_everywhere_blames_no_node_and_is_not_delayed():
+    run = Run(lambda number, node_id: True)
+    assert (run.failed, run.reported) == (60, set()) and run.now_ms < 2_000
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+def test_a_block_of_bad_inputs_blames_no_node(retries):
+    run = Run(lambda number, node_id: 20 <= number < 35, retries=retries)
+    assert (run.failed, run.reported) == (15, set())
+
+
+def test_random_failures_rarely_blame_a_node():
+    rng = random.Random(0)
+    assert sum(bool(Run(lambda number, node_id: rng.random() < 0.3, 30).reported) for _ in range(50)) <= 1
+
+
+def test_an_error_from_another_task_says_nothing_about_the_node():
+    run = Run(lambda number, node_id: node_id == b"a", mro=("ftray.exceptions.TaskError",))
+    assert not run.retries.nodes.watched
+
+
+def test_old_failures_are_forgotten():
+    run = Run(lambda number, node_id: node_id == b"a")
+    run.retries.nodes.tick(run.now_ms + FORGET_MS)
+    assert not run.retries.nodes.watched and not any(cls.excluded for cls in run.dispatcher.by_id.values())
+
+
+def test_the_last_attempt_does_not_take_a_lease_that_was_granted_before_the_pause():
+    """A raylet replaces the lease of a crashed worker without being asked."""
+    dispatcher = TaskDispatcher(256, 100, 4000.0)
+    retries = Retries(dispatcher, lambda: True)
+    retries.has_peers = True
+    task = TaskRecord(b"t", FunctionInfo(b"f", "f"), 1, 3, cls=dispatcher.class_for("c", {"CPU": 1.0}, "f"))
+    dispatcher.enqueue(task)
+    for lease_id in range(3):
+        lease = Lease(lease_id, task.cls, b"w", "", b"a", 1)
+        dispatcher.grant(lease.cls.class_id, lease)
+        assert dispatcher.lost(lease) == [task] and retries.on_crash(lease, task, 0.0)
+    replacement = Lease(3, lease.cls, b"w", "", b"a", 1)
+    dispatcher.grant(lease.cls.class_id, replacement)
+    assert not replacement.inflight and task.cls.excluded == (b"a",)
