@@ -136,8 +136,8 @@ def sync_later(patch: pytest.MonkeyPatch) -> None:
         if len(log._pending) >= 3:
             real(log)
 
-    real = RaftLog.sync
-    patch.setattr(RaftLog, "sync", sync)
+    real = RaftLog.begin_sync
+    patch.setattr(RaftLog, "begin_sync", sync)
 
 
 @pytest.mark.parametrize("plant", [sync_later, votes_for_any_log, sessions_ignored])

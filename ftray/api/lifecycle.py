@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 START_TIMEOUT_S = 30.0
-REGISTER_TIMEOUT_S = 15.0
+REGISTER_TIMEOUT_S = 60.0
+"""Without a leader the node itself refuses after `job_wait_ms`. With slow disks, each driver takes several commits."""
 _registered_at_fork = False
 
 _session: Session | None = None

@@ -88,8 +88,8 @@ def _stop(root: str | None, force: bool) -> dict[str, Any]:
 def _how(session: dict[str, Any], stopped: list[dict[str, Any]]) -> signal.Signals:
     """The signal for a node, one of all that are to be stopped."""
     heads = sum(bool(each.get("head")) and each.get("cluster_id") == session.get("cluster_id") for each in stopped)
-    all_heads = sum(endpoint.startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
-    return signal.SIGINT if 2 * heads >= all_heads else signal.SIGTERM
+    addresses = sum(endpoint.startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
+    return signal.SIGINT if 2 * heads >= min(addresses, session.get("head_count", addresses)) else signal.SIGTERM
 
 
 def _signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:

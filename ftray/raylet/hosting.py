@@ -92,7 +92,9 @@ class Hosting:
             )
         endpoint = f"unix:{session_dir}/sockets/gcs.sock"
         limit = reactor.config.value_bytes_max
-        replica = SingleReplica(directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit)
+        replica = SingleReplica(
+            directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms
+        )
         parts.append(replica.close)
         server = GcsServer(reactor, replica, reactor.config)
         parts.append(server.close)

@@ -258,7 +258,12 @@ class Node:
         with self.reactor.lock:
             self.reactor.flush_dirty()
         limit_ms = self.spec.join_timeout_ms or (HEADS_TIMEOUT_MS if self.several else JOIN_TIMEOUT_MS)
-        self._pump(limit_ms, lambda: done() or bool(self._failure or self._refusal()) or _is_deserted())
+
+        def is_over() -> bool:
+            return done() or bool(self._failure or self._refusal()) or _is_deserted()
+
+        if not self._pump(limit_ms, is_over) and self.gcs.responsive:  # A leader answers, and is only slow.
+            self._pump(limit_ms, is_over)
         if _is_deserted():
             raise SpecError("the program that was starting this node is gone")
         if self._failure:
@@ -290,6 +295,7 @@ class Node:
     def _announce(self) -> None:
         """Others find this node by what is in its session's folder."""
         known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
+        known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         session.write_node_json(self.session_dir, {**self.ready(), **known})
 
     def _announce_again(self) -> None:

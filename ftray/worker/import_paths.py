@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftray.exceptions import FtrayError
+from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.paths import received, sendable
 from ftray.worker.core import TaskContext, current_task
@@ -53,6 +55,7 @@ class Stamp(msgspec.Struct, array_like=True):
     endpoint: str
     paths: tuple[str, ...] = ()
     """Where the driver imports from now; empty if that has not changed since `init`."""
+    python_minor: int = 0
 
 
 _at_init: tuple[str, ...] = ()
@@ -118,7 +121,7 @@ def stamped(core: Core, data: bytes) -> bytes:
     """An exported function or class, with what its workers have to know of the driver."""
     if core.is_driver:
         paths = present()
-        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _at_init else ())
+        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _at_init else (), PYTHON_MINOR)
     elif _finder is not None and _finder.driver is not None:
         stamp = _finder.driver
     else:
@@ -134,6 +137,8 @@ def unstamped(data: bytes) -> bytes:
     start = 1 + LENGTH_BYTES
     end = start + int.from_bytes(data[1:start], "little")
     stamp = msgspec.msgpack.decode(data[start:end], type=Stamp)
+    if mismatch := python_mismatch("this worker", "the program that defined its code", stamp.python_minor):
+        raise FtrayError(mismatch)  # as for a detached actor after the cluster was restarted with another Python
     if stamp.paths:
         adopt(stamp.paths)
     if _finder is not None:

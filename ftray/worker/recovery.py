@@ -255,7 +255,7 @@ class Recovery:
             waiter.remaining += len(hung)
             core.settle()
         if hung and not core.objects.block(waiter, timeout_s, hung):
-            raise GetTimeoutError(core.objects.describe_pending(hung, timeout_s))
+            raise GetTimeoutError(core.objects.describe_pending(hung, timeout_s)) from None
 
     def missing(self, object_id: bytes, entry: Entry, why: str) -> None:
         """A stored object can't be read from where it is said to be: it is pending, until it is found or made again."""

@@ -98,9 +98,9 @@ print(ftray.cluster_resources()["CPU"])
         ]  # fmt: skip
 
 
-def test_a_machine_loses_power(machines: list[Machine], begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody closes its connections. What ran there runs elsewhere, and what only it could make is gone."""
-    monkeypatch.setenv("FTRAY_INFEASIBLE_TIMEOUT_MS", "300")
+@pytest.mark.slow
+def test_a_machine_loses_power(machines: list[Machine], begin: Begin) -> None:
+    """Nobody closes its connections. What ran there runs elsewhere, and what only it could make waits."""
     start(machines)
     program = begin("""
 lost = numbers.options(**at(1)).remote()
@@ -117,10 +117,13 @@ made = [slow.remote(number) for number in range(3)]
 sys.stdin.readline()
 started = time.monotonic()
 print("sums", [float(each[0]) for each in ftray.get(made, timeout=25)], flush=True)
-try:
-    ftray.get(lost, timeout=20)
-except ftray.exceptions.TaskUnschedulableError as error:
-    print("lost", error, flush=True)
+reason = ""
+while "waits for a node" not in reason:
+    try:
+        ftray.get(lost, timeout=1)
+    except ftray.exceptions.GetTimeoutError as error:
+        reason = str(error)
+print("lost", *reason.split(), flush=True)
 print("nodes", sum(each["Alive"] for each in ftray.nodes()), flush=True)
 """)
     began = [program.read("(slow") for _ in range(3)]
@@ -129,7 +132,7 @@ print("nodes", sum(each["Alive"] for each in ftray.nodes()), flush=True)
     machines[1].power_off()
     program.go_on()
     assert program.read("sums") == "[0.0, 1.0, 2.0]"
-    assert "none of the 2 nodes has any machine1" in program.read("lost")
+    assert "waits for a node with 1 machine1" in program.read("lost")
     assert program.read("nodes") == "2"
     program.end()
 

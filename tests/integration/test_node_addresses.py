@@ -123,3 +123,12 @@ def test_an_unreachable_node_is_warned_and_joins(machines: list[Machine]) -> Non
     node.nft("table ip f { chain i { type filter hook input priority 0; tcp dport 7000 drop; }; }")
     answer = start(node, "--address", f"{head.address}:6380", "--port", "7000")
     assert answer["ok"] and f"cannot be reached at its advertised address {node.address}:7000" in answer["warning"]
+
+
+def test_heads_that_cannot_reach_their_own_advertised_address(machines: list[Machine]) -> None:
+    heads = ",".join(f"{each.address}:9000" for each in machines)
+    for machine in machines:
+        machine.nft(PORT_MAPPING)
+    own = (*HEAD, "--heads", heads, "--port", "7000", "--advertise")
+    finish(*[launch(each, *own, f"{each.address}:9000") for each in machines])
+    assert [nodes_used(each) for each in machines] == [3, 3, 3]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.worker.import_paths import merged
+from ftray.exceptions import FtrayError
+from ftray.wire.handshake import PYTHON_MINOR
+from ftray.worker.import_paths import LENGTH_BYTES, STAMP, merged, unstamped
 
 BASE = ["/zip", "/lib", "/site"]
 
@@ -38,3 +41,13 @@ def test_nothing_is_lost_and_what_is_new_stands_as_in_the_driver(own: list[str],
     if [path for path in driver if path in own] == [path for path in own if path in driver]:
         assert [path for path in found if path in driver] == driver
     assert merged(found, driver) == found
+
+
+def test_code_from_another_python_is_refused_before_it_is_loaded() -> None:
+    def exported(*fields: object) -> bytes:
+        stamp = msgspec.msgpack.encode((b"driver", "unix:/d", (), *fields))
+        return bytes((STAMP,)) + len(stamp).to_bytes(LENGTH_BYTES, "little") + stamp + b"code"
+
+    assert unstamped(exported()) == unstamped(exported(PYTHON_MINOR)) == b"code"
+    with pytest.raises(FtrayError, match=f"Python 3.{PYTHON_MINOR}.*Python 3.{PYTHON_MINOR + 1}"):
+        unstamped(exported(PYTHON_MINOR + 1))
