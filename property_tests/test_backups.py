@@ -174,6 +174,13 @@ def test_the_first_result_counts_and_the_other_attempts_are_cancelled():
         ]
 
 
+def test_a_backup_goes_before_the_tasks_that_wait():
+    owner, task, _ = started()
+    owner.submit()
+    owner.toggle(b"a")
+    assert list(owner.grant(b"b").inflight) == [task.task_id]
+
+
 def test_an_outage_costs_nothing_if_the_backup_has_not_started():
     owner, task, lease = started(max_retries=1)
     owner.toggle(b"a")

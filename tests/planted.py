@@ -385,7 +385,7 @@ PLANTED = (
     Planted(watch_resume_off_by_one, _options("crash", "cut"), 20),
     Planted(watch_resume_off_by_one_at_a_follower, _options("crash", "cut"), 30, first=16),
     Planted(follower_answers_before_it_is_there, _options("crash", "cut", "freeze"), 30),
-    Planted(follower_says_what_is_not_there, _options("crash", "cut", "freeze"), 30),
+    Planted(follower_says_what_is_not_there, _options("crash", "cut", "lag"), 30, first=6),
     Planted(stale_leader_serves_a_fresh_read, _options("cut", "clock", pause_ms=40.0), 40, first=20),
     Planted(vote_lost_on_restart, _options("crash", "cut"), 30),
     Planted(term_forgotten, _options("crash", "cut"), 30),

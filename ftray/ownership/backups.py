@@ -110,7 +110,7 @@ class Backups:
 
     def _queue(self, race: Race, cls: ClassQueue) -> None:
         race.queued = replace(race.task, original=race.task, holds=(), cls=cls, solo=race.task.solo or cls.speculative)
-        self._dispatcher.enqueue(race.queued)
+        self._dispatcher.enqueue_first(race.queued)
 
     def _review(self, race: Race) -> None:
         reachable = self._reachable(race)

@@ -282,6 +282,15 @@ class TaskDispatcher:
         if cls.queue:
             self._ask(cls)
 
+    def enqueue_first(self, task: TaskRecord) -> None:
+        """A backup, whose task has already waited its turn."""
+        cls = task.cls
+        cls.queue.appendleft(task)
+        cls.index.clear()
+        self.pump(cls)
+        if cls.queue:
+            self._ask(cls)
+
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
         """Tasks that come back go to the front, in their order; cancelled ones do not."""
         back = list(tasks)

@@ -91,7 +91,7 @@ class Outcomes:
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
             core.recovery.yielded_again(object_id)
-            core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
+        core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
         entry = core.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state == waiting.PENDING:
             self._take_item(object_id, message, payload, lease.worker_id, lease.endpoint)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
 from ftray.ownership.references import Entry
-from ftray.ownership.streams import GAP, SKIP, TAKE, Stream
+from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, StreamRead, TaskYield
 from ftray.worker import waiting
@@ -229,10 +229,11 @@ class Streams:
         self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
 
     def read_all(self, task: TaskRecord, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
-        """An item of a task that runs again for what is lost of it: it may go on."""
+        """An item of a task that runs again for what is lost of it: it may go on. A cancelled one is closed, since
+        its cancellation may have reached the worker before the task did."""
         link = self.core.peers.link_to(worker_id, endpoint)
         if link is not None:
-            link.send(StreamRead(task.task_id, message.attempt, message.index + 1))
+            link.send(StreamRead(task.task_id, message.attempt, DROPPED if task.cancelled else message.index + 1))
 
     # --- the task ends -----------------------------------------------------------------------------------------------
 
