@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 import pytest
 from planted import sessions_ignored, votes_for_any_log
+from raft_disk import MemoryJournal
 from raft_world import Client, Host, World
 
-from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.state.errors import GcsError
 
 SEEDS = int(os.environ.get("FTRAY_RAFT_SEEDS", "40"))
@@ -132,12 +132,18 @@ def test_the_same_seed_gives_the_same_trace() -> None:
 def sync_later(patch: pytest.MonkeyPatch) -> None:
     """As the bare library does it: what is written reaches the disk some time."""
 
-    def sync(log: RaftLog) -> None:
-        if len(log._pending) >= 3:
-            real(log)
+    def begin_sync(journal: MemoryJournal) -> bool:
+        if len(journal._buffer) >= 4:
+            journal.sync()
+        return True
 
-    real = RaftLog.begin_sync
-    patch.setattr(RaftLog, "begin_sync", sync)
+    def begin_compaction(journal: MemoryJournal, *arguments, **options):
+        journal.sync()
+        return compact(journal, *arguments, **options)
+
+    compact = MemoryJournal.begin_compaction
+    patch.setattr(MemoryJournal, "begin_sync", begin_sync)
+    patch.setattr(MemoryJournal, "begin_compaction", begin_compaction)
 
 
 @pytest.mark.parametrize("plant", [sync_later, votes_for_any_log, sessions_ignored])

@@ -77,6 +77,8 @@ class Hosting:
             self._host_alone(spec, reactor, session_dir, directory, fsync, parts)
         else:
             self._host_with_others(spec, spec.head_endpoint, reactor, directory, fsync, parts, on_failed)
+            if spec.advertise:  # Behind NAT a machine may be unable to reach its own public address.
+                self.endpoints.append(reactor.listen(f"unix:{session_dir}/sockets/gcs.sock", self._accept))
 
     def _host_alone(
         self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, fsync: bool,

@@ -88,7 +88,7 @@ def test_a_single_head_with_a_slow_disk_does_not_become_suspect() -> None:
         driver.go_on()
         assert driver.read("done").strip() == "[2, 2]"
         for machine in (node, head):
-            log = machine.run("find", "/tmp", "-name", "raylet.log", "-exec", "cat", "{}", "+")
+            log = machine.run("find", "/tmp", "-name", "raylet.log", "-exec", "tail", "-v", "-n+1", "{}", "+")
             assert log and "suspect" not in log
 
 
