@@ -385,7 +385,7 @@ class HeadLinks:
         self.failures[endpoint] = reason
         self.errors.pop(endpoint, None)
         if error is not None:
-            self.errors[endpoint] = error
+            self.errors[endpoint] = error.with_traceback(None)  # which would keep the frames of a waiting task
 
     def _cancel_search_timer(self) -> None:
         if self._search_timer is not None:

@@ -97,7 +97,7 @@ class Connector:
                 try:
                     self._attempt(address)
                 except OSError as error:
-                    self._errors[address] = error
+                    self._errors[address] = error.with_traceback(None)
 
     def _attempt(self, address: str) -> None:
         running = [fd for fd, (_, target) in self._attempts.items() if target == address]

@@ -410,6 +410,7 @@ class Reactor:
             connector.close()
 
     def _on_connect_failed(self, link: Link, error: OSError) -> None:
+        error.__traceback__ = None  # Its frames lead to the task that drives the reactor, and keep its references.
         link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
         self._lose(link, f"cannot connect: {error.strerror or error}")
 
