@@ -9,6 +9,7 @@ can count in the time that a demonstration may take: the job then has the same o
 from __future__ import annotations
 
 import json
+import logging
 import math
 import os
 import platform
@@ -128,6 +129,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
     started = time.perf_counter()
     with Cluster(heads=HEADS, nodes=NODES, num_cpus=-(-cpus // NODES), object_store_bytes=STORE_BYTES) as cluster:
         cluster.connect()
+        logging.getLogger("ftray.worker").setLevel(logging.ERROR)  # the demo reports the nodes that it kills itself
         outcome = Outcome(
             cpus=cpus,
             seed=seed,
