@@ -37,12 +37,21 @@ class NodesOnMachines(Nodes):
             super().add(name, offers, self._machines.address(name))
 
     def kill(self, name: str) -> float:
-        """A power loss: the machine falls silent for good before its processes die, so no peer sees a socket close."""
+        """A power loss: the machine falls silent for good. Its processes are killed only after the measurement,
+        because the driver shares their file system and would see their Unix sockets close."""
+        self._kill_silent()
         self._off.add(name)
         started = time.perf_counter()
         self._machines.cut(lambda sender, receiver: sender != receiver and bool({sender, receiver} & self._off))
-        super().kill(name)
         return started
+
+    def shutdown(self) -> None:
+        self._kill_silent()
+        super().shutdown()
+
+    def _kill_silent(self) -> None:
+        for name in self._off & self.nodes.keys():
+            super().kill(name)
 
     def received_bytes(self, name: str) -> int:
         """The counter of a machine's network interface."""

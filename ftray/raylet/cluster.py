@@ -432,6 +432,7 @@ class Cluster:
                 self._cause_unknown(other.node_id, self.raylet.clients.by_id[worker_id], message)
 
     def _cause_unknown(self, node_id: bytes, client: Client, message: AskDeathCause) -> None:
+        self.dividing.write_off(client.worker_id, message.lease_id)
         why = self.dead.get(node_id, "its node can't be reached")
         cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
         client.link.send(DeathCauseKnown(message.request, asdict(cause), node_lost=True))

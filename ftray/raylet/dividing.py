@@ -131,9 +131,15 @@ class Dividing:
         """A node has been out of reach for long."""
         for key, lease_id in self._demands.replaceable_at(node_id):
             if self._said[key].retriable:
-                self._given_up.setdefault(node_id, []).append((key[0], lease_id))
                 self.raylet.clients.by_id[key[0]].link.send(LeaseCutOff(lease_id))
-                self.ended((lease_id,))
+                self.write_off(key[0], lease_id)
+
+    def write_off(self, worker_id: bytes, lease_id: int) -> None:
+        """Stops counting a lease that its owner has lost and whose node cannot report its end."""
+        found = self._demands.leases.get(lease_id)
+        if found is not None and found[0][0] == worker_id:
+            self._given_up.setdefault(found[1], []).append((worker_id, lease_id))
+            self.ended((lease_id,))
 
     def granted(self, node_id: bytes, client: Client, message: LeaseGranted) -> bool:
         """Whether the lease is wanted."""

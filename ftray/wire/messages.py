@@ -134,6 +134,8 @@ class AskDeathCause(Message, tag=31):
 
     request: int
     worker_id: bytes
+    lease_id: int = 0
+    """The lease that the sender has lost with it. If its node cannot report that, the sender's raylet replaces it."""
 
 
 class ActorReady(Message, tag=33):

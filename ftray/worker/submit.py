@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import DeathCause, FtrayError, TaskUnschedulableError, WorkerCrashedError
@@ -681,7 +682,7 @@ class Submitter:
                 task.solo = attempt.solo
                 tasks.append(task)
                 running = task if index == 0 and not lease.ending else running
-        if running is None or lease.node_lost or lease.node_id == self.core.node_id:
+        if lease.node_id == self.core.node_id:
             self._retry(lease, tasks, running, reason)
             return
 
@@ -692,8 +693,13 @@ class Submitter:
                 lease.node_lost = message.node_lost
                 self._retry(lease, left, running if running in left else None, reason)
 
+        ask = partial(AskDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
+        if running is None or lease.node_lost:
+            self.core.raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
+            self._retry(lease, tasks, running, reason)
+            return
         self.parked.update((task.task_id, (task, "waits to learn why its worker died")) for task in tasks)
-        self.core.raylet.request(lambda request: AskDeathCause(request, lease.worker_id), answered)
+        self.core.raylet.request(ask, answered)
         self.after()
         self.core.settle()
 

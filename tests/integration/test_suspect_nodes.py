@@ -11,7 +11,7 @@ import time
 from contextlib import contextmanager
 
 import pytest
-from integration.harness import wait_for_file, wait_for_none, wait_until
+from integration.harness import freeze, wait_for_file, wait_for_none, wait_for_text, wait_until
 
 import ftray
 from ftray.chaos.conditions import Condition
@@ -128,6 +128,24 @@ def test_the_children_of_an_unreachable_task_do_not_keep_its_backup_waiting(clus
         (tmp_path / "go0").touch()
         assert winner(ref) == 1
     wait_for_file(tmp_path / "1")
+
+
+def test_a_task_goes_on_elsewhere_if_its_worker_dies_while_its_raylet_is_silent(cluster, tmp_path):
+    @ftray.remote
+    def stuck_once():
+        if not begin_run(tmp_path):
+            (tmp_path / "pid").write_text(str(os.getpid()))
+            signal.pause()
+        return bytes([1])
+
+    ref = far(cluster, stuck_once).remote()
+    worker = int(wait_for_text(tmp_path / "pid"))
+    freeze(cluster.nodes[1].pid)
+    try:
+        os.kill(worker, signal.SIGKILL)
+        assert winner(ref) == 1 and all(node["Alive"] for node in ftray.nodes())
+    finally:
+        os.kill(cluster.nodes[1].pid, signal.SIGCONT)
 
 
 def test_cancel_ends_all_attempts(cluster, tmp_path):
