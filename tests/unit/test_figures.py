@@ -375,5 +375,5 @@ def test_the_figures_of_the_readme_are_those_of_the_page() -> None:
     table = (root / "README.md").read_text(encoding="utf-8").partition("| measured beside Ray")[2].partition("\n\n")[0]
     shown = {name: figures for name, *figures in re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", table, re.MULTILINE)}
     shown.pop("---", None)
-    assert len(shown) == 6
+    assert len(shown) == 7
     assert shown == {name: measured.get(name) for name in shown}, "copy them from docs/benchmarks.md"
