@@ -15,8 +15,12 @@ pre-votes do not back off, so an outage does not delay the election that follows
 
 from __future__ import annotations
 
-from ftray.gcs.raft.shell import Timing
+from typing import TYPE_CHECKING
+
 from ftray.gcs.sync_policy import SyncPolicy
+
+if TYPE_CHECKING:
+    from ftray.gcs.raft.shell import Timing
 
 HALF_LIFE_MS = 10_000.0
 GAP_STEP_MS = 40.0
