@@ -424,3 +424,12 @@ def test_an_actor_whose_process_crashed_restarts_on_another_node() -> None:
     leader.do(c.WorkerDied(leader.start(), first.node_id, c.DeathCauseRecord(first.node_id.hex())))
     (second,) = leader.plan()
     assert second.node_id != first.node_id
+
+
+def test_a_draining_node_that_joins_as_its_next_incarnation_takes_work_again() -> None:
+    leader = Leader(0, 1)
+    assert leader.do(c.DrainNode(N2, 1, "maintenance")).ok
+    leader.register()
+    assert leader.plan() == []
+    leader.do(c.RegisterNode(N2, "unix:/2", {"CPU": 1.0}, {}, 2, "host", 1))
+    assert [effect.node_id for effect in leader.plan()] == [N2]

@@ -180,8 +180,7 @@ class ActorManager:
     def _see_node(self, node_id: bytes, node: NodeRecord | None) -> None:
         if node is not None and node.state is NodeState.ALIVE:
             self._placement.set_node(node_id, node.resources, node.labels)
-            if node.draining:
-                self._placement.leave(node_id)
+            self._placement.leave(node_id, bool(node.draining))
         else:
             self._placement.drop_node(node_id)
             if node is not None:

@@ -116,11 +116,11 @@ class Placement:
                 node.silent = False
                 self.changes += 1
 
-    def leave(self, node_id: bytes) -> None:
-        """The node is being drained."""
+    def leave(self, node_id: bytes, leaving: bool = True) -> None:
+        """Sets whether the node is being drained. Its next incarnation is not."""
         node = self._nodes.get(node_id)
-        if node is not None and not node.leaving:
-            node.leaving = True
+        if node is not None and node.leaving != leaving:
+            node.leaving = leaving
             self.changes += 1
 
     def silence(self, node_id: bytes) -> None:
