@@ -5,6 +5,7 @@ them together again; here is what their own program expects beyond that:
 
 - A class that was defined in this process stays as it is when it comes back with a value: its objects come back as
   objects of that very class. (cloudpickle would overwrite the class's methods and attributes with the copies.)
+- Nested and local classes keep their qualified names, by which `retry_exceptions` recognizes them.
 - Enums have their aliases and the attributes of their members, cached functions and properties travel without their
   caches, and so do other things that Python would send by a name which only the main program knows (`TABLE`).
 - Submodules that only an inner function, a lambda, a comprehension or a class body names are imported too, and the
@@ -61,6 +62,8 @@ def reduced(parts: Any, thing: Any) -> Any:
     if make in _ID_AT:
         if issubclass(thing, Enum):
             _add_members(thing, arguments[3], *state)
+        elif thing.__qualname__ != thing.__name__:
+            state[0]["__qualname__"] = thing.__qualname__
         return make_class, (make, arguments), state, None, None, set_class_state
     return parts
 

@@ -265,3 +265,23 @@ def test_a_deep_recursion_in_a_task_is_an_error() -> None:
 
     with pytest.raises(RecursionError):
         ftray.get(down.remote(0), timeout=20)
+
+
+def test_retry_exceptions_matches_local_and_nested_classes():
+    class Service:
+        class BusyError(Exception):
+            pass
+
+    class BusyError(Exception):
+        pass
+
+    @ftray.remote(max_retries=1)
+    def fail_once(kind):
+        if ftray.get_runtime_context().get_attempt_number() == 0:
+            raise kind()
+        return kind.__qualname__
+
+    for kind in (BusyError, Service.BusyError):
+        assert ftray.get(fail_once.options(retry_exceptions=[kind]).remote(kind)) == kind.__qualname__
+    with pytest.raises(BusyError):
+        ftray.get(fail_once.options(retry_exceptions=[Service.BusyError]).remote(BusyError))
