@@ -16,7 +16,6 @@ Rejected: the reading thread for actors without groups too (a handover for each 
 
 from __future__ import annotations
 
-import inspect
 import threading
 import time
 from collections import deque
@@ -31,7 +30,7 @@ from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
 from ftray.worker.actor_modes import BaseMode, leaves
 from ftray.worker.core import TaskContext, current_task
-from ftray.worker.coroutines import in_thread
+from ftray.worker.coroutines import in_thread, must_await
 from ftray.worker.generators import yields_returns
 from ftray.worker.inheritance import end_child
 from ftray.worker.threads import until_started
@@ -137,7 +136,7 @@ class Lane:
             else:
                 args, kwargs, held = mode.prepare(executor, message, payload)
             result = mode.method(message)(*args, **kwargs)
-            if inspect.isawaitable(result):
+            if must_await(result):
                 result = await result
             if executor.forked:
                 end_child()

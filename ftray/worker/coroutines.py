@@ -8,9 +8,11 @@ Rejected: `asyncio.to_thread` (refuses work when the main thread has ended) and 
 
 from __future__ import annotations
 
+import inspect
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -29,6 +31,17 @@ def asyncio_loop() -> asyncio.AbstractEventLoop | None:
         return module.get_running_loop() if module is not None else None
     except RuntimeError:
         return None
+
+
+def must_await(result: Any) -> bool:
+    """Whether an async actor awaits the result of a method call, instead of returning it.
+
+    Coroutines and asyncio futures are work in progress, and cannot be serialized. Other awaitables, such as an
+    `ObjectRef`, are values.
+    """
+    if not inspect.isawaitable(result):
+        return False
+    return isinstance(result, Coroutine | GeneratorType) or hasattr(type(result), "_asyncio_future_blocking")
 
 
 def waker() -> tuple[Callable[[], None], Callable[[], Awaitable[object]]]:

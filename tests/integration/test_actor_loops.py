@@ -185,3 +185,38 @@ def test_results_are_there_while_the_next_call_computes(kind: str, tmp_path: Pat
     assert ftray.get(next(items), timeout=20) == "first"
     path.touch()
     assert ftray.get(next(items), timeout=20)
+
+
+class Ticket:
+    """A value that happens to be awaitable."""
+
+    def __await__(self):
+        raise AssertionError("the actor awaited a return value")
+
+
+@pytest.mark.parametrize("library", ["asyncio", "trio"])
+def test_plain_method_of_async_actor_returns_awaitable_values(library):
+    @ftray.remote(event_loop=library)
+    class Desk:
+        async def work(self):
+            return "awaited"
+
+        def reference(self):
+            return ftray.put("value")
+
+        def ticket(self):
+            return Ticket()
+
+        def coroutine(self):
+            return self.work()
+
+        def future(self):
+            return asyncio.ensure_future(self.work())
+
+    desk = Desk.remote()
+    reference = ftray.get(desk.reference.remote())
+    assert isinstance(reference, ftray.ObjectRef) and ftray.get(reference) == "value"
+    assert isinstance(ftray.get(desk.ticket.remote()), Ticket)
+    assert ftray.get(desk.coroutine.remote()) == "awaited"
+    if library == "asyncio":
+        assert ftray.get(desk.future.remote()) == "awaited"

@@ -32,6 +32,7 @@ from ftray.worker.actor_creation import ActorCreator
 from ftray.worker.actor_modes import BaseMode
 from ftray.worker.actors import ActorClient
 from ftray.worker.cancelling import Canceller
+from ftray.worker.coroutines import must_await
 from ftray.worker.failures import remote_traceback
 from ftray.worker.generators import iterate
 
@@ -89,7 +90,7 @@ class MethodCall(Call):
         """The call in the loop of an actor with coroutines. Raises nothing but what cancels it."""
         try:
             result = self.call()
-            if hasattr(result, "__await__"):
+            if must_await(result):
                 result = await result
             elif hasattr(result, "__aiter__") and self.task.num_returns > 1:
                 result = [item async for item in result]
