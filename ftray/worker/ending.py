@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ftray.wire.messages import Unregister
 from ftray.wire.places import place_of
 from ftray.wire.termination import termination_flags
+from ftray.worker import interrupts
 from ftray.worker.waiting import block, wait_events, wait_lock
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class Ending:
         """The first of the user's code is about to run. In the main thread."""
         if not self._installed:
             self._installed = True
+            interrupts.install(self.executor.core.ask_loop, self.executor.core.inside)
             signal.signal(signal.SIGTERM, self._on_signal)
             signal.signal(LEAVE_SIGNAL, self._on_signal)
             os.register_at_fork(

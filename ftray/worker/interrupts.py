@@ -1,4 +1,4 @@
-"""Interrupts never tear the runtime's tables: Ctrl-C and other signals in a driver, a cancelled task in a worker.
+"""Interrupts never tear the runtime's tables: Ctrl-C and other signals in a driver or worker, a cancelled task.
 
 Role: shell. A user thread runs the runtime's own logic (it submits, and it reads while it waits), so that a signal
 handler that raises, as Python's own of SIGINT does, could tear a table in the middle of an update. While a session
@@ -31,9 +31,10 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
+from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start_thread
 from ftray.worker.generators import Generators
 from ftray.worker.waiting import wait_events, wait_lock
@@ -43,6 +44,11 @@ if TYPE_CHECKING:
 
 _FOR_USERS = (".serialization", ".debugging")
 """Modules of the runtime in which the user's code runs, or somebody sits before it."""
+_CALLERS = (
+    ".execution", ".actor_birth", ".actor_modes", ".actor_loops", ".actor_asyncio", ".actor_trio", ".generators",
+    ".environment", ".ending", ".interrupts",
+)  # fmt: skip
+"""Modules that call tasks, methods, hooks and exit functions, or run an actor's event loop."""
 _INTERRUPTIBLE = {wait_events.__code__, wait_lock.__code__}
 _RETRY_S = 0.001
 _RETRY_MAX_S = 0.02
@@ -59,12 +65,14 @@ _RUNTIME = (
 
 def _inside_runtime(frame: FrameType | None) -> bool:
     """Whether raising here could leave the runtime's tables half updated."""
+    if _holds_lock():
+        return True
     while frame is not None:
-        if frame.f_code in _INTERRUPTIBLE:
+        if frame.f_code in _INTERRUPTIBLE or frame.f_code is Reactor.poll.__code__:  # the latter: an idle worker
             return False
         name = frame.f_globals.get("__name__", "")
         if name.startswith(_RUNTIME):
-            return not name.endswith((".execution", *_FOR_USERS))
+            return not name.endswith((*_CALLERS, *_FOR_USERS))
         frame = frame.f_back
     return False
 
@@ -99,6 +107,8 @@ def _no_loop(errand: Callable[[], object]) -> bool:
 
 _ask_loop: AskLoop = _no_loop
 """The session's loop, for when no other thread is to be had."""
+_holds_lock: Callable[[], bool] = bool
+"""Whether the current thread holds a lock of the runtime."""
 
 
 def _remind_soon() -> bool:
@@ -136,11 +146,15 @@ def _own(handler: Any) -> Any:
     return handler.handler if isinstance(handler, Patient) else handler
 
 
+def _deferred(handler: Any) -> Any:
+    """Wraps a handler of the program. The runtime's own handlers check where the main thread is by themselves."""
+    ours = isinstance(handler, MethodType) and type(handler.__self__).__module__.startswith("ftray.worker.")
+    return Patient(handler) if callable(handler) and not ours else handler
+
+
 @functools.wraps(_signal)
 def _set_handler(signalnum: int, handler: Any) -> Any:
-    if callable(handler):
-        handler = Patient(handler)
-    return _own(_signal(signalnum, handler))
+    return _own(_signal(signalnum, _deferred(handler)))
 
 
 @functools.wraps(_getsignal)
@@ -148,24 +162,24 @@ def _get_handler(signalnum: int) -> Any:
     return _own(_getsignal(signalnum))
 
 
-def install(ask_loop: AskLoop = _no_loop) -> None:
+def install(ask_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
     """From now on the program's signal handlers are patient. In the main thread; in another one nothing is done."""
-    global _ask_loop
-    _ask_loop = ask_loop
+    global _ask_loop, _holds_lock
+    _ask_loop, _holds_lock = ask_loop, holds_lock
     if threading.current_thread() is threading.main_thread() and signal.signal is _signal:
         _signal(REMINDER_SIGNAL, _on_reminder)
         signal.signal, signal.getsignal = _set_handler, _get_handler
         for number in signal.valid_signals() - {REMINDER_SIGNAL}:
             handler = _getsignal(number)
             if callable(handler):
-                _signal(number, Patient(handler))
+                _signal(number, _deferred(handler))
 
 
 def uninstall() -> None:
     """Undoes that, in the main thread, unless somebody else has replaced the same functions. What stays does no harm:
     without a session it calls the program's handlers at once."""
-    global _ask_loop
-    _ask_loop = _no_loop
+    global _ask_loop, _holds_lock
+    _ask_loop, _holds_lock = _no_loop, bool
     if threading.current_thread() is threading.main_thread() and signal.signal is _set_handler:
         signal.signal, signal.getsignal = _signal, _getsignal
         for number in signal.valid_signals():
