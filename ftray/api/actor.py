@@ -36,6 +36,7 @@ from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
+from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.tasks import FunctionInfo
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_creation import NONE_PICKLED
@@ -46,7 +47,6 @@ from ftray.worker.objects import Answer
 from ftray.worker.refs import ObjectRef, check_current
 from ftray.worker.serialization import serialize_function
 from ftray.worker.submit import INDEX0
-from ftray.worker.waiting import FAILED, INLINE
 
 if TYPE_CHECKING:
     from ftray.api.typed import F
@@ -416,7 +416,7 @@ def _is_held(core: Core, ref: ObjectRef[Any]) -> bool:
     except GetTimeoutError:
         return True
     entry = core.entries.get(ref._id)
-    return entry is not None and entry.state != FAILED
+    return entry is not None and entry.state is not FAILED
 
 
 def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: HandleFacts) -> ActorHandle:
@@ -424,8 +424,8 @@ def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: Han
     with core.lock:
         if record.owner_worker_id is None or record.owner_worker_id == core.worker_id:
             entry = core.table.add_owned(object_id)
-            entry.state = INLINE
-            entry.value = NONE_PICKLED
+            if entry.state is PENDING:
+                core.states.resolve(object_id, entry, NONE_PICKLED)
         else:
             core.table.add_borrowed(object_id, record.owner_worker_id, owner_endpoint).local += 1
             core.table.register(object_id)

@@ -19,6 +19,7 @@ from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
 from ftray.ids import GROUP_ID_BYTES, PUT_INDEX
+from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.where import LabelRule
 from ftray.worker.core import Core
@@ -26,7 +27,6 @@ from ftray.worker.gcs_access import wait_for_gcs
 from ftray.worker.objects import Answer
 from ftray.worker.refs import ObjectRef
 from ftray.worker.serialization import serialize
-from ftray.worker.waiting import FAILED, INLINE
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
@@ -82,13 +82,13 @@ class PlacementGroup:
 
         def told(there: bool) -> None:
             entry = core.entries.get(object_id)
-            if entry is None:
+            if entry is None or entry.state is not PENDING:
                 return
             if there:
-                core.objects.resolve(object_id, entry, INLINE, value)
+                core.states.resolve(object_id, entry, value)
             else:
                 error = TaskPlacementGroupRemoved(f"placement group {self._id.hex()} was removed before it was ready")
-                core.objects.resolve(object_id, entry, FAILED, error)
+                core.states.fail(object_id, entry, error)
 
         with core.lock:
             core.drain()

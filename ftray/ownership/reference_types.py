@@ -10,6 +10,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from ftray.ownership.objects import PENDING, ObjectState
+
 Token: TypeAlias = Hashable
 """Names a running task or a reply. Unique in this process while it is in use, a retry included."""
 
@@ -23,7 +25,7 @@ REGISTRATION_NAMES: Final = ("covered", "registering", "registered", "lost")
 class Entry(msgspec.Struct, gc=False, eq=False):
     """An object that this process owns or borrows: the holds on it, and what the rest of the worker keeps about it.
 
-    `state`, `value`, `waiters` and `task` belong to others; the table never looks at them.
+    Only `objects.ObjectTable` writes `state` and `value`. The reference table ignores these, `waiters` and `task`.
     Not tracked by the garbage collector: a million entries would make each of its full passes take a second.
     """
 
@@ -52,7 +54,7 @@ class Entry(msgspec.Struct, gc=False, eq=False):
     """While registering: what to release afterwards, `Wait`s and ids of outer objects."""
     guards: set[Any] | None = None
     """Of a borrowed entry: tokens of running tasks whose submitter covers it."""
-    state: int = 0
+    state: ObjectState = PENDING
     value: Any = None
     waiters: Any = None
     task: Any = None

@@ -17,7 +17,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from ftray.worker.waiting import PENDING, Waiter
+from ftray.ownership.objects import PENDING
+from ftray.worker.waiting import Waiter
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -60,7 +61,7 @@ class Arrivals:
             for object_id in object_ids:
                 self.pending.add(object_id)
                 entry = entries.get(object_id)
-                if entry is None or entry.state != PENDING:
+                if entry is None or entry.state is not PENDING:
                     self.ready(object_id, entry)
                 else:
                     hang(object_id, entry, self)

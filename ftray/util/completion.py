@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs, check_timeout
 from ftray.exceptions import GetTimeoutError
+from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
 from ftray.worker.core import Core
 from ftray.worker.refs import ObjectRef
-from ftray.worker.waiting import IN_STORE
 
 if TYPE_CHECKING:
     from ftray.api.typed import Calls, Exactly, Runs
@@ -207,7 +207,7 @@ class Completions(Iterator[R]):
         """Several values of the store are mapped with one request to the node."""
         core = self._core
         entries = core.entries
-        stored = [x for x in self._batch if (entry := entries.get(x)) is not None and entry.state == IN_STORE]
+        stored = [x for x in self._batch if (entry := entries.get(x)) is not None and entry.state is IN_STORE]
         if len(stored) > 1:
             try:
                 self._read.update(zip(stored, core.objects.load_stored(stored), strict=True))

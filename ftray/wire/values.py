@@ -5,6 +5,8 @@ Role: pure data, as `messages.py`, which gives these names on: import them from 
 
 from __future__ import annotations
 
+from typing import NewType
+
 import msgspec
 
 
@@ -12,13 +14,15 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """Base of all messages."""
 
 
-INLINE = 0
+ValueKind = NewType("ValueKind", int)
+"""How a value travels. What a process knows about an object is another type, `ownership.objects.ObjectState`."""
+INLINE = ValueKind(0)
 """The value's bytes are in the payload."""
-IN_STORE = 1
+IN_STORE = ValueKind(1)
 """The value is in the arena of the node `node_id`."""
-ERROR = 2
+ERROR = ValueKind(2)
 """The payload is a packed exception (`worker/failures.py`)."""
-MISSING = 3
+MISSING = ValueKind(3)
 """The owner does not know the object (freed)."""
 
 
@@ -33,7 +37,7 @@ class Ref(Message):
 class Value(Message):
     """What a return, a dependency or an owner's answer is; `size` bytes of the payload belong to it unless in store."""
 
-    kind: int
+    kind: ValueKind
     size: int
     node_id: bytes = b""
     refs: tuple[Ref, ...] = ()

@@ -22,9 +22,9 @@ from ftray.gcs.state.commands import ActorOutOfScope, KvDelete, RegisterActor
 from ftray.gcs.state.tables import Code
 from ftray.ids import RETURN_INDEX
 from ftray.ownership.calls import DEAD, ActorCalls
+from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.wire.messages import ActorCreation, Dependency
-from ftray.worker import waiting
 from ftray.worker.failures import load_task_error
 from ftray.worker.gcs_access import HANDLES, wait_for_gcs
 from ftray.worker.objects import Answer
@@ -49,7 +49,7 @@ class CreationWaiter:
         self.fn = fn
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
-        if entry.state == waiting.FAILED:
+        if entry.state is FAILED:
             self.left = min(self.left, 1)
         self.left -= 1
         if self.left == 0:
@@ -112,7 +112,7 @@ class ActorCreator:
         calls = self.actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
             return  # its last handle went while the arguments were awaited, or it was killed: nobody would end it
-        failed = next((each for _, x in deps if (each := core.entries[x]).state == waiting.FAILED), None)
+        failed = next((each for _, x in deps if (each := core.entries[x]).state is FAILED), None)
         if failed is not None:
             error: Any = failed.value
             self.actors.dead(actor_id, error)
@@ -137,7 +137,7 @@ class ActorCreator:
             elif result.code and not wait:
                 self.actors.dead(actor_id, ActorDiedError(f"it was not created: {result.message}", class_name=name))
             else:
-                self._settle_handle(actor_id, waiting.INLINE, NONE_PICKLED)
+                self._settle_handle(actor_id)
             answer.give(result)
 
         core.gcs.command(msgspec.structs.replace(register, creation=msgspec.msgpack.encode(creation)), answered)
@@ -175,13 +175,17 @@ class ActorCreator:
 
     def not_registered(self, actor_id: bytes, error: Exception) -> None:
         """The actor is dead, and if the GCS does not know it, nobody else would hear of that."""
-        self._settle_handle(actor_id, waiting.FAILED, error)
+        self._settle_handle(actor_id, error)
 
-    def _settle_handle(self, actor_id: bytes, state: int, value: object) -> None:
+    def _settle_handle(self, actor_id: bytes, error: Exception | None = None) -> None:
         object_id = actor_id + INDEX0
         entry = self.core.entries.get(object_id)
-        if entry is not None and entry.owner is None and entry.state == waiting.PENDING:
-            self.core.objects.resolve(object_id, entry, state, value)
+        if entry is None or entry.owner is not None or entry.state is not PENDING:
+            return
+        if error is None:
+            self.core.states.resolve(object_id, entry, NONE_PICKLED)
+        else:
+            self.core.states.fail(object_id, entry, error)
 
     def may_repeat(self) -> bool:
         """Whether detached actors may be made anew from arguments that are held here."""

@@ -33,6 +33,7 @@ from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind
 from ftray.ids import RETURN_INDEX, return_ids
 from ftray.ownership.calls import ALIVE, DEAD, RESTARTING, ActorCalls
+from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
 from ftray.runtime_env import SETUP
@@ -251,7 +252,7 @@ class ActorClient:
             if task is None:
                 break
             if task.deps:
-                failed = next((e for _, x in task.deps if (e := entries[x]).state == waiting.FAILED), None)
+                failed = next((e for _, x in task.deps if (e := entries[x]).state is FAILED), None)
                 if failed is not None:
                     calls.done(task.task_id)
                     core.outcomes.fail(task, failed.value)
@@ -376,7 +377,7 @@ class ActorClient:
         entry = core.entries.get(handle_id)
         if calls.incarnation >= 0 or calls.state == DEAD or entry is None:
             return
-        if entry.owner is None and entry.state == waiting.PENDING:
+        if entry.owner is None and entry.state is PENDING:
             return  # it is being made here
 
         def settled(object_id: bytes, entry: Entry) -> None:
@@ -391,14 +392,14 @@ class ActorClient:
                 self.dead(calls.actor_id, self._never_made(calls, entry))
             core.settle()
 
-        if entry.state == waiting.PENDING:
+        if entry.state is PENDING:
             core.objects.hang(handle_id, entry, waiting.Callback(settled))
         else:
             settled(handle_id, entry)
 
     def _never_made(self, calls: ActorCalls, handle: Entry) -> Exception:
         """Why the GCS does not know an actor, from what has become of its handle object."""
-        error: Any = handle.value if handle.state == waiting.FAILED else None
+        error: Any = handle.value if handle.state is FAILED else None
         if isinstance(error, bytes):
             loaded = load_task_error(error)  # of `not_registered` at its owner: there is nothing of users' in it
             if isinstance(loaded, FtrayError):

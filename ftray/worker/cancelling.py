@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import PUT_INDEX, RETURN_INDEX, children_prefix
 from ftray.ownership.finding import QueueIndex
+from ftray.ownership.objects import PENDING
 from ftray.ownership.streams import DROPPED
 from ftray.wire.messages import (
     CancelObject,
@@ -47,7 +48,6 @@ from ftray.wire.messages import (
     TaskReturns,
     WorkerFree,
 )
-from ftray.worker import waiting
 
 if TYPE_CHECKING:
     from ftray.ownership.calls import ActorCalls
@@ -111,7 +111,7 @@ class Canceller:
 
     def _unfinished(self, object_id: bytes, entry: Entry) -> bool:
         """Whether the task that makes an object may still run: a generator may have yielded this one already."""
-        return entry.state == waiting.PENDING or object_id[:16] in self.core.outcomes.partial
+        return entry.state is PENDING or object_id[:16] in self.core.outcomes.partial
 
     def cancel_task(self, task_id: bytes, force: bool, recursive: bool) -> None:
         """Cancels a task submitted here, if it has not ended. Raises ValueError for force on an actor call."""

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.ids import children_prefix
+from ftray.ownership.objects import PENDING, ObjectTable
 from ftray.ownership.references import (
     AckReturns,
     AddBorrower,
@@ -142,6 +143,7 @@ class Core:
         self.reactor = Reactor(config, token, cluster_id, self.lock, "driver" if is_driver else "worker")
         self.table = ReferenceTable(worker_id)
         self.entries = self.table.entries
+        self.states = ObjectTable(self.entries)
         self.released: deque[bytes] = deque()
         self.unviewed: deque[bytes] = deque()
         self.node_id = b""
@@ -301,8 +303,8 @@ class Core:
         if self.is_driver:
             self.gcs.close()  # what waits for its answers is told, rather than left waiting
         for object_id, entry in list(self.entries.items()):
-            if entry.state == 0:
-                self.objects.resolve(object_id, entry, 3, error)
+            if entry.state is PENDING:
+                self.states.fail(object_id, entry, error)
 
 
 _core: Core | None = None

@@ -13,10 +13,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from ftray.ids import return_id, short_object
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.reference_audit import reasons
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.text import shown
-from ftray.worker import import_paths, stacks, waiting
+from ftray.worker import import_paths, stacks
 from ftray.worker.explaining import describe
 from ftray.worker.idle import give_back
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 LIMIT = 1_000
-_STATES = {waiting.PENDING: "pending", waiting.INLINE: "inline", waiting.IN_STORE: "store", waiting.FAILED: "error"}
+_STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
 
 def answer(core: Core, what: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """The answer to a tool's question. Raises ValueError for one that is not known."""
@@ -56,15 +57,15 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
         size = 0
         totals["objects"] += 1
         totals["owned"] += entry.owner is None
-        if state == waiting.INLINE:
+        if state is INLINE:
             size = len(value)
             totals["inline_bytes"] += size
-        elif state == waiting.IN_STORE:
-            size = value[1]
+        elif state is IN_STORE:
+            size = value.size
             if entry.owner is None:
                 totals["store_bytes_owned"] += size
                 stored.append(object_id.hex())
-        elif state == waiting.PENDING:
+        elif state is PENDING:
             totals["pending"] += 1
         sizes.append((size, object_id))
     if len(sizes) > limit:
@@ -81,7 +82,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
                 "object_id": object_id.hex(),
                 "owner": (entry.owner or core.worker_id).hex(),
                 "owned": entry.owner is None,
-                "state": _STATES.get(entry.state, str(entry.state)),
+                "state": _STATES[entry.state],
                 "size_bytes": size,
                 "reasons": list(reasons(entry)),
                 "site": shown(core.sites.get(object_id, "")) if core.sites is not None else "",
@@ -104,7 +105,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
 
 def _is_pending(core: Core, object_id: bytes) -> bool:
     entry = core.entries.get(object_id)
-    return entry is not None and entry.state == waiting.PENDING
+    return entry is not None and entry.state is PENDING
 
 
 def _waits_for(missing: list[bytes]) -> str:

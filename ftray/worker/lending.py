@@ -18,8 +18,9 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from ftray.ownership.objects import PENDING
 from ftray.wire.messages import PeerPing, PeerPong
-from ftray.worker.waiting import PENDING, Waiter, block
+from ftray.worker.waiting import Waiter, block
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -84,7 +85,7 @@ class Lending:
         with core.lock:
             for object_id in object_ids:
                 entry = core.entries.get(object_id)
-                if entry is None or entry.state != PENDING:
+                if entry is None or entry.state is not PENDING:
                     continue
                 if entry.owner is None:
                     return True  # a task of ours makes it
@@ -113,7 +114,7 @@ class Lending:
         if question is not None:
             entries = self.core.entries
             asked = question.pings.pop(message.number)
-            pending = any((entry := entries.get(x)) is not None and entry.state == PENDING for x in asked)
+            pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in asked)
             question.unfinished = pending or not question.pings
 
 

@@ -24,16 +24,14 @@ from ftray.exceptions import (
     TaskError,
 )
 from ftray.ids import PUT_INDEX, return_id, short_object
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.references import Entry
+from ftray.wire import values as kinds
 from ftray.wire.messages import (
-    ERROR,
-    IN_STORE,
-    INLINE,
     ResolveObjects,
     Value,
 )
 from ftray.wire.store_messages import EVERYWHERE
-from ftray.worker import waiting
 from ftray.worker.arrays import load_array, note_array
 from ftray.worker.call_sites import note_site
 from ftray.worker.explaining import describe
@@ -41,7 +39,7 @@ from ftray.worker.failures import load_task_error
 from ftray.worker.lending import Lending
 from ftray.worker.serialization import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.worker.store_client import StoreClient
-from ftray.worker.waiting import FAILED, PENDING, Callback, GetWaiter, Waiter, block
+from ftray.worker.waiting import Callback, GetWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
 
@@ -51,7 +49,6 @@ it may have to come back from disk. With less, `get(..., timeout=0)` would fail 
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
-
 
 
 class ObjectPlane(StoreClient):
@@ -69,56 +66,43 @@ class ObjectPlane(StoreClient):
 
     # --- values arrive -----------------------------------------------------------------------------------------------
 
-    def resolve(self, object_id: bytes, entry: Entry, state: int, value: object) -> None:
-        """The value (or error) of an object is known, under the lock."""
-        entry.state = state
-        entry.value = value
-        waiters: Any = entry.waiters
-        if waiters is not None:
-            entry.waiters = None
-            for waiter in waiters:
-                waiter.ready(object_id, entry)
-
     def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
         """A `Value` arrived for an object known here (or not: then the store is told to free it)."""
         entry = self.core.entries.get(object_id)
         if entry is None:
-            if value.kind == IN_STORE:
+            if value.kind == kinds.IN_STORE:
                 self.free_in_store(object_id, value.node_id)
             return
-        if entry.state != PENDING:
+        if entry.state is not PENDING:
             if entry.owner is None:
                 self.unwanted(object_id, value)
             return
-        if value.kind == INLINE:
-            self.resolve(object_id, entry, waiting.INLINE, payload)
-        elif value.kind == IN_STORE:
+        states = self.core.states
+        if value.kind == kinds.INLINE:
+            states.resolve(object_id, entry, payload)
+        elif value.kind == kinds.IN_STORE:
             if value.node_id != self.core.node_id and entry.owner is None:
                 self.core.recovery.elsewhere()
-            self.resolve(object_id, entry, waiting.IN_STORE, (value.node_id, value.size))
-        elif value.kind == ERROR:
-            self.resolve(object_id, entry, FAILED, bytes(payload))
+            states.resolve(object_id, entry, Location(value.node_id, value.size))
+        elif value.kind == kinds.ERROR:
+            states.fail(object_id, entry, bytes(payload))
         else:
-            self.resolve(
-                object_id, entry, FAILED, ObjectFreedError(object_id.hex(), "its owner has freed it")
-            )
+            states.fail(object_id, entry, ObjectFreedError(object_id.hex(), "its owner has freed it"))
 
     def unwanted(self, object_id: bytes, value: Value) -> None:
         """A value came that is not needed: it is removed from its node, unless it is the one that is known."""
-        if value.kind == IN_STORE:
-            entry = self.core.entries.get(object_id)
-            place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
-            if place is not None and place[0] == self.core.node_id != value.node_id:
+        if value.kind == kinds.IN_STORE:
+            location = self.core.states.location(object_id)
+            if location is not None and location.node_id == self.core.node_id != value.node_id:
                 self.core.recovery.moved.add(object_id)  # freed with the object: each free also applies to this node
-            elif place is None or place[0] != value.node_id:
+            elif location is None or location.node_id != value.node_id:
                 self.free_in_store(object_id, value.node_id)
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """Nobody holds an object owned here."""
-        if entry.state == waiting.IN_STORE:
+        if entry.state is IN_STORE:
             self.unhold(object_id)
-            place: Any = entry.value
-            self.core.recovery.freed(object_id, place[0])
+            self.core.recovery.freed(object_id, entry.value.node_id)
         elif entry.task is not None:
             self.core.streams.let_go(object_id, entry.task)
         elif self.core.recovery.moved and object_id in self.core.recovery.moved:  # it was lost, and is not stored again
@@ -139,13 +123,9 @@ class ObjectPlane(StoreClient):
             self.core.actors.handle_freed(object_id)
 
     def borrow_lost(self, object_id: bytes, entry: Entry) -> None:
-        if entry.state == PENDING:
-            self.resolve(
-                object_id,
-                entry,
-                FAILED,
-                ObjectLostError(object_id.hex(), "its owner freed it before this process could register"),
-            )
+        if entry.state is PENDING:
+            error = ObjectLostError(object_id.hex(), "its owner freed it before this process could register")
+            self.core.states.fail(object_id, entry, error)
 
     def owner_died(self, owner: bytes, endpoint: str, why: str) -> None:
         """The link to an owner broke: its objects are lost here, under the lock.
@@ -155,16 +135,12 @@ class ObjectPlane(StoreClient):
         stored: set[bytes] = set()
         for object_id in self.core.table.owner_died(owner):
             entry = self.core.entries[object_id]
-            if entry.state == waiting.IN_STORE and object_id not in self.pins:
-                entry.state = PENDING
+            if entry.state is IN_STORE and object_id not in self.pins:
+                self.core.states.mark_lost(object_id, entry)
                 stored.add(object_id)
-            if entry.state == PENDING:
-                self.resolve(
-                    object_id,
-                    entry,
-                    FAILED,
-                    OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex()),
-                )
+            if entry.state is PENDING:
+                error = OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex())
+                self.core.states.fail(object_id, entry, error)
         self.resolving.pop(owner, None)
         if stored:  # who has found them ready may be waiting for others still
             for waiter in list(self.waits):
@@ -177,7 +153,7 @@ class ObjectPlane(StoreClient):
         for index in range(num_returns):
             object_id = return_id(task_id, index)
             entry = self.core.entries.get(object_id)
-            if entry is None or entry.state != waiting.IN_STORE:
+            if entry is None or entry.state is not IN_STORE:
                 self.free_in_store(object_id)
 
     # --- put ---------------------------------------------------------------------------------------------------------
@@ -199,9 +175,7 @@ class ObjectPlane(StoreClient):
             data = serialized.to_bytes()
             with core.lock:
                 core.drain()
-                entry = core.table.add_owned(object_id)
-                entry.state = waiting.INLINE
-                entry.value = data
+                core.states.resolve(object_id, core.table.add_owned(object_id), data)
                 if inner:
                     core.table.set_contains(object_id, inner)
                 if not core._ticking:
@@ -210,9 +184,7 @@ class ObjectPlane(StoreClient):
         self.write(object_id, serialized, core.worker_id, keep=True)
         with core.lock:
             core.drain()
-            entry = core.table.add_owned(object_id)
-            entry.state = waiting.IN_STORE
-            entry.value = (core.node_id, serialized.size)
+            core.states.resolve(object_id, core.table.add_owned(object_id), Location(core.node_id, serialized.size))
             if inner:
                 core.table.set_contains(object_id, inner)
             core.tick_soon()
@@ -237,11 +209,11 @@ class ObjectPlane(StoreClient):
                 if entry is None:
                     raise ObjectFreedError(ref._id.hex())
                 state = entry.state
-                if state == waiting.INLINE:
+                if state is INLINE:
                     continue  # nearly always
-                if state == PENDING:
+                if state is PENDING:
                     hung.append(ref._id)
-                elif state == FAILED:
+                elif state is FAILED:
                     return entry
             if not hung:
                 return None
@@ -302,7 +274,7 @@ class ObjectPlane(StoreClient):
         """What a `get` that ran out of time was waiting for."""
         core = self.core
         with core.lock:
-            left = [x for x in object_ids if (e := core.entries.get(x)) is not None and e.state == PENDING]
+            left = [x for x in object_ids if (e := core.entries.get(x)) is not None and e.state is PENDING]
             lines = [f"  {short_object(x)}: {describe(core, x)}" for x in left[:5]]
             trouble = core.gcs.trouble()
         more = f"\n  and {len(left) - 5} more" if len(left) > 5 else ""
@@ -328,11 +300,11 @@ class ObjectPlane(StoreClient):
         pending: list[Entry] = []
         for object_id in object_ids:
             entry = entries[object_id]
-            if entry.state == PENDING and entry.owner is not None:
+            if entry.state is PENDING and entry.owner is not None:
                 self.request(object_id, entry)  # first: of an owner that is known to be dead the answer comes at once
-            if entry.state == PENDING:
+            if entry.state is PENDING:
                 pending.append(entry)
-            elif entry.state == FAILED:
+            elif entry.state is FAILED:
                 return 0, entry
         for entry in pending:
             waiters: Any = entry.waiters
@@ -376,9 +348,9 @@ class ObjectPlane(StoreClient):
         core = self.core
         entry = core.entries.get(ref._id)
         if entry is not None and not core.released and not core.inside():
-            if entry.state == waiting.INLINE:
+            if entry.state is INLINE:
                 return self.load(ref._id, entry.value)
-            if entry.state == waiting.IN_STORE:
+            if entry.state is IN_STORE:
                 left = None if timeout_s is None else max(READ_PATIENCE_S, timeout_s)
                 return self.load_stored([ref._id], left)[0]
         return self.get((ref,), timeout_s)[0]
@@ -397,10 +369,10 @@ class ObjectPlane(StoreClient):
             if entry is None:
                 raise ObjectFreedError(ref.hex())
             state = entry.state
-            if state == waiting.INLINE:
+            if state is INLINE:
                 data: Any = entry.value
                 values.append(self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data))
-            elif state != FAILED:  # stored; or lost since it was ready, which reading it waits for
+            elif state is not FAILED:  # stored; or lost since it was ready, which reading it waits for
                 stored.append(index)
                 values.append(None)
             else:
@@ -433,9 +405,9 @@ class ObjectPlane(StoreClient):
         entry = self.core.entries.get(object_id)
         if entry is None:
             raise ObjectFreedError(object_id.hex())
-        if entry.state == waiting.INLINE:
+        if entry.state is INLINE:
             return self.load(object_id, entry.value)
-        if entry.state == FAILED:
+        if entry.state is FAILED:
             raise self.error_of(entry)
         return self.load_stored([object_id], timeout_s)[0]
 
@@ -460,7 +432,7 @@ class ObjectPlane(StoreClient):
         core = self.core
         if core.inside():
             core.check_entry()
-        if num_returns == 1 and (entry := core.entries.get(refs[0]._id)) is not None and entry.state != PENDING:
+        if num_returns == 1 and (entry := core.entries.get(refs[0]._id)) is not None and entry.state is not PENDING:
             rest = refs[1:]
             if rest:
                 self._rest = id(rest), len(rest), id(rest[-1])
@@ -475,7 +447,7 @@ class ObjectPlane(StoreClient):
                 hung = [object_id for ref in refs if (object_id := ref._id) in entries]
                 for object_id in hung:
                     entry = entries[object_id]
-                    if entry.state == PENDING:
+                    if entry.state is PENDING:
                         self.hang(object_id, entry, waiter)
             core.settle()
         if len(ready) < num_returns:
@@ -503,7 +475,7 @@ class ObjectPlane(StoreClient):
         ready: list[int] = []
         for index, ref in enumerate(refs):
             entry = entries.get(ref._id)
-            if entry is None or entry.state != PENDING:
+            if entry is None or entry.state is not PENDING:
                 if entry is None and ref._core is not core:
                     raise ForeignRefError(f"{ref!r} belongs to a session that is over or to another cluster")
                 ready.append(index)
@@ -526,7 +498,7 @@ class ObjectPlane(StoreClient):
             return None
         first = refs[0]
         entry = self.core.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
-        if entry is None or entry.state == PENDING:
+        if entry is None or entry.state is PENDING:
             return None
         rest = refs[1:]
         self._rest = (id(rest), known[1] - 1, known[2]) if rest else (0, 0, 0)
@@ -539,7 +511,7 @@ class ObjectPlane(StoreClient):
         with core.lock:
             core.drain()
             entry = core.entries.get(object_id)
-            if entry is None or entry.state != PENDING:
+            if entry is None or entry.state is not PENDING:
                 fn()
             else:
                 self.hang(object_id, entry, Callback(lambda _object_id, _entry: fn()))

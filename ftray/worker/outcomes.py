@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.ids import RETURN_INDEX, return_id, return_ids
 from ftray.ownership.dispatch import Lease
+from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.retries import is_retriable
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import IN_STORE, TaskFailed, TaskReturns, TaskYield
-from ftray.worker import waiting
+from ftray.wire import values as kinds
+from ftray.wire.messages import TaskFailed, TaskReturns, TaskYield
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -35,15 +36,10 @@ class Outcomes:
     def done(self, task: TaskRecord, payload: Any) -> None:
         """A task has returned one small value, without references: the common case."""
         object_id = task.task_id + INDEX0
-        entry = self.core.entries.get(object_id)
-        if entry is not None:
-            entry.state = waiting.INLINE
-            entry.value = payload
-            if entry.waiters is not None:
-                waiters: Any = entry.waiters
-                entry.waiters = None
-                for waiter in waiters:
-                    waiter.ready(object_id, entry)
+        core = self.core
+        entry = core.entries.get(object_id)
+        if entry is not None and entry.state is PENDING:
+            core.states.resolve(object_id, entry, payload)
         if task.holds or task.attempt:
             self.release(task)
 
@@ -61,7 +57,7 @@ class Outcomes:
             return
         object_id, value = item_id(task.task_id, task.num_returns, message.index), message.value
         entry = core.entries.get(object_id)
-        wanted = entry is not None and entry.state == waiting.PENDING
+        wanted = entry is not None and entry.state is PENDING
         if not again and not task.cancelled and message.attempt == task.attempt:
             self.partial[task.task_id] = (message.attempt, message.index)
         if wanted and not task.cancelled and message.attempt == task.attempt:
@@ -93,13 +89,13 @@ class Outcomes:
             core.recovery.yielded_again(object_id)
         core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
         entry = core.entries.get(object_id)
-        if not attempt.cancelled and entry is not None and entry.state == waiting.PENDING:
+        if not attempt.cancelled and entry is not None and entry.state is PENDING:
             self._take_item(object_id, message, payload, lease.worker_id, lease.endpoint)
         else:
             if message.value.refs:
                 token = (lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, message.index)
                 core.peers.ack_returns(token)
-            if message.value.kind == IN_STORE:
+            if message.value.kind == kinds.IN_STORE:
                 for number in {0, attempt.attempt}:  # replayed items are stored as attempt 0
                     self._free_unused((object_id,), lease.node_id, number)
         core.run_effects()
@@ -131,22 +127,20 @@ class Outcomes:
             core.canceller.discard(task, message, worker_id, endpoint)
             return
         offset = 0
-        entries, resolve, task_id = core.entries, core.objects.resolve, task.task_id
+        entries, resolve, task_id = core.entries, core.states.resolve, task.task_id
         payload = bytes(payload)
         for object_id, size in zip(return_ids(task_id, len(message.sizes)), message.sizes):
             end = offset + size
             entry = entries.get(object_id)
-            if entry is not None and entry.state == waiting.PENDING:
-                entry.state, entry.value = waiting.INLINE, payload[offset:end]
-                if entry.waiters is not None:
-                    resolve(object_id, entry, waiting.INLINE, entry.value)
+            if entry is not None and entry.state is PENDING:
+                resolve(object_id, entry, payload[offset:end])
             offset = end
         for index, (object_id, value) in enumerate(zip(return_ids(task_id, len(message.returns)), message.returns)):
             if value.refs:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
                 core.table.receive_contained(object_id, inner, token)
-            if value.kind == IN_STORE:
+            if value.kind == kinds.IN_STORE:
                 core.objects.take_value(object_id, value, b"")
             else:
                 core.objects.take_value(object_id, value, payload[offset : offset + value.size])
@@ -182,9 +176,9 @@ class Outcomes:
         for index in range(task.num_returns):
             object_id = return_id(task.task_id, index)
             entry = core.entries.get(object_id)
-            if entry is not None and entry.state == waiting.PENDING:
-                core.objects.resolve(object_id, entry, waiting.FAILED, error)
-            elif entry is not None and entry.state == waiting.IN_STORE:
+            if entry is not None and entry.state is PENDING:
+                core.states.fail(object_id, entry, error)
+            elif entry is not None and entry.state is IN_STORE:
                 continue  # yielded before
             if isinstance(error, Exception) or task.num_returns > 1:
                 core.objects.free_in_store(object_id)  # it may have been written before what failed the task

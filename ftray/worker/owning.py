@@ -20,8 +20,8 @@ from __future__ import annotations
 import gc
 from typing import TYPE_CHECKING
 
+from ftray.ownership.objects import PENDING
 from ftray.wire.messages import ExitWorker, PushTask, TasksReturned, WorkerKeeps, WorkerOwns
-from ftray.worker import waiting
 from ftray.worker.actor_creation import INDEX0
 from ftray.worker.waiting import Waiter
 
@@ -132,7 +132,7 @@ class Owning:
                 seen.update(inside)
                 ahead += inside
                 handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be made
-                if entry.owner is None and entry.state == waiting.PENDING and not handle:
+                if entry.owner is None and entry.state is PENDING and not handle:
                     pending.append(object_id)
             waiter = Waiter(len(pending))
             for object_id in pending:

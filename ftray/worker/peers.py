@@ -15,14 +15,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import OwnerDiedError
+from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.ownership.outbox import Outbox
 from ftray.ownership.references import REGISTERED, Entry
+from ftray.wire import values as kinds
 from ftray.wire.handshake import ROLE_PEER
 from ftray.wire.messages import (
-    ERROR,
-    IN_STORE,
-    INLINE,
-    MISSING,
     AddBorrowers,
     AskClient,
     BorrowersAdded,
@@ -44,7 +42,7 @@ from ftray.wire.messages import (
     Value,
 )
 from ftray.wire.reactor import Link
-from ftray.worker import import_paths, waiting
+from ftray.worker import import_paths
 from ftray.worker.failures import error_payload
 from ftray.worker.waiting import Callback
 
@@ -197,9 +195,9 @@ class Peers:
         if line is None:
             why = self._never_answers(owner, endpoint)
             entry = self.core.entries.get(object_id)
-            if entry is not None and entry.state == waiting.PENDING:
+            if entry is not None and entry.state is PENDING:
                 error = OwnerDiedError(object_id.hex(), why, owner=owner.hex())
-                self.core.objects.resolve(object_id, entry, waiting.FAILED, error)
+                self.core.states.fail(object_id, entry, error)
         else:
             line.send(ResolveObjects((object_id,)))
 
@@ -303,8 +301,8 @@ class Peers:
     def _serve(self, link: Link, object_id: bytes) -> None:
         entry = self.core.entries.get(object_id)
         if entry is None:
-            link.send(ObjectResolved(object_id, Value(MISSING, 0)))
-        elif entry.state == waiting.PENDING:
+            link.send(ObjectResolved(object_id, Value(kinds.MISSING, 0)))
+        elif entry.state is PENDING:
             answer = Callback(lambda oid, ready: self._answer(link, oid, ready))
             self.core.objects.hang(object_id, entry, answer)
         else:
@@ -356,13 +354,12 @@ class Peers:
 
 def value_of(entry: Entry) -> tuple[Value, bytes]:
     """A ready entry as it travels."""
-    if entry.state == waiting.INLINE:
+    if entry.state is INLINE:
         data: Any = entry.value
-        return Value(INLINE, len(data)), data
-    if entry.state == waiting.IN_STORE:
-        place: Any = entry.value
-        return Value(IN_STORE, place[1], place[0]), b""
+        return Value(kinds.INLINE, len(data)), data
+    if (location := location_of(entry)) is not None:
+        return Value(kinds.IN_STORE, location.size, location.node_id), b""
     error: Any = entry.value
     if isinstance(error, BaseException):
         error = error_payload(error)
-    return Value(ERROR, len(error)), error
+    return Value(kinds.ERROR, len(error)), error

@@ -19,8 +19,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import LocalRayletDiedError, ObjectFetchTimedOutError
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects, Whereabouts
-from ftray.worker.waiting import FAILED, IN_STORE, PENDING
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -59,13 +59,13 @@ class Prefetch:
         entry = self._core.entries.get(object_id)
         if object_id not in self._missing:
             return
-        if entry is not None and entry.state == PENDING:
+        if entry is not None and entry.state is PENDING:
             self._core.objects.hang(object_id, entry, self)
-        elif entry is not None and entry.state == IN_STORE:
+        elif entry is not None and entry.state is IN_STORE:
             if not self._ready:
                 self._core.reactor.call_later(0, self._ask)
             self._ready.append(object_id)
-        elif entry is not None and entry.state == FAILED:
+        elif entry is not None and entry.state is FAILED:
             self._end(self._refs[object_id])
         else:  # it travels in messages
             self._there(object_id, set(self._missing[object_id]))
@@ -80,7 +80,7 @@ class Prefetch:
         by_node: dict[bytes, dict[bytes, Whereabouts]] = {}
         for object_id in ids:
             entry = core.entries.get(object_id)
-            if entry is None or entry.state != IN_STORE:
+            if entry is None or entry.state is not IN_STORE:
                 self._look(object_id)
                 continue
             place = core.objects.whereabouts(entry)
@@ -109,7 +109,7 @@ class Prefetch:
             self._end(ObjectFetchTimedOutError(object_id.hex(), why, node_id=node_id.hex()))
             return
         entry = core.entries.get(object_id)
-        if entry is not None and entry.state == IN_STORE and core.objects.whereabouts(entry).node_id == place.node_id:
+        if entry is not None and entry.state is IN_STORE and core.objects.whereabouts(entry).node_id == place.node_id:
             core.recovery.missing(object_id, entry, why)
         core.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._again, object_id))
 

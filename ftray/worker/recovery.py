@@ -41,13 +41,13 @@ from ftray.exceptions import (
 from ftray.ids import PUT_INDEX, short, short_object
 from ftray.ownership.calls import DEAD
 from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectState
 from ftray.ownership.rebuilds import Loss, Rebuilds
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import FindCopies, MoveSeen, ObjectsLost, ObjectsMoved
 from ftray.wire.store_messages import EVERYWHERE, SpareCopies
-from ftray.worker import waiting
 from ftray.worker.waiting import Waiter
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Recovery:
         """Those that are not where they were made any more: copies of them may be anywhere."""
         self.stranded: dict[bytes, tuple[bytes, str]] = {}
         """Those that nobody has needed since their node died or became suspect -> that node, and why."""
-        self._missed: dict[bytes, tuple[tuple[bytes, int], str]] = {}
+        self._missed: dict[bytes, tuple[Location, str]] = {}
         """Those that are pending again, or have been -> where they were, and why they are lost."""
         self._sought: dict[bytes, None] = {}
         """Those of which copies are looked for at the end of this turn."""
@@ -100,11 +100,10 @@ class Recovery:
     def ended(self, task: TaskRecord, yielded: int) -> None:
         """A task has returned: remembers it if some of its results are stored, and lets go of the rest of it.
         `yielded`: so many items, if it is a generator."""
-        passed = self._results(task, yielded, waiting.PENDING) if self._missed and not task.cancelled else []
+        passed = self._results(task, yielded, PENDING) if self._missed and not task.cancelled else []
         missed = {x: self._missed[x] for x in passed if x in self._missed}
         for object_id, (place, _) in missed.items():  # lost while it ran: from here on as if it had been a moment later
-            entry = self.core.entries[object_id]
-            entry.state, entry.value = waiting.IN_STORE, place
+            self.core.states.resolve(object_id, self.core.entries[object_id], place, wake=False)
         self._remember(task, yielded)
         for object_id, (place, why) in missed.items():
             self.lost(object_id, place[0], why)
@@ -114,7 +113,7 @@ class Recovery:
         ran_again = task.attempt and self.runs(task)
         if ran_again:
             self._over(task)
-        results = self._results(task, yielded, waiting.IN_STORE) if self.several and not task.cancelled else []
+        results = self._results(task, yielded, IN_STORE) if self.several and not task.cancelled else []
         if not results:
             core.outcomes.release(task)
             return
@@ -122,7 +121,7 @@ class Recovery:
         kept: list[bytes] = []
         for object_id in task.holds:
             entry = core.entries[object_id]
-            again = entry.owner is None and entry.state == waiting.IN_STORE and self.lineage.of(object_id) is not None
+            again = entry.owner is None and entry.state is IN_STORE and self.lineage.of(object_id) is not None
             (needs if again else kept).append(object_id)
         if ran_again or (len(needs) > 1 and core.reactor.now_ms() < self._wary_ms):
             self._copy_here(results)
@@ -134,7 +133,7 @@ class Recovery:
         core.table.remove_submitted(needs)
         self._rebuilds.forget(gone)
 
-    def _results(self, task: TaskRecord, yielded: int, state: int) -> list[bytes]:
+    def _results(self, task: TaskRecord, yielded: int, state: ObjectState) -> list[bytes]:
         count = task.num_returns if task.num_returns >= 0 else yielded
         ids = (item_id(task.task_id, task.num_returns, index) for index in range(count))
         entries = self.core.entries
@@ -168,11 +167,11 @@ class Recovery:
             entry = core.entries.get(object_id)
             if entry is None or entry.owner is not None:  # it was freed meanwhile
                 core.objects.free_in_store(object_id, message.to_node)
-            elif entry.state == waiting.IN_STORE:
+            elif entry.state is IN_STORE:
                 self.moved.add(object_id)
                 place: Any = entry.value
                 if place[0] == message.from_node:
-                    entry.value = (message.to_node, place[1])
+                    core.states.relocate(object_id, entry, message.to_node)
         core.raylet.send(MoveSeen(message.from_node, message.object_ids))
 
     # --- what is lost ------------------------------------------------------------------------------------------------
@@ -198,7 +197,7 @@ class Recovery:
         there = [x for x in self._missed if self._is_missed_on(x, node_id)]
         for object_id, entry in self.core.entries.items() if self.several else ():
             place: Any = entry.value
-            if entry.state == waiting.IN_STORE and entry.owner is None and place[0] == node_id:
+            if entry.state is IN_STORE and entry.owner is None and place[0] == node_id:
                 self.stranded[object_id] = node_id, why
                 self.moved.add(object_id)
                 there.append(object_id)
@@ -214,7 +213,7 @@ class Recovery:
     def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
         """Whether the copy on this node may be the one that counts. If so, it is freed with the object."""
         entry = self.core.entries.get(object_id)
-        place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
+        place: Any = entry.value if entry is not None and entry.state is IN_STORE else None
         return object_id in self.moved or (place is not None and place[0] == node_id)
 
     def _is_missed_on(self, object_id: bytes, node_id: bytes) -> bool:
@@ -222,7 +221,7 @@ class Recovery:
 
     def _is_pending(self, object_id: bytes) -> bool:
         entry = self.core.entries.get(object_id)
-        return entry is not None and entry.state == waiting.PENDING
+        return entry is not None and entry.state is PENDING
 
     def need_arguments(self, task: TaskRecord) -> None:
         """Those of a task that were on a dead node are pending from now on, and come back."""
@@ -247,9 +246,9 @@ class Recovery:
                 entry = core.entries.get(object_id)
                 if entry is None:
                     raise ObjectFreedError(object_id.hex())
-                if entry.state == waiting.IN_STORE:
+                if entry.state is IN_STORE:
                     self.missing(object_id, entry, why)
-                if entry.state == waiting.PENDING:
+                if entry.state is PENDING:
                     hung.append(object_id)
                     core.objects.hang(object_id, entry, waiter)
             waiter.remaining += len(hung)
@@ -263,7 +262,7 @@ class Recovery:
         if entry.owner is None:
             self.lost(object_id, place[0], why)
             return
-        entry.state, entry.value = waiting.PENDING, None
+        self.core.states.mark_lost(object_id, entry)
         line = self.core.peers.link_to(entry.owner, entry.owner_endpoint)
         if line is not None:
             line.send(ObjectsLost((object_id,), place[0], why))
@@ -271,7 +270,7 @@ class Recovery:
     def lost(self, object_id: bytes, node_id: bytes, why: str) -> None:
         """An object of ours can't be read from that node. Nothing happens if it is known to be elsewhere by now."""
         entry = self.core.entries.get(object_id)
-        if entry is None or entry.owner is not None or entry.state != waiting.IN_STORE:
+        if entry is None or entry.owner is not None or entry.state is not IN_STORE:
             return
         place: Any = entry.value
         if place[0] == node_id:
@@ -284,7 +283,7 @@ class Recovery:
         """A task that runs anew has made what it had made before: if that was on a dead node, it is pending now, and
         takes the new value. Else both are to go with the object."""
         entry = self.core.entries.get(object_id)
-        if entry is not None and entry.state == waiting.IN_STORE:
+        if entry is not None and entry.state is IN_STORE:
             self.moved.add(object_id)
             place: Any = entry.value
             if object_id in self.stranded or place[0] in self.suspects:
@@ -293,7 +292,7 @@ class Recovery:
     def _pending_again(self, object_id: bytes, entry: Entry, why: str) -> None:
         place: Any = entry.value
         self._missed[object_id] = place, why
-        entry.state, entry.value = waiting.PENDING, None
+        self.core.states.mark_lost(object_id, entry)
         self.moved.add(object_id)
         self.stranded.pop(object_id, None)
 
@@ -309,18 +308,18 @@ class Recovery:
         self.core.raylet.request(ask, partial(self._searched, sought))
         self.core.settle()
 
-    def _searched(self, sought: Mapping[bytes, tuple[tuple[bytes, int], str]], message: Any, payload: Any) -> None:
+    def _searched(self, sought: Mapping[bytes, tuple[Location, str]], message: Any, payload: Any) -> None:
         core = self.core
         for position, (object_id, (place, why)) in enumerate(sought.items()):
             entry = core.entries.get(object_id)
-            if entry is None or entry.state != waiting.PENDING or message is None:
+            if entry is None or entry.state is not PENDING or message is None:
                 continue
             node_id = message.nodes.get(position)
             if node_id is None:
                 self._not_found(object_id, place[0], why, message.unanswered)
                 continue
-            core.objects.resolve(object_id, entry, waiting.IN_STORE, (node_id, place[1]))
-            if node_id == place[0] and core.entries.get(object_id) is entry and entry.state == waiting.IN_STORE:
+            core.states.resolve(object_id, entry, Location(node_id, place[1]))
+            if node_id == place[0] and core.entries.get(object_id) is entry and entry.state is IN_STORE:
                 self._copy_here((object_id,))  # somebody has no way there, and may have one here
         core.settle()
 
@@ -351,7 +350,7 @@ class Recovery:
         for each in tasks:
             for result in each.held:  # several results of one task come back together
                 entry = entries.get(result)
-                place: Any = entry.value if entry is not None and entry.state == waiting.IN_STORE else None
+                place: Any = entry.value if entry is not None and entry.state is IN_STORE else None
                 if entry is not None and place is not None and place[0] == node_id:
                     self._pending_again(result, entry, why)
         for each in tasks:
@@ -404,7 +403,7 @@ class Recovery:
         found = self.lineage.tasks.get(task.task_id)
         if found is None or not found.runs:
             return
-        left = [x for x in found.held if (e := self.core.entries.get(x)) is not None and e.state == waiting.PENDING]
+        left = [x for x in found.held if (e := self.core.entries.get(x)) is not None and e.state is PENDING]
         if left:
             self._fail(left, ObjectReconstructionFailedError(left[0].hex(), "its task ran again, and did not make it"))
         found.held -= {x for x in found.held if x not in self.core.entries}
@@ -413,7 +412,7 @@ class Recovery:
     def unmade(self, task: TaskRecord) -> None:
         """A task has ended: what was lost of it, and has not come once more, is lost for good."""
         awaited = self.awaited.pop(task.task_id, ())
-        left = [x for x in awaited if (e := self.core.entries.get(x)) is not None and e.state == waiting.PENDING]
+        left = [x for x in awaited if (e := self.core.entries.get(x)) is not None and e.state is PENDING]
         if left:
             error = ObjectReconstructionFailedError(left[0].hex(), "its task ran again, and did not yield it")
             self._fail(left, error)
@@ -428,8 +427,8 @@ class Recovery:
             if object_id in self.moved:
                 self.core.objects.free_in_store(object_id, EVERYWHERE)
             entry = self.core.entries.get(object_id)
-            if entry is not None and entry.state == waiting.PENDING:
-                self.core.objects.resolve(object_id, entry, waiting.FAILED, error)
+            if entry is not None and entry.state is PENDING:
+                self.core.states.fail(object_id, entry, error)
 
     # --- provisional reconstruction ----------------------------------------------------------------------------------
 
@@ -449,7 +448,7 @@ class Recovery:
         """Gives a missing object its old location back."""
         if self._is_pending(object_id):
             entry = self.core.entries[object_id]
-            self.core.objects.resolve(object_id, entry, waiting.IN_STORE, self._missed[object_id][0])
+            self.core.states.resolve(object_id, entry, self._missed[object_id][0])
 
     def _on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back, with its objects."""

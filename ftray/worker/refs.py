@@ -15,12 +15,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from ftray.exceptions import ForeignRefError
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.wire.messages import Ref
 from ftray.worker.core import core_or_none
 from ftray.worker.coroutines import asyncio_loop, in_thread, waker
 from ftray.worker.futures import ObjectFuture
 from ftray.worker.serialization import load_ref, note_ref
-from ftray.worker.waiting import FAILED, IN_STORE, INLINE, PENDING
 
 if TYPE_CHECKING:
     import concurrent.futures
@@ -125,7 +125,7 @@ class ObjectRef(Generic[R_co]):
         check_current(self)
         entry = core.entries.get(self._id)
         waited = False
-        while entry is not None and entry.state == PENDING:  # again if it was lost before this coroutine's turn came
+        while entry is not None and entry.state is PENDING:  # again if it was lost before this coroutine's turn came
             wake, wait = waker()
             core.objects.when_ready(self._id, wake)
             await wait()
@@ -135,7 +135,7 @@ class ObjectRef(Generic[R_co]):
             import trio
 
             await trio.lowlevel.checkpoint()  # what is awaited in trio lets others run
-        if entry is not None and entry.state == IN_STORE:
+        if entry is not None and entry.state is IN_STORE:
             # It may have to come back from disk, or take long to unpickle, and the loop has others to serve.
             return await in_thread(core, partial(core.objects.get_one, self, None))
         value: R_co = core.objects.get((self,), None)[0]

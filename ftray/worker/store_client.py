@@ -22,6 +22,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
+from ftray.ownership.objects import IN_STORE, Location, location_of
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
 from ftray.wire.messages import (
     AbortObject,
@@ -37,7 +38,6 @@ from ftray.wire.messages import (
 from ftray.wire.places import place_of
 from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, UNREACHABLE, Whereabouts
 from ftray.worker.serialization import Serialized, deserialize, loading_refs
-from ftray.worker.waiting import IN_STORE
 
 if TYPE_CHECKING:
     from ftray.ownership.references import Entry
@@ -260,7 +260,7 @@ class StoreClient:
                     if timeout_s <= 0:
                         raise _late(error) from None
                 entries = self.core.entries
-                if any((entry := entries.get(x)) is None or entry.state != IN_STORE for x in error.why):
+                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
                     return [self.core.objects.load_ready(object_id, timeout_s) for object_id in object_ids]
         views.reverse()
         load: Callable[..., Any] = loads
@@ -370,20 +370,18 @@ class StoreClient:
         found = {}
         for position, object_id in enumerate(wanted):
             entry = core.entries.get(object_id)
-            if entry is None or entry.state != IN_STORE:
-                continue
-            place: Any = entry.value
-            if place[0] != core.node_id:
-                found[position] = self.whereabouts(entry)
+            location = location_of(entry)
+            if entry is not None and location is not None and location.node_id != core.node_id:
+                found[position] = self.whereabouts(entry, location)
         return found
 
-    def whereabouts(self, entry: Entry) -> Whereabouts:
-        """Where a stored object is, and whose."""
+    def whereabouts(self, entry: Entry, location: Location | None = None) -> Whereabouts:
+        """Where a stored object is, and whose. A caller without the lock passes the `location` that it has read."""
         core = self.core
-        place: Any = entry.value
+        node_id, size = location or entry.value
         if entry.owner is None:
-            return Whereabouts(place[0], place[1], core.worker_id, core.node_id)
-        return Whereabouts(place[0], place[1], entry.owner, place_of(entry.owner_endpoint).node_id)
+            return Whereabouts(node_id, size, core.worker_id, core.node_id)
+        return Whereabouts(node_id, size, entry.owner, place_of(entry.owner_endpoint).node_id)
 
     def _lost(self, object_id: bytes, why: str) -> ObjectLostError:
         """Why an object that is ready is not in the store, under the lock."""

@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
+from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, StreamRead, TaskYield
-from ftray.worker import waiting
+from ftray.wire import values as kinds
+from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
 from ftray.worker.serialization import serialize
 
 if TYPE_CHECKING:
@@ -157,8 +158,8 @@ class Streams:
                 token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
                 core.table.receive_contained(head_id, inner, token)
                 core.run_effects()
-            if value.kind == INLINE:
-                core.objects.resolve(head_id, head, waiting.INLINE, payload)
+            if value.kind == kinds.INLINE:
+                core.states.resolve(head_id, head, payload)
                 if 0 <= record.orphan <= message.index:
                     core.objects.free_in_store(head_id)
             else:
@@ -178,7 +179,7 @@ class Streams:
         core = self.core
         object_id = record.item_id(message.index)
         entry = core.entries.get(object_id)
-        if entry is None or entry.state != waiting.PENDING or entry is record.head:
+        if entry is None or entry.state is not PENDING or entry is record.head:
             return False
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
@@ -210,13 +211,13 @@ class Streams:
         value = message.value
         if value.refs:
             core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
-        if value.kind == IN_STORE:
+        if value.kind == kinds.IN_STORE:
             record = self.records.get(message.task_id)
             # Of a stream that has been forgotten it is not known which of two objects it was; both are of no use then.
             for offset in (0, 1) if record is None else (record.offset,):
                 object_id = return_id(message.task_id, message.index + offset)
                 entry = core.entries.get(object_id)
-                if entry is None or entry.state == waiting.INLINE:
+                if entry is None or entry.state is INLINE:
                     core.objects.free_in_store(object_id)
 
     def _stop(self, record: StreamRecord, why: str) -> None:
@@ -254,7 +255,7 @@ class Streams:
             self._list(record, yielded)
             return
         self._drop_head(record)
-        self._complete(record, waiting.INLINE, NONE_PICKLED)
+        self._complete(record, NONE_PICKLED)
         self.core.run_effects()
 
     def failed(self, task: TaskRecord, error: object) -> None:
@@ -275,7 +276,7 @@ class Streams:
             # What the function raised is the last of the references, as it is for a stream.
             state.fail()
             entry = core.table.add_owned(lost_id)
-            core.objects.resolve(lost_id, entry, waiting.FAILED, error)
+            core.states.fail(lost_id, entry, error)
             self._list(record, last + 1)
             return
         if record.offset:
@@ -285,9 +286,9 @@ class Streams:
             state.fail()
             head, head_id = record.head, record.head_id
             record.head = None
-            if head is not None and head.state == waiting.PENDING:
-                core.objects.resolve(head_id, head, waiting.FAILED, error)
-        self._complete(record, waiting.FAILED, error)
+            if head is not None and head.state is PENDING:
+                core.states.fail(head_id, head, error)
+        self._complete(record, None, error)
         core.run_effects()
 
     def kept(self, task: TaskRecord) -> int:
@@ -297,7 +298,7 @@ class Streams:
             return record.state.arrived if record is not None else 0
         for index in range(task.num_returns):
             entry = self.core.entries.get(return_id(task.task_id, index))
-            if entry is not None and entry.state == waiting.PENDING:
+            if entry is not None and entry.state is PENDING:
                 return index
         return task.num_returns
 
@@ -309,23 +310,26 @@ class Streams:
         for index in range(first, first + min(most, config.generator_ahead_max + 1)):
             self.core.objects.free_in_store(record.item_id(index))
 
-    def _complete(self, record: StreamRecord, state: int, value: object) -> None:
+    def _complete(self, record: StreamRecord, value: Resolution | None, error: object = None) -> None:
+        """Resolves the completion with `value`, or fails it with `error` if there is no value."""
         if record.state.left or record.offset:
             self.records.pop(record.task_id, None)
         completion_id = record.completion_id
         entry = self.core.entries.get(completion_id)
         if entry is not None:
             entry.task = None
-            if entry.state == waiting.PENDING:
-                self.core.objects.resolve(completion_id, entry, state, value)
+            if entry.state is PENDING and value is not None:
+                self.core.states.resolve(completion_id, entry, value)
+            elif entry.state is PENDING:
+                self.core.states.fail(completion_id, entry, error)
 
     def _drop_head(self, record: StreamRecord) -> None:
         """No more items will come: whoever waits for the next one is told, and finds nothing."""
         head = record.head
         if head is not None:
             record.head = None
-            if head.state == waiting.PENDING:
-                self.core.objects.resolve(record.head_id, head, waiting.INLINE, NONE_PICKLED)
+            if head.state is PENDING:
+                self.core.states.resolve(record.head_id, head, NONE_PICKLED)
             self._let_go_of((record.head_id,))
 
     def _let_go(self, record: StreamRecord, indexes: range) -> None:
@@ -350,27 +354,26 @@ class Streams:
         core = self.core
         refs = [core.peers.make_ref(object_id, core) for object_id in ids]
         object_id = record.completion_id
-        state, stored = waiting.INLINE, False
-        value: object = None
+        value: Resolution | None = None
+        failure: FtrayError | None = None
         try:
             serialized = serialize(DynamicObjectRefGenerator(refs))
             if serialized.size <= core.config.inline_bytes_max:
                 value = serialized.to_bytes()
             else:
                 core.objects.write(object_id, serialized, core.worker_id, keep=True)
-                stored = True
-                state, value = waiting.IN_STORE, (core.node_id, serialized.size)
+                value = Location(core.node_id, serialized.size)
         except FtrayError as error:
-            state, value = waiting.FAILED, error
+            failure = error
         with core.lock:
             core.drain()
             entry = core.entries.get(object_id)
-            if entry is None and stored:
+            if entry is None and isinstance(value, Location):
                 core.objects.unhold(object_id)
                 core.objects.free_in_store(object_id)
-            elif entry is not None and state != waiting.FAILED:
+            elif entry is not None and value is not None:
                 core.table.set_contains(object_id, ids)
-            self._complete(record, state, value)
+            self._complete(record, value, failure)
             core.settle()
 
     # --- reading -----------------------------------------------------------------------------------------------------
@@ -384,7 +387,7 @@ class Streams:
                 self.tell(record, False)
             return record.item_id(index)
         head = record.head
-        if head is not None and head.state == waiting.FAILED:
+        if head is not None and head.state is FAILED:
             # The session is over: everything that was pending has failed.
             record.head = None
             state.fail()
@@ -406,7 +409,7 @@ class Streams:
                     core.settle()
                 return core.peers.make_ref(object_id, core), b"", None
             head = record.head
-            if head is None or head.state != waiting.PENDING:
+            if head is None or head.state is not PENDING:
                 return None, b"", None
             waiter = make_waiter()
             core.objects.hang(record.head_id, head, waiter)

@@ -22,14 +22,14 @@ from ftray.exceptions import DeathCause, FtrayError, TaskUnschedulableError, Wor
 from ftray.ids import RETURN_INDEX, group_of_resource, return_ids, short
 from ftray.ownership.backups import Backups
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING, location_of
 from ftray.ownership.references import Entry
 from ftray.ownership.retries import Retries, is_retriable
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (
-    ERROR,
-    INLINE,
     AskDeathCause,
     Dependency,
     KillWorker,
@@ -52,7 +52,6 @@ from ftray.wire.messages import (
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import Whereabouts
-from ftray.worker import waiting
 from ftray.worker.call_sites import note_site
 from ftray.worker.failures import error_payload
 from ftray.worker.oom_retries import OomRetries
@@ -93,7 +92,7 @@ class DependencyWaiter:
         task.deps_left -= 1
         if task.deps_left == 0:
             self.core.submitter.dependencies_ready(task)
-        elif task.deps_left > 0 and entry.state == waiting.FAILED:
+        elif task.deps_left > 0 and entry.state is FAILED:
             self.core.submitter.dependencies_ready(task)
             task.deps_left = -1  # what still comes is of no interest
 
@@ -195,7 +194,7 @@ class Submitter:
         self.unfinished.pop(task.task_id, None)
         for _, object_id in task.deps:
             entry = self.core.entries.get(object_id)
-            if entry is not None and entry.state == waiting.FAILED:
+            if entry is not None and entry.state is FAILED:
                 if task.actor is not None:
                     self.core.actors.drop_call(task)
                 self.core.outcomes.fail(task, entry.value)
@@ -216,10 +215,8 @@ class Submitter:
         """A task with large arguments had better run where most of their bytes are."""
         at: dict[bytes, int] = {}
         for _, object_id in task.deps:
-            entry = self.core.entries[object_id]
-            if entry.state == waiting.IN_STORE:
-                place: Any = entry.value
-                at[place[0]] = at.get(place[0], 0) + place[1]
+            if (location := location_of(self.core.entries[object_id])) is not None:
+                at[location.node_id] = at.get(location.node_id, 0) + location.size
         if at:
             node_id = max(at, key=at.__getitem__)
             if node_id != self.core.node_id and at[node_id] >= NEAR_BYTES:
@@ -243,7 +240,7 @@ class Submitter:
         for position, object_id in task.deps:
             entry = core.entries[object_id]
             value, data = value_of(entry)
-            if value.kind == INLINE and b"ftray" not in data:
+            if value.kind == kinds.INLINE and b"ftray" not in data:
                 # Nothing inside that somebody would have to be asked about: the worker need not know whose it is.
                 deps.append(Dependency(position, object_id, b"", "", value))
             else:
@@ -281,7 +278,7 @@ class Submitter:
                 "them in the task"
             )
         )
-        return [Dependency(0, b"", b"", "", Value(ERROR, len(error)))], task.args + error
+        return [Dependency(0, b"", b"", "", Value(kinds.ERROR, len(error)))], task.args + error
 
     def push(self) -> None:
         """Sends what the dispatcher decided."""
@@ -319,7 +316,7 @@ class Submitter:
         if self.core.recovery.stranded:
             self.core.recovery.need_arguments(task)
         entries = self.core.entries
-        return any(entries[object_id].state == waiting.PENDING for _, object_id in task.deps)
+        return any(entries[object_id].state is PENDING for _, object_id in task.deps)
 
     def _wait_again(self, lease: Lease, task: TaskRecord) -> None:
         """The task goes back, until its arguments have been made again."""
@@ -373,7 +370,7 @@ class Submitter:
         found = {}
         for _, object_id in cls.queue[0].deps:
             entry = self.core.entries[object_id]
-            if entry.state == waiting.IN_STORE:
+            if entry.state is IN_STORE:
                 found[object_id] = self.core.objects.whereabouts(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
 

@@ -23,10 +23,10 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.exceptions import OwnerDiedError
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
 from ftray.ownership.succession import Estate, estate_of, inherit, let_go
 from ftray.wire.messages import Bequeath, ExitWorker, Inherited, decode, encode
 from ftray.wire.reactor import Link
-from ftray.worker import waiting
 from ftray.worker.failures import error_payload
 from ftray.worker.peers import Line
 from ftray.worker.waiting import Waiter, block
@@ -103,16 +103,16 @@ def _bequeath(core: Core, link: Link) -> None:
 
 
 def _is_known(entry: Any) -> bool:
-    return entry.state != waiting.PENDING or entry.owner is None
+    return entry.state is not PENDING or entry.owner is None
 
 
 def _value(object_id: bytes, entry: Any, core: Core) -> tuple[int, Any]:
-    if entry.state == waiting.PENDING:
+    if entry.state is PENDING:
         error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=core.worker_id.hex())
-        return waiting.FAILED, error_payload(error)
-    if entry.state == waiting.FAILED and isinstance(entry.value, BaseException):
-        return waiting.FAILED, error_payload(entry.value)
-    return entry.state, bytes(entry.value) if entry.state != waiting.IN_STORE else entry.value
+        return FAILED.value, error_payload(error)
+    if entry.state is FAILED and isinstance(entry.value, BaseException):
+        return FAILED.value, error_payload(entry.value)
+    return entry.state.value, tuple(entry.value) if entry.state is IN_STORE else bytes(entry.value)
 
 
 def take_up(core: Core, payload: bytes) -> None:
@@ -122,8 +122,10 @@ def take_up(core: Core, payload: bytes) -> None:
     inherit(core.table, will.estate)
     for object_id, (state, value) in will.values.items():
         entry = core.entries.get(object_id)
-        if entry is not None:
-            entry.state, entry.value = state, value
+        if entry is not None and state == FAILED.value:
+            core.states.fail(object_id, entry, value)
+        elif entry is not None:
+            core.states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
     core.recovery.elsewhere()
     for actor_id, (name, owned, holds) in will.actors.items():
         calls = core.actors.watch(actor_id, name)

@@ -11,16 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from ftray.ownership.objects import FAILED
+
 if TYPE_CHECKING:
     from ftray.ownership.references import Entry
     from ftray.wire.reactor import Reactor
-
-PENDING = 0
-INLINE = 1
-IN_STORE = 2
-FAILED = 3
-"""States of an object's value: `Entry.state`. INLINE holds its bytes, IN_STORE `(node_id, size)`, FAILED a packed
-error or an exception."""
 
 
 class Waiter:
@@ -52,7 +47,7 @@ class GetWaiter(Waiter):
         """The first that failed."""
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
-        if entry.state == FAILED and self.remaining > 0:
+        if entry.state is FAILED and self.remaining > 0:
             self.failed = entry
             self.remaining = 1
         self.remaining -= 1  # below 0 it tells nobody: the thread has been released

@@ -13,8 +13,8 @@ from integration.harness import check_drained, wait_for_file, wait_until, worker
 
 import ftray
 from ftray.api.context import ask_raylet
+from ftray.ownership.objects import PENDING
 from ftray.worker.core import get_core
-from ftray.worker.waiting import PENDING
 
 MB = 1 << 20
 SESSION = {"num_cpus": 2, "object_store_memory": 32 * MB}
@@ -91,14 +91,14 @@ def test_an_object_that_is_lost_before_it_is_read_is_waited_for_again() -> None:
         ftray.wait([ref])  # ready, but the one who waits has not had its turn
         core = get_core()
         entry = core.entries[ref.binary()]
-        known = entry.state, entry.value
+        known = entry.value
         with core.lock:
             entry.state, entry.value = PENDING, None
         for _ in range(5):
             await asyncio.sleep(0)
         assert not waiting.done()
         with core.lock:
-            core.objects.resolve(ref.binary(), entry, *known)
+            core.states.resolve(ref.binary(), entry, known)
         return await waiting
 
     assert asyncio.run(awaited()) == 7

@@ -21,6 +21,7 @@ from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
 from ftray.exceptions import ActorExit, FtrayError, SerializationError
 from ftray.ids import return_id
+from ftray.ownership.objects import PENDING
 from ftray.ownership.tasks import TaskRecord
 from ftray.worker.core import TaskContext, current_task, task_context
 from ftray.worker.failures import task_error_payload
@@ -29,7 +30,6 @@ from ftray.worker.replies import Replies
 from ftray.worker.serialization import Serialized, deserialize_args, loading_refs, serialize
 from ftray.worker.streams import HANDLE_INDEX
 from ftray.worker.submit import Submitter
-from ftray.worker.waiting import INLINE
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore
@@ -236,10 +236,10 @@ class Call:
         data = value.to_bytes()
         with core.lock:
             entry = core.entries.get(object_id)
-            if entry is not None and not entry.state:
+            if entry is not None and entry.state is PENDING:
                 if value.refs:
                     core.table.set_contains(object_id, [ref.binary() for ref in value.refs])
-                core.objects.resolve(object_id, entry, INLINE, data)
+                core.states.resolve(object_id, entry, data)
             core.settle()
 
     def done(self) -> None:

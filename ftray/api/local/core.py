@@ -17,6 +17,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import AddJob, RegisterNode
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import JOB_ID_BYTES, NODE_ID_BYTES, WORKER_ID_BYTES, driver_prefix
+from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.raylet.spec import NodeSpec, resources_of
 from ftray.wire.text import shown
@@ -162,7 +163,7 @@ class LocalObjects(ObjectPlane):
 
     def is_pending(self, object_id: bytes) -> bool:
         entry = self.core.entries.get(object_id)
-        return entry is not None and not entry.state
+        return entry is not None and entry.state is PENDING
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
         """What is waited for comes from another thread of this process, not from a socket."""

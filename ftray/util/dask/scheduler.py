@@ -30,6 +30,7 @@ from ftray.api.objects import get, put
 from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
 from ftray.exceptions import FtrayError, TaskError
+from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
@@ -37,7 +38,6 @@ from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
 from ftray.worker.refs import ObjectRef
-from ftray.worker.waiting import FAILED
 
 WATCH_MAX = 256
 """Tasks submitted between two looks at what has arrived."""
@@ -361,7 +361,7 @@ class _Run:
             object_id = arrived.popleft()
             key = self.out[object_id]
             entry = self.core.entries.get(object_id)
-            if entry is not None and entry.state == FAILED:
+            if entry is not None and entry.state is FAILED:
                 raise self.error(key)
             del self.out[object_id]
             self.callbacks.finished(key, self.refs[key])
@@ -373,7 +373,7 @@ class _Run:
             failed = [key]
             for object_id in self.arrivals.arrived:
                 entry = self.core.entries.get(object_id)
-                if entry is not None and entry.state == FAILED and object_id in self.out:
+                if entry is not None and entry.state is FAILED and object_id in self.out:
                     failed.append(self.out[object_id])
         key = min(failed, key=self.places.__getitem__)
         raised: BaseException

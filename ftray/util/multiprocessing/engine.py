@@ -28,6 +28,7 @@ from ftray.api.actor import ActorClass, ActorHandle, kill
 from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, FtrayError, GetTimeoutError, SerializationError
+from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals
 from ftray.util.multiprocessing.crew import Batch, Crew, Effect, Function, Hire, Kill, Leave, Run
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
@@ -36,7 +37,6 @@ from ftray.wire.threads import start_thread
 from ftray.worker.core import Core
 from ftray.worker.refs import ObjectRef
 from ftray.worker.serialization import serialize
-from ftray.worker.waiting import FAILED
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -330,7 +330,7 @@ class Engine:
         effect = call.effect
         entry = self.core.entries.get(call.ref._id)
         value: Any = entry.value if entry is not None else None
-        failed = entry is not None and entry.state == FAILED
+        failed = entry is not None and entry.state is FAILED
         dead = failed and isinstance(value, ActorDiedError | ActorUnavailableError)
         if isinstance(effect, Leave) or dead:
             number = effect.number  # type: ignore[union-attr]
