@@ -9,7 +9,8 @@ like any others, with pins of their own.
 Rules
 - Room is taken for the whole object before its first byte is asked for. Where there is none in memory, it is a file.
 - What was fetched is a copy: it goes when room is needed, since the primary stays where it is. It is held until
-  everybody who has waited for it has a pin.
+  everybody who has waited for it has a pin. So are the copies of a request that were here already: fetching the others
+  would evict them.
 - Of a large object that goes to many machines, each sends to another one what it has, while the rest is on its way
   (`store/spreading.py`). A sender's death costs what had not arrived; that goes on from any node that has all of it.
 - A node remembers who has fetched an object from it, and passes on that its owner has freed it. So copies go with their
@@ -103,7 +104,7 @@ class _Request:
         self.done = done
         self.missing: set[bytes] = set()
         self.fetched: list[bytes] = []
-        """Those that have come and are held until the others are there."""
+        """Copies that are here, and are held until the others have arrived."""
         self.lost: dict[bytes, PullFailure] = {}
 
 
@@ -195,7 +196,8 @@ class Pulls:
         key = (client.worker_id, message.class_id)
         former = self.bringing.pop(key, None)
         waits = False
-        if message.want and message.arguments:
+        # Arguments that exceed the store would not stay until the task starts: its worker fetches them.
+        if message.want and sum(place.size for place in message.arguments.values()) <= self.store.arena.size_bytes:
 
             def done(lost: dict[bytes, PullFailure]) -> None:
                 del self.bringing[key]
@@ -232,6 +234,7 @@ class Pulls:
         if not request.missing:
             return False
         self._requests.setdefault(request.client.worker_id, []).append(request)
+        request.fetched = [object_id for object_id in wanted if self._hold(object_id)]
         for object_id in tuple(request.missing):
             place = self._places.setdefault(object_id, wanted[object_id])
             self._queue.want(object_id, place.size, urgency, request)
@@ -475,9 +478,8 @@ class Pulls:
                 request.lost[object_id] = failure
             if not request.missing:
                 self._answer(request)
-            elif held:
+            elif self._hold(object_id):
                 request.fetched.append(object_id)
-                self._holds[object_id] += 1
         if held:
             self._hold_no_more(object_id)
         self._begin()
@@ -490,6 +492,15 @@ class Pulls:
                 traces.holds(job_id, object_id)
                 facts = {"from_node": place.node_id.hex()[:12], "bytes": place.size}
                 traces.note(job_id, event, object=short_object(object_id), **facts)
+
+    def _hold(self, object_id: bytes) -> bool:
+        """Keeps a copy that is here from being evicted, until `_hold_no_more`. False if there is none."""
+        if not self.store.has(object_id):
+            return False
+        if object_id not in self._holds and not self.store.hold_copy(self._fetcher, object_id):
+            return False
+        self._holds[object_id] = self._holds.get(object_id, 0) + 1
+        return True
 
     def _hold_no_more(self, object_id: bytes) -> None:
         self._holds[object_id] -= 1

@@ -142,6 +142,17 @@ class StoreService:
         self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
         self._settle()
 
+    def hold_copy(self, client: Client, object_id: bytes) -> bool:
+        """Pins a copy where it is, in memory or on disk, so that it is not evicted. False if it is absent, or is the
+        primary, which is never evicted."""
+        table = self._store.table
+        if object_id not in table or table.owner_of_copy(object_id) is None:
+            return False
+        self._clients[client.worker_id] = client
+        if not isinstance(table.pin(object_id, client.worker_id), Place):
+            return table.pin_file(object_id, client.worker_id) is not None
+        return True
+
     def release(self, client: Client, message: m.ReleaseObjects) -> None:
         """A client looks into these no more."""
         for object_id in message.object_ids:

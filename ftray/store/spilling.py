@@ -539,6 +539,13 @@ class SpillingStore:
     def _try_pin(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
         """Pins one, or finds it missing; False if it is not readable yet, and then waits for it."""
         found = self.table.pin(object_id, request.client)
+        if found is ON_DISK and self.table.owner_of_copy(object_id) is not None:
+            # A copy on disk lasts only while it is pinned, so it cannot wait for a restore.
+            place = self.table.pin_file(object_id, request.client)
+            if place is not None:
+                self.read_direct_bytes_total += place.size
+                request.results[position] = place
+                return True
         if found is not ON_DISK and found is not UNSEALED:
             request.results[position] = found
             return True

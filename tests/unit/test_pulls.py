@@ -35,6 +35,7 @@ class Moved:
         self.cancelled: list[int] = []
         self.sent: list[Any] = []
         self.news: list[Any] = []
+        self.sent_bytes_total = 0
 
     def fileno(self) -> int:
         return self.bell
@@ -197,3 +198,39 @@ def test_a_search_for_what_nobody_wants_any_more_ends_in_nothing(node: Node) -> 
     node.hear(Fetched(begun.number, error="nobody wants it any more", cancelled=True))
     node.searches.pop()({OBJECT: THIRD})
     assert node.moved.fetches == [begun] and not node.pulls._fetching
+
+
+def fetch_all(node, client, sizes):
+    """Pins objects of these sizes from another node, and completes each fetch that this starts."""
+    places = {position: Whereabouts(THERE, size, b"owner", THERE) for position, size in enumerate(sizes.values())}
+    node.pulls.pin(client, PinObjects(1, tuple(sizes), places))
+    node.turn()
+    deadline_ms = node.reactor.now_ms() + 10_000
+    while node.pulls.usage()["fetching"]:
+        assert node.reactor.now_ms() < deadline_ms
+        if node.moved.fetches:
+            fetch = node.moved.fetches.pop(0)
+            if fetch.path:
+                Path(fetch.path).parent.mkdir(exist_ok=True)
+                Path(fetch.path).touch()
+            node.hear(Fetched(fetch.number))
+        else:
+            node.reactor.poll(0.02)
+
+
+@pytest.mark.parametrize("megabytes", [(6, 6, 6, 6), (40,), (40, 6, 40)])
+def test_objects_that_exceed_the_store_are_all_readable(node, megabytes):
+    client, told = node.client(b"reader")
+    fetch_all(node, client, {bytes([number]) * 20: size << 20 for number, size in enumerate(megabytes)})
+    assert [size >> 20 for _, size in told[-1].places] == list(megabytes)
+
+
+def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node):
+    first, _ = node.client(b"first")
+    fetch_all(node, first, {OBJECT: 10 << 20})
+    node.store.client_gone(first)
+    second, told = node.client(b"second")
+    fetch_all(node, second, {OBJECT: 10 << 20, b"p" * 20: 10 << 20})
+    assert [size >> 20 for _, size in told[-1].places] == [10, 10]
+    node.store.client_gone(second)
+    assert not any(row["pins"] for row in node.store.rows())
