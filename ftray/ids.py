@@ -47,6 +47,22 @@ def driver_prefix(job_id: bytes, worker_id: bytes) -> bytes:
     return blake2b(job_id + worker_id, digest_size=PREFIX_BYTES, person=b"ftray-driver").digest()
 
 
+def creator_tag(actor_id: bytes) -> bytes:
+    """The 6 bytes that stand for an actor in the ids of the placement groups that it creates."""
+    return blake2b(actor_id, digest_size=6, person=b"ftray-group").digest()
+
+
+def actor_group_id(drawn: bytes, actor_id: bytes, incarnation: int) -> bytes:
+    """The id of a placement group that ends when this incarnation of an actor is replaced by the next one: 6 random
+    bytes from `drawn`, the actor's tag and the incarnation."""
+    return drawn[:6] + creator_tag(actor_id) + incarnation.to_bytes(4, "little")
+
+
+def creator_of_group(group_id: bytes) -> tuple[bytes, int]:
+    """The tag and incarnation in an `actor_group_id`. For any other group the tag is random, and matches no actor."""
+    return group_id[6:12], int.from_bytes(group_id[12:], "little")
+
+
 def return_id(task_id: bytes, index: int) -> bytes:
     """The object id of the `index`-th return (from 0) of a task."""
     return task_id + (RETURN_INDEX[index] if index < 64 else index.to_bytes(4, "little"))

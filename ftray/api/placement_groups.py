@@ -18,7 +18,7 @@ from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemo
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
-from ftray.ids import GROUP_ID_BYTES, PUT_INDEX
+from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, actor_group_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.where import LabelRule
@@ -145,6 +145,9 @@ def placement_group(
     core = get_core()
     detached = lifetime == "detached"
     group_id = os.urandom(GROUP_ID_BYTES)
+    executor = core.executor
+    if not detached and executor is not None and executor.actor_id:
+        group_id = actor_group_id(group_id, executor.actor_id, executor.incarnation)
     command = CreateGroup(
         group_id, core.job_id, None if detached else core.worker_id, core.node_id, specs, chosen, name, core.namespace,
         detached,

@@ -23,6 +23,7 @@ from functools import partial
 from ftray.config import Config
 from ftray.gcs.replica import Replica, ReplicaClosedError, Request
 from ftray.gcs.state import effects as e
+from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.gcs.state.commands import ActorUnschedulable, AnyCommand, encode_command
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import Found, NodeHealth
@@ -63,6 +64,7 @@ class Leader:
             replica.state, self.actors.placement, infeasible_after_ms=config.infeasible_timeout_ms
         )
         self.jobs = JobManager(replica.state)
+        self.abandoned_groups = AbandonedGroups(replica.state)
         self.health = NodeHealth(
             replica.state, now_ms, config.heartbeat_timeout_ms, config.node_late_ms, config.node_timeout_max_ms
         )
@@ -80,6 +82,7 @@ class Leader:
         self.actors.on_changes(changes)
         self.groups.on_changes(changes)
         self.jobs.on_changes(changes)
+        self.abandoned_groups.on_changes(changes)
         self.health.on_changes(changes, self._reactor.now_ms())
 
     def on_node_connected(self, node_id: bytes) -> None:
@@ -122,7 +125,8 @@ class Leader:
         now_ms = self._reactor.now_ms()
         state = self._replica.state
         self.groups.claim_for_repairs(state, now_ms)
-        effects = [*self.jobs.plan(), *self.actors.plan(state, now_ms), *self.groups.plan(state, now_ms)]
+        effects = [*self.jobs.plan(), *self.abandoned_groups.plan()]
+        effects += [*self.actors.plan(state, now_ms), *self.groups.plan(state, now_ms)]
         if self._health_due or now_ms >= self.health.next_wake_ms():  # it looks at all nodes: not in each turn
             self._health_due = False
             effects += self.health.plan(now_ms)

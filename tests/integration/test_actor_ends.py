@@ -410,3 +410,24 @@ def test_an_actor_that_is_not_detached_ends_with_its_driver() -> None:
         pid = int(driver.out.split()[1])
         wait_for_none(lambda: is_running(pid), what="the actor's process")
         driver.check_clean()
+
+
+def test_restarted_actor_creates_its_named_placement_group_again():
+    @ftray.remote(num_cpus=0, max_restarts=1, max_task_retries=1)
+    class Manager:
+        def __init__(self):
+            self.group = ftray.util.placement_group([{"CPU": ftray.cluster_resources()["CPU"]}], name="all")
+
+        def placed(self):
+            return self.group if self.group.wait(10) else None
+
+        def crash_once(self):
+            if not ftray.get_runtime_context().was_current_actor_reconstructed:
+                os._exit(1)
+
+    manager = Manager.remote()
+    first = ftray.get(manager.placed.remote())
+    ftray.get(manager.crash_once.remote())
+    second = ftray.get(manager.placed.remote())
+    assert first is not None and second not in (None, first)
+    ftray.util.remove_placement_group(second)
