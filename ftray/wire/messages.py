@@ -245,7 +245,8 @@ class ExitWorker(Message, tag=50):
 
 class AskClient(Message, tag=54):
     """A question that only the process itself can answer. Of tools, through the raylet: `what` is references, stack,
-    pending, events, running. Of a worker to its driver: import paths."""
+    pending, events, running. Of a worker to its driver: import paths; to the submitter of its task: function,
+    whose answer is the serialized function."""
 
     request: int
     what: str

@@ -46,6 +46,8 @@ from ftray.ownership.references import (
 from ftray.wire.loop import Background
 from ftray.wire.reactor import Reactor
 from ftray.worker.callbacks import Callbacks
+from ftray.worker.questions import Questions
+from ftray.worker.recent_exports import RecentExports
 
 if TYPE_CHECKING:
     from ftray.worker.actors import ActorClient
@@ -166,6 +168,8 @@ class Core:
         self.on_let_go: Callable[[], None] | None = None
         """Told when objects have been freed or forgotten, among other things: a worker may wait for that to end."""
         self.callbacks = Callbacks(self)
+        self.questions = Questions()
+        self.exports = RecentExports()
         self._ticking = False
         self._idle_ms = IDLE_TICK_MS
         self._loop: Background | None = None

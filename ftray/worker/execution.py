@@ -341,12 +341,12 @@ class Executor:
 
     # --- functions ---------------------------------------------------------------------------------------------------
 
-    def function(self, function_id: bytes) -> Any:
+    def function(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
         """An exported function or class; fetched once. Raises what unpickling raises."""
         function = self.functions.get(function_id)
         if function is None:
             self.ending.install()
-            function = fetch(self.core, function_id)
+            function = fetch(self.core, function_id, submitter)
             self.functions[function_id] = function
         return function
 
@@ -383,7 +383,7 @@ class Executor:
         try:
             function = self.functions.get(message.function_id)
             if function is None:
-                function = self.function(message.function_id)
+                function = self.function(message.function_id, link.peer)
             context.function_name = function.__name__
             if message.name:
                 context.rename(message.name)

@@ -2,6 +2,9 @@
 
 Role: shell. What is too large is refused where it is called, before anything is sent. Should the GCS refuse one all the
 same, the reason is put in its place: whoever waits for the function raises it, and nobody waits for ever.
+
+A worker whose GCS does not answer also asks the task's submitter, so that tasks run while the only head stalls.
+Actor classes need no such path: an actor cannot start without the GCS.
 """
 
 from __future__ import annotations
@@ -16,10 +19,13 @@ from ftray.worker.gcs_access import wait_for_gcs
 from ftray.worker.import_paths import stamped, unstamped
 from ftray.worker.interrupts import interruptible
 from ftray.worker.objects import Answer
+from ftray.worker.recent_exports import QUESTION
 from ftray.worker.serialization import deserialize, dump_inband, loading_refs
+from ftray.worker.waiting import block
 
 if TYPE_CHECKING:
     from ftray.ownership.tasks import FunctionInfo
+    from ftray.wire.messages import PeerHello
     from ftray.worker.core import Core
 
 log = logging.getLogger("ftray.worker")
@@ -28,6 +34,8 @@ FUNCTIONS = "functions"
 """The key-value namespace of exported functions and classes."""
 COMMAND_BYTES = 4096
 """What a command takes of a message beside the function in it."""
+ASK_SUBMITTER_MS = 100.0
+"""How long a worker waits for the GCS alone."""
 
 
 class Refused(NamedTuple):
@@ -58,20 +66,45 @@ def export(core: Core, function: FunctionInfo, data: bytes) -> None:
         core.gcs.command(JobKvPut(core.job_id, FUNCTIONS, function.function_id, reason, False), lambda result: None)
 
     with core.lock:
+        core.exports.add(function.function_id, data)
         core.gcs.command(JobKvPut(core.job_id, FUNCTIONS, function.function_id, data), answered)
         core.reactor.flush_dirty()
 
 
-def fetch(core: Core, function_id: bytes) -> Any:
-    """An exported function or class. Not under the lock. Raises what unpickling raises, FtrayError if refused."""
+def _read(core: Core, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
+    """The serialized function, from the GCS or the submitter, whichever answers first."""
     answer = Answer()
+    question = 0
+
+    def received(data: bytes | None) -> None:
+        if answer.message is None:
+            answer.give(data)
+
     with core.lock:
-        core.gcs.read_kv(FUNCTIONS, function_id, answer.give, wait=True, immutable=True)
+        core.gcs.read_kv(FUNCTIONS, function_id, received, wait=True, immutable=True)
         core.reactor.flush_dirty()
-    wait_for_gcs(core, answer, "fetching a function that has not run here yet")
-    if answer.message is None:
+    if submitter is not None and not block(core.reactor, answer.waiter, ASK_SUBMITTER_MS / 1000):
+        with core.lock:
+            line = core.peers.link_to(submitter.worker_id, submitter.endpoint)
+            if line is not None:
+                arguments = {"id": function_id.hex()}
+                question = core.questions.ask(line, QUESTION, arguments, lambda data: received(data) if data else None)
+                core.reactor.flush_dirty()
+    try:
+        wait_for_gcs(core, answer, "fetching a function that has not run here yet")
+    finally:
+        with core.lock:
+            core.questions.cancel(question)
+    data: bytes | None = answer.message
+    return data
+
+
+def fetch(core: Core, function_id: bytes, submitter: PeerHello | None = None) -> Any:
+    """An exported function or class. Not under the lock. Raises what unpickling raises, FtrayError if refused."""
+    data = _read(core, function_id, submitter)
+    if data is None:
         raise FtrayError("the function could not be fetched: no GCS answers")
-    data = unstamped(answer.message)
+    data = unstamped(data)
     with loading_refs(core.peers.ref_loader(None)):
         function = deserialize(data)
     if isinstance(function, Refused):

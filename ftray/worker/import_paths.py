@@ -17,7 +17,6 @@ Rejected: telling workers of each change (`sys.path` is a list that anybody appe
 from __future__ import annotations
 
 import importlib
-import itertools
 import os
 import sys
 import time
@@ -29,7 +28,6 @@ import msgspec
 
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
-from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.paths import received, sendable
 from ftray.worker.core import TaskContext, current_task
 from ftray.worker.objects import Answer
@@ -156,10 +154,8 @@ class JobFinder:
         self.core = core
         self.driver: Stamp | None = None
         """Where to ask; known with the first function or class."""
-        self._numbers = itertools.count(1)
-        self._waiting: dict[int, Answer] = {}
-        self._late: set[int] = set()
-        """Questions that are not waited for any more, nor answered."""
+        self._late: Answer | None = None
+        """The last question that timed out. The driver is not asked again until it has answered that."""
         self._task: TaskContext | None = None
         self._names: set[str] = set()
         """Modules that the driver has been asked for in this task."""
@@ -176,7 +172,7 @@ class JobFinder:
 
     def _may_ask(self, name: str) -> bool:
         core = self.core
-        if core.closed or core.inside() or self._late:
+        if core.closed or core.inside() or (self._late is not None and self._late.waiter.remaining > 0):
             return False
         task = current_task.get()
         if task is None or task is not self._task:
@@ -189,33 +185,25 @@ class JobFinder:
 
     def _ask(self, driver: Stamp) -> list[str] | None:
         core = self.core
-        number, answer = next(self._numbers), Answer()
+        answer = Answer()
         with core.lock:
             link = core.peers.link_to(driver.driver_id, driver.endpoint)
             if link is None:
                 self.driver = None  # it is gone, and its path changes no more
                 return None
-            self._waiting[number] = answer
-            link.send(AskClient(number, QUESTION))
+            core.questions.ask(link, QUESTION, {}, answer.give)
             core.settle()
         deadline = time.monotonic() + ANSWER_S
         while not block(core.reactor, answer.waiter, LOOK_S):
             if driver.driver_id in core.liveness.dead:
                 return None
             if time.monotonic() > deadline:
-                self._late.add(number)
+                self._late = answer
                 return None
         if answer.message is None:
             return None
         paths: list[str] = msgspec.json.decode(answer.message)[QUESTION]
         return paths
-
-    def answered(self, message: ClientAnswer, payload: bytes) -> None:
-        """Under the core's lock."""
-        answer = self._waiting.pop(message.request, None)
-        self._late.discard(message.request)
-        if answer is not None:
-            answer.give(None if message.error else payload)
 
 
 _finder: JobFinder | None = None
@@ -226,9 +214,3 @@ def install(core: Core) -> None:
     global _finder
     _finder = JobFinder(core)
     sys.meta_path.append(_finder)
-
-
-def answered(message: ClientAnswer, payload: bytes | bytearray) -> None:
-    """The driver has said where it imports from."""
-    if _finder is not None:
-        _finder.answered(message, bytes(payload))

@@ -42,7 +42,6 @@ from ftray.wire.messages import (
     Value,
 )
 from ftray.wire.reactor import Link
-from ftray.worker import import_paths
 from ftray.worker.failures import error_payload
 from ftray.worker.waiting import Callback
 
@@ -269,7 +268,7 @@ class Peers:
         elif isinstance(message, AskClient):
             core.raylet._asked(link, message)
         elif isinstance(message, ClientAnswer):
-            import_paths.answered(message, payload)
+            core.questions.on_answer(message, payload)
         else:
             core.reactor.drop(link, f"a peer sent an unexpected {kind.__name__}")
             return

@@ -51,6 +51,7 @@ from ftray.wire.messages import (
 from ftray.wire.node_messages import LeaseCutOff, NodeGone, PeerStates
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import IN_FILE, ObjectsPrefetched
+from ftray.worker import recent_exports
 from ftray.worker.class_environments import environment_failed
 from ftray.worker.objects import Answer
 from ftray.worker.waiting import block
@@ -195,6 +196,10 @@ class RayletClient:
             log.warning("the raylet sent an unexpected %s", kind.__name__)
 
     def _asked(self, link: Link, message: AskClient) -> None:
+        if message.what == recent_exports.QUESTION:
+            data = self.core.exports.get(bytes.fromhex(message.arguments.get("id", "")))
+            link.send(ClientAnswer(message.request, "" if data else "the function is not cached here"), data or b"")
+            return
         from ftray.worker.introspection import answer
 
         try:

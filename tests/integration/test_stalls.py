@@ -43,3 +43,17 @@ def test_a_node_that_stalls_gets_no_new_work_until_it_goes_on() -> None:
         assert ftray.get(called, timeout=20) == 1
         assert ftray.get(counter.add.remote(), timeout=20) == 3
         assert all(each["Alive"] for each in ftray.nodes())
+
+
+def test_new_functions_run_while_the_only_head_stalls() -> None:
+    with Cluster(heads=1, nodes=1) as cluster:
+        cluster.connect()
+        assert ftray.get(ftray.remote(lambda: 1).remote(), timeout=20) == 1
+        (head,) = cluster.heads
+        assert head is not None
+        freeze(head.pid)
+        try:
+            nested = ftray.remote(lambda: ftray.get(ftray.remote(lambda: "new").remote()))
+            assert ftray.get(nested.remote(), timeout=20) == "new"
+        finally:
+            os.kill(head.pid, signal.SIGCONT)
