@@ -1,0 +1,27 @@
+"""Random programs with an oracle, for the simulator and for chaos runs on real processes.
+
+    program = draw_program(random.Random(seed), Shape(nodes=3, calls=20))
+    probe = Probe(on_pause=inject_faults)
+    run_program(program, probe)  # in a connected driver
+    violations = judge(program, probe.outcomes, probe.runs, FaultSummary(node_deaths=1))
+
+`render` gives a program as a script, and `shrink` makes a failing one smaller. The hypothesis strategy is
+`strategies.programs`.
+"""
+
+from __future__ import annotations
+
+from ftray.chaos.programs.drawing import draw_program
+from ftray.chaos.programs.oracle import expected_values
+from ftray.chaos.programs.probe import Probe, Reporter, run_program
+from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
+from ftray.chaos.programs.rendering import render
+from ftray.chaos.programs.shrinking import shrink
+from ftray.chaos.programs.steps import Program, Shape
+from ftray.chaos.programs.verdict import judge
+
+__all__ = [
+    "Program", "Shape", "draw_program", "render", "expected_values",
+    "Probe", "Reporter", "run_program",
+    "FaultSummary", "Outcome", "Run", "Violation", "judge", "shrink",
+]  # fmt: skip

@@ -1,0 +1,328 @@
+"""Which outcomes the documentation allows for each read, given the faults that happened.
+
+Role: logic.
+
+The errors of an object are those of its own call and of its whole ancestry. A cancellation, a kill or a removal counts
+only for reads that come after it. The rules restate docs/recovery.md ("Retry budgets"), docs/clusters.md ("What
+survives what", "Taking a node away") and docs/actors.md ("Restarts", "Ending").
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from ftray.chaos.programs.oracle import item_ranges
+from ftray.chaos.programs.records import FaultSummary, Run
+from ftray.chaos.programs.steps import (
+    ALWAYS,
+    BOXES,
+    Actor,
+    Call,
+    Cancel,
+    Drop,
+    Exit,
+    Group,
+    Kill,
+    Open,
+    Program,
+    Put,
+    Read,
+    Step,
+    Take,
+)
+from ftray.config import Config
+
+DEFAULT_RETRIES = Config().task_max_retries
+PICKLE_BYTES = 256
+"""More than pickling adds to a value."""
+SHORT_CALL_S = 1.0
+"""The time in which a call that waits for nothing is expected to end, besides its sleep."""
+
+PLANNED = "ValueError"
+CANCELLED = "TaskCancelledError"
+CRASHED = "WorkerCrashedError"
+NODE_DIED = "NodeDiedError"
+ACTOR_DIED = "ActorDiedError"
+UNAVAILABLE = "ActorUnavailableError"
+OWNER_DIED = "OwnerDiedError"
+LOST = "ObjectLostError"
+NOT_REBUILT = "ObjectReconstructionFailedError"
+EXHAUSTED = "ObjectReconstructionFailedMaxAttemptsExceededError"
+NO_ROOM = ("OutOfDiskError", "ObjectStoreFullError")
+NO_HEAD = "GcsUnavailableError"
+
+
+class Expected(NamedTuple):
+    value: bool = True
+    """Whether the right value is a possible outcome."""
+    errors: frozenset[str] = frozenset()
+
+
+def _all_of(parts: Iterable[Expected]) -> Expected:
+    """The outcomes of something that needs all of these."""
+    value, errors = True, frozenset[str]()
+    for part in parts:
+        value, errors = value and part.value, errors | part.errors
+    return Expected(value, errors)
+
+
+def _may(*errors: str) -> Expected:
+    return Expected(True, frozenset(errors))
+
+
+def _exceeds(spent: int, budget: int) -> bool:
+    return 0 <= budget < spent
+
+
+class Expectations:
+    def __init__(self, program: Program, faults: FaultSummary, runs: Sequence[Run] = ()) -> None:
+        self._program, self._faults, self._runs = program, faults, runs
+        self._makers = program.makers()
+        self._ranges = item_ranges(program)
+        self._losses = faults.node_deaths + faults.corruptions
+        self._events: list[Cancel | Kill | Exit | Drop] = []
+        """Those before the read that is being looked at."""
+        self._known: dict[str, Expected] = {}
+
+    def of_reads(self) -> dict[int, Expected]:
+        self._events, self._known = [], {}
+        expected = {}
+        for step in self._program.steps:
+            if isinstance(step, Cancel | Kill | Exit) or (
+                isinstance(step, Drop) and isinstance(self._makers[step.target], Actor | Group)
+            ):
+                self._events.append(step)
+                self._known.clear()
+            elif isinstance(step, Read):
+                if step.id in self._ranges:
+                    expected[step.id] = self._of_items(step.refs[0], self._ranges[step.id], to_end=True)
+                else:
+                    expected[step.id] = _all_of(map(self._of, step.refs))
+        return expected
+
+    def of_abort(self) -> frozenset[str]:
+        """What a step that is no read may raise."""
+        faults = self._faults
+        return frozenset((*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)))
+
+    def is_stored(self, size: int) -> bool:
+        return size + PICKLE_BYTES > self._program.shape.inline_bytes
+
+    def is_permanent(self, name: str) -> bool:
+        """Whether a value that the driver has read once can be read again."""
+        maker = self._makers[name]
+        if isinstance(maker, Open) or (isinstance(maker, Call) and maker.kind in BOXES):
+            return False
+        if isinstance(maker, Call) and not self.is_stored(maker.sizes[maker.defines.index(name)]):
+            return True
+        return not self._losses and not self._faults.disk_full
+
+    def retries_of(self, call: Call) -> int:
+        """The budget for crashes and exceptions; -1 is unlimited."""
+        if call.retries is not None:
+            return call.retries
+        return self.actor(call.actor).retries if call.actor else DEFAULT_RETRIES
+
+    def planned_retries(self, call: Call) -> int:
+        """How often it is retried because of its own exceptions."""
+        if call.retry_exceptions == "no":
+            return 0
+        budget = self.retries_of(call)
+        return call.fails if budget < 0 else min(call.fails, budget)
+
+    def actor(self, name: str) -> Actor:
+        actor = self._makers[name]
+        assert isinstance(actor, Actor)
+        return actor
+
+    # --- objects ------------------------------------------------------------------------------------------------------
+
+    def _of(self, name: str) -> Expected:
+        if name not in self._known:
+            self._known[name] = self._evaluate(name, self._makers[name])
+        return self._known[name]
+
+    def _evaluate(self, name: str, maker: Step) -> Expected:
+        if isinstance(maker, Put):
+            return self._of_put(maker.size)
+        if isinstance(maker, Open):
+            return self._of(maker.target)
+        if isinstance(maker, Take):
+            return self._of_items(maker.target, self._ranges[maker.id], to_end=maker.rest)
+        if isinstance(maker, Actor):
+            return self._of_arguments(maker)
+        assert isinstance(maker, Call)
+        size = maker.padding if maker.kind in BOXES else maker.sizes[maker.defines.index(name)]
+        return _all_of([self._of_call(maker, self.is_stored(size)), self._planned(maker)])
+
+    def _of_put(self, size: int) -> Expected:
+        """What the driver has put is on its node, which only the disk can fail."""
+        if not self.is_stored(size):
+            return Expected()
+        return _may(*[LOST] * bool(self._faults.corruptions), *NO_ROOM * bool(self._faults.disk_full))
+
+    def _of_arguments(self, step: Call | Actor) -> Expected:
+        literals = sum(arg.size for arg in step.args)
+        return _all_of([self._of_put(literals), *(self._of(arg.ref) for arg in step.args if arg.ref)])
+
+    def _of_items(self, name: str, items: range, *, to_end: bool) -> Expected:
+        call = self._makers[name]
+        assert isinstance(call, Call)
+        stored = self.is_stored(call.sizes[0] * (call.count if call.recut else 1))
+        parts = [self._of_call(call, stored)]
+        planned = self._planned(call)
+        if to_end or items.stop > call.count // 2:
+            parts.append(planned)
+        if planned.errors and stored and self._losses:  # a task that has failed is not run again for its first items
+            parts.append(_may(PLANNED, NOT_REBUILT, EXHAUSTED))
+        if call.recut and (self._faults.total or self.planned_retries(call) or self._restarts(call.actor)):
+            parts.append(_may(NOT_REBUILT))
+        expected = _all_of(parts)
+        return expected if items else Expected(True, expected.errors)  # an earlier step may have taken the error
+
+    def _planned(self, call: Call) -> Expected:
+        """The exception that the call raises on purpose."""
+        if call.fails <= self.planned_retries(call):
+            return Expected()
+        retried = self._faults.total or self._restarts(call.actor) or self._workers_killed()  # in a later attempt
+        return Expected(bool(retried) and call.fails != ALWAYS, frozenset((PLANNED,)))
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def _of_call(self, call: Call, stored: bool) -> Expected:
+        faults = self._faults
+        lost = stored and self._losses > 0
+        parts = [self._of_arguments(call), self._of_method(call, lost) if call.actor else self._of_task(call, lost)]
+        if call.children or call.kind == "put_box":
+            parts.append(self._of_children(call))
+        if faults.disk_full and (stored or self.is_stored(call.sizes[0])):
+            parts.append(_may(*NO_ROOM))
+        if faults.head_faults:
+            parts.append(_may(*[NO_HEAD] * bool(call.children or call.actor)))
+        if any(isinstance(event, Cancel) and event.target in call.defines for event in self._events):
+            parts.append(_may(CANCELLED, *[NOT_REBUILT] * lost))
+        return _all_of(parts)
+
+    def _node_retries(self) -> int:
+        """The most retries that the faults of nodes can cost one task."""
+        faults = self._faults
+        return self._losses + faults.silences + (ALWAYS if faults.disk_full else 0)
+
+    def _cut_by_drain(self, call: Call) -> bool:
+        """Whether it may still have been running at the deadline of a drain."""
+        faults = self._faults
+        waits = call.children or call.backpressure or call.args or faults.total > faults.drains
+        seconds = SHORT_CALL_S + call.sleep_ms * max(1, call.count) / 1000
+        return faults.drains > 0 and (bool(waits) or seconds > faults.drain_deadline_s)
+
+    def _of_task(self, call: Call, lost: bool) -> Expected:
+        faults = self._faults
+        at_home = call.where.place == "driver"
+        crashes = faults.worker_kills + (0 if at_home or call.retries is None else faults.node_deaths)
+        spent = self.planned_retries(call) + faults.worker_kills
+        if call.retries is not None:
+            spent += self._node_retries()
+        errors = []
+        if _exceeds(spent, self.retries_of(call)):
+            errors += [CRASHED] * bool(crashes) + [NODE_DIED] * (crashes > faults.worker_kills)
+            if lost and call.retries == 0:
+                errors += [NOT_REBUILT] * self._may_have_lost(call) + [LOST] * bool(faults.corruptions)
+            elif lost and call.retries is not None:
+                errors += [EXHAUSTED] + [LOST] * bool(faults.corruptions)
+        if call.retries == 0 and not at_home and self._cut_by_drain(call):
+            errors += [CRASHED, NODE_DIED]
+        if self._is_removed(call.where.group):
+            errors += ["TaskPlacementGroupRemoved", *[NOT_REBUILT] * lost]
+        return _may(*errors)
+
+    def _may_have_lost(self, call: Call) -> bool:
+        """Whether the results of a task that runs only once may have been on a node that died."""
+        faults = self._faults
+        if faults.corruptions:
+            return True
+        if call.where.place == "driver":
+            return False
+        if faults.dead_nodes is None or faults.drains:
+            return True
+        return any(run.step == call.id and run.node in faults.dead_nodes for run in self._runs)
+
+    def _of_children(self, call: Call) -> Expected:
+        """What a worker has put or submitted, and owns."""
+        faults = self._faults
+        lost = self._losses > 0 and self.is_stored(call.sizes[0])
+        parts = []
+        if call.kind == "caller":
+            parts.append(
+                self._of_method(Call(call.id, actor=call.handle, count=1, backpressure=1), lost, ordered=False)
+            )
+        elif call.children and faults.worker_kills > DEFAULT_RETRIES:
+            parts.append(_may(CRASHED))
+        if faults.corruptions:  # values that it has put, or passed on as arguments
+            parts.append(_may(LOST, NOT_REBUILT))
+        if faults.disk_full:
+            parts.append(_may(*NO_ROOM))
+        if call.kind in BOXES:
+            where = self.actor(call.actor).where if call.actor else call.where
+            killed = faults.worker_kills or (faults.node_deaths and where.place != "driver")
+            if call.actor:
+                killed = killed or self._is_removed(where.group) or any(self._ends(Kill, call.actor))
+            if killed or (not call.actor and self._workers_killed()):
+                parts.append(_may(OWNER_DIED))
+            if self._losses and (faults.drains or call.actor):  # a successor of the owner has no lineage
+                parts.append(_may(LOST, NOT_REBUILT))
+        return _all_of(parts)
+
+    # --- actors -------------------------------------------------------------------------------------------------------
+
+    def _of_method(self, call: Call, lost: bool, *, ordered: bool = True) -> Expected:
+        faults, name = self._faults, call.actor
+        actor, budget = self.actor(name), self.retries_of(call)
+        deaths = faults.worker_kills + self._restarts(name)
+        if actor.where.place != "driver":
+            deaths += faults.node_deaths
+        if actor.where.group and faults.node_deaths and sum(isinstance(s, Group) for s in self._program.steps) > 1:
+            deaths += 1  # its bundle may be given up to repair another group
+        constructor = self._of(name)
+        kills = [each for each in self._ends(Kill, name) if isinstance(each, Kill) and not each.restart]
+        exits = self._ends(Exit, name)
+        in_order = ordered and actor.style == "plain" and not faults.total and not deaths and not call.fails
+        removed = self._is_removed(actor.where.group)
+        drained = faults.drains > 0 and actor.where.place != "driver"
+        may_be_dead = (
+            bool(constructor.errors or kills or removed)
+            or any(not in_order or each.id < call.id for each in exits)
+            or _exceeds(deaths + drained, actor.restarts)
+        )
+        errors = [*constructor.errors, *["ActorPlacementGroupRemoved"] * removed]
+        interruptions = deaths + (faults.drains if drained and self._cut_by_drain(call) else 0)
+        spent = interruptions + self.planned_retries(call) + faults.corruptions
+        spent += faults.node_deaths if actor.where.place == "driver" else 0
+        spent += ALWAYS if faults.disk_full else 0
+        if may_be_dead:
+            errors.append(ACTOR_DIED)
+        if (interruptions or may_be_dead) and _exceeds(spent + may_be_dead, budget):
+            errors += [ACTOR_DIED, UNAVAILABLE] if interruptions or actor.restarts else [ACTOR_DIED]
+        if lost:
+            if may_be_dead or self._ends(Drop, name):
+                errors += [NOT_REBUILT, ACTOR_DIED]
+            if _exceeds(spent, budget):
+                errors += [EXHAUSTED if budget else NOT_REBUILT] + [LOST] * bool(faults.corruptions)
+        too_late = any(each.id < call.id for each in (*kills, *(exits if in_order else ())))
+        return Expected(constructor.value and not too_late, frozenset(errors))
+
+    def _ends(self, how: type[Kill | Exit | Drop], name: str) -> list[Step]:
+        return [event for event in self._events if isinstance(event, how) and event.target == name]
+
+    def _restarts(self, name: str) -> int:
+        return sum(isinstance(event, Kill) and event.restart for event in self._ends(Kill, name))
+
+    def _is_removed(self, group: str) -> bool:
+        return bool(group and self._ends(Drop, group))
+
+    def _workers_killed(self) -> bool:
+        """Whether the program itself may have killed a worker, which may have owned objects."""
+        return any(
+            (isinstance(event, Cancel) and event.force) or isinstance(self._makers[event.target], Group)
+            for event in self._events
+        )

@@ -1,0 +1,204 @@
+"""The source of the functions and classes that rendered programs call.
+
+Role: logic. A line that ends in `#? feature` is rendered only for programs that have this feature.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+IMPORTS = """\
+import asyncio  #? async
+import itertools  #? endless
+import time  #? sleep
+import zlib
+
+import ftray
+from ftray.chaos.programs import Probe, Reporter
+from ftray.util import placement_group, remove_placement_group  #? group
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
+
+report = Reporter()  # records each run, and returns its attempt number
+"""
+
+DEFINITIONS = {
+    "mix": """\
+def mix(step, size, inputs=(), part=0):
+    checksum = step * 1000 + part
+    for each in inputs:
+        checksum = zlib.crc32(each, checksum)
+    return (b"%010d," % checksum * (size // 11 + 1))[:size]
+""",
+    "unbox": """\
+def unbox(value):
+    while isinstance(value, list):
+        value = ftray.get(value[0])
+    return value
+""",
+    "open": """\
+def inner(box):
+    try:
+        return ftray.get(box)[0]
+    except ftray.exceptions.FtrayError:
+        return box  # whoever reads it gets the error
+""",
+    "take": """\
+def take(generator):
+    return next(generator, None) or generator.completed()
+""",
+    "compute": """\
+def compute(step, attempt, size, args, sleep=0, fails=0):
+    args = [unbox(each) for each in args]  #? unbox
+    if sleep:  #? sleep
+        time.sleep(sleep)  #? sleep
+    if attempt < fails:  #? fails
+        raise ValueError(f"step {step} fails on purpose")  #? fails
+    if isinstance(size, list):  #? returns
+        return [mix(step, each, args, part) for part, each in enumerate(size)]  #? returns
+    return mix(step, size, args)
+""",
+    "items": """\
+def items(step, attempt, size, args, count=None, sleep=0, fails=0, recut=0):
+    args = [unbox(each) for each in args]  #? unbox
+    parts = range(count or 0)
+    if count is None:  #? endless
+        parts = itertools.count()  #? endless
+    if recut:  # the same data in another number of items  #? recut
+        data, parts = mix(step, size * count, args), range(max(1, count + recut * attempt))  #? recut
+        size = -(-len(data) // len(parts))  #? recut
+    for part in parts:
+        if sleep:  #? sleep
+            time.sleep(sleep)  #? sleep
+        if attempt < fails and part == len(parts) // 2:  #? fails
+            raise ValueError(f"step {step} fails on purpose")  #? fails
+        if recut:  #? recut
+            yield data[part * size : (part + 1) * size]  #? recut
+            continue  #? recut
+        yield mix(step, size, args, part)
+""",
+    "task": """\
+@ftray.remote
+def task(step, size, *args, **how):
+    return compute(step, report(step), size, args, **how)
+""",
+    "parts": """\
+@ftray.remote
+def parts(step, sizes, *args, **how):
+    yield from compute(step, report(step), sizes, args, **how)
+""",
+    "stream": """\
+@ftray.remote
+def stream(step, size, *args, **how):
+    yield from items(step, report(step), size, args, **how)
+""",
+    "nested": """\
+@ftray.remote
+def nested(step, size, *args, count, **how):
+    report(step)
+    return mix(step, size, ftray.get([task.remote(step + 1 + n, size, *args, **how) for n in range(count)]))
+""",
+    "caller": """\
+@ftray.remote
+def caller(step, size, *args, actor, count, **how):
+    report(step)
+    return mix(step, size, ftray.get([actor.task.remote(step + 1 + n, size, *args, **how) for n in range(count)]))
+""",
+    "put_box": """\
+@ftray.remote
+def put_box(step, size, *args, padding=0, **how):
+    return [ftray.put(compute(step, report(step), size, args, **how)), bytes(padding)]
+""",
+    "task_box": """\
+@ftray.remote
+def task_box(step, size, *args, padding=0, **how):
+    report(step)
+    return [task.remote(step + 1, size, *args, **how), bytes(padding)]
+""",
+    "pass_box": """\
+@ftray.remote
+def pass_box(step, box, padding=0):
+    report(step)
+    return [box[0], bytes(padding)]
+""",
+}
+"""By the feature that needs each, in the order in which they are rendered."""
+
+CLASS = """\
+@ftray.remote
+class {name}:
+    def __init__(self, step, *args):
+        self.incarnation = report(step)
+        self.base = mix(step, 16, args)
+        self.calls = []
+
+    {def_} begin(self, step):
+        attempt = report(step, self.incarnation, len(self.calls))
+        self.calls.append(step)
+        return attempt
+"""
+
+METHODS = {
+    "task": """\
+    def task(self, step, size, *args, **how):
+        return compute(step, self.begin(step), size, [self.base, *args], **how)
+""",
+    "put_box": """\
+    def put_box(self, step, size, *args, padding=0, **how):
+        return [ftray.put(compute(step, self.begin(step), size, [self.base, *args], **how)), bytes(padding)]
+""",
+    "stream": """\
+    def stream(self, step, size, *args, **how):
+        yield from items(step, self.begin(step), size, [self.base, *args], **how)
+""",
+    "history": """\
+    def history(self, step):
+        self.begin(step)
+        return tuple(self.calls)
+""",
+    "exit": """\
+    def exit(self, step):
+        self.begin(step)
+        ftray.exit_actor()
+""",
+}
+
+ASYNC_METHODS = {
+    "task": """\
+    async def task(self, step, size, *args, sleep=0, **how):
+        attempt = await self.begin(step)
+        args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
+        await asyncio.sleep(sleep)
+        return compute(step, attempt, size, [self.base, *args], **how)
+""",
+    "put_box": """\
+    async def put_box(self, step, size, *args, padding=0, sleep=0):
+        attempt = await self.begin(step)
+        args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
+        await asyncio.sleep(sleep)
+        return [ftray.put(compute(step, attempt, size, [self.base, *args])), bytes(padding)]
+""",
+    "stream": """\
+    async def stream(self, step, size, *args, sleep=0, **how):
+        attempt = await self.begin(step)
+        args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
+        for item in items(step, attempt, size, [self.base, *args], **how):
+            await asyncio.sleep(sleep)
+            yield item
+""",
+    "history": """\
+    async def history(self, step):
+        await self.begin(step)
+        return tuple(self.calls)
+""",
+    "exit": """\
+    async def exit(self, step):
+        await self.begin(step)
+        ftray.exit_actor()
+""",
+}
+
+
+def select(source: str, features: Set[str]) -> str:
+    """The lines of `source` that a program with these features needs."""
+    lines = (line.partition("  #? ") for line in source.splitlines())
+    return "\n".join(code for code, _, feature in lines if not feature or feature in features)

@@ -1,0 +1,172 @@
+"""Runs a program in a connected driver, and records what its reads give and what its tasks and actors report.
+
+Role: shell.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import msgspec
+
+import ftray
+from ftray.chaos.programs.records import Outcome, Run, digest
+from ftray.chaos.programs.rendering import Source, source_of
+from ftray.chaos.programs.steps import Program
+from ftray.exceptions import FtrayError, TaskError
+
+FILE_NAME = "<random program>"
+TEXT_CHARS_MAX = 2_000
+
+_memory: dict[str, list[Run]] = {}
+"""Runs by the name of their probe, where the driver and the workers share one process."""
+
+
+class Reporter:
+    """Called by tasks and methods when they begin. It travels with them; its class is imported."""
+
+    def __init__(self, name: str = "", path: str = "") -> None:
+        self.name = name
+        self.path = path
+
+    def __call__(self, step: int, incarnation: int = -1, sequence: int = -1) -> int:
+        """Records a run, and returns its attempt number."""
+        context = ftray.get_runtime_context()
+        attempt = context.get_attempt_number()
+        run = Run(step, attempt, context.get_worker_id(), context.get_node_id(), incarnation, sequence)
+        if self.path:
+            descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+            try:
+                os.write(descriptor, msgspec.json.encode(run) + b"\n")
+            finally:
+                os.close(descriptor)
+        else:
+            _memory.setdefault(self.name, []).append(run)
+        return attempt
+
+
+class Probe:
+    """The harness's view of one run of a program.
+
+    `on_pause` is called in the driver with the id of each pause. Runs are collected in the file `path`, which all
+    workers must be able to write, or else in this process's memory under `name`: a new probe takes that name over.
+    """
+
+    def __init__(
+        self, on_pause: Callable[[int], object] = lambda number: None, *, path: str | Path = "", name: str = ""
+    ) -> None:
+        self.outcomes: list[Outcome] = []
+        self.finished = False
+        self.reporter = Reporter(name, str(path))
+        self._on_pause = on_pause
+        self._runs: list[Run] = []
+        self._frame: FrameType | None = None
+        self._source = Source("", {})
+        if not path:
+            _memory[name] = self._runs
+
+    @property
+    def runs(self) -> list[Run]:
+        """All that have been reported so far, in order."""
+        if not self.reporter.path:
+            return list(self._runs)
+        path = Path(self.reporter.path)
+        lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
+        return [msgspec.json.decode(line, type=Run) for line in lines]
+
+    @property
+    def step(self) -> int | None:
+        """The id of the step that the driver is in; None before the first and after the last."""
+        frame = self._frame
+        return None if frame is None else self._source.steps.get(frame.f_lineno)
+
+    def where(self) -> str:
+        """The step that the driver is in, with its line of source."""
+        frame = self._frame
+        if frame is None:
+            return "after the end of the program" if self.finished else "before the start of the program"
+        line = frame.f_lineno
+        return f"in step {self._source.steps.get(line, 0)}: {self._source.text.splitlines()[line - 1].strip()}"
+
+    # --- what programs call -------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        if self._source.text:
+            self._frame = sys._getframe(1)
+
+    def pause(self, number: int) -> None:
+        self._on_pause(number)
+
+    def read(self, step: int, get: Callable[[], object]) -> None:
+        try:
+            value = get()
+        except Exception as error:
+            self.outcomes.append(_failure(step, error, aborted=False))
+        else:
+            self.outcomes.append(
+                Outcome(step, history=value) if isinstance(value, tuple) else Outcome(step, digest(value))
+            )
+
+    def check(self, allowed: Mapping[int, Sequence[str]]) -> None:
+        """Exits with a message if a read gave something else than `allowed` lists for it."""
+        wrong = [
+            f"step {each.step} gave {each.error or each.value}, not {' or '.join(allowed[each.step])}. {each.text}"
+            for each in self.outcomes
+            if (each.error or each.value or "history") not in allowed[each.step]
+        ]
+        if wrong:
+            raise SystemExit("\n".join(wrong))
+        print(f"all {len(self.outcomes)} reads are right")
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def execute(self, source: Source) -> None:
+        self._source = source
+        namespace: dict[str, Any] = {"__name__": "__main__"}  # so that its functions are pickled by value
+        exec(compile(source.text, FILE_NAME, "exec", dont_inherit=True), namespace)
+        namespace["report"] = self.reporter
+        try:
+            namespace["main"](self)
+        except Exception as error:
+            self._abort(error)
+        finally:
+            self._frame = None  # it holds the program's variables
+        self.finished = True
+
+    def _abort(self, error: Exception) -> None:
+        from ftray.util import remove_placement_group
+
+        assert self._frame is not None
+        lines = [line for frame, line in traceback.walk_tb(error.__traceback__) if frame is self._frame]
+        groups = [value for name, value in self._frame.f_locals.items() if name.startswith("pg")]
+        self.outcomes.append(_failure(self._source.steps.get(lines[0], 0), error, aborted=True))
+        for group in groups:
+            with contextlib.suppress(FtrayError):
+                remove_placement_group(group)
+
+
+def run_program(program: Program, probe: Probe) -> None:
+    """Runs a program to its end, however long that takes. The driver then holds nothing of it.
+
+    Tasks whose results were not read may still be running. An exception outside of a read ends the program early, and
+    becomes its last outcome.
+    """
+    probe.execute(source_of(program))
+
+
+def _failure(step: int, error: BaseException, *, aborted: bool) -> Outcome:
+    """The outcome for an exception. Its frames are cleared, because they hold references."""
+    root = error
+    while isinstance(root, TaskError) and root.cause is not None:
+        root = root.cause
+    text = str(error) if isinstance(error, FtrayError) else "".join(traceback.format_exception(error))
+    traceback.clear_frames(error.__traceback__)
+    error.__traceback__ = None
+    return Outcome(step, error=type(root).__name__, text=text[-TEXT_CHARS_MAX:], aborted=aborted)

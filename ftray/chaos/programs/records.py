@@ -1,0 +1,90 @@
+"""What is known about one run of a program, and what the judge says about it.
+
+Role: logic.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+
+class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a read gave: the digest of a value, the ids that an actor remembers, or an exception."""
+
+    step: int
+    value: str = ""
+    history: tuple[int, ...] | None = None
+    error: str = ""
+    """The name of the exception's type; for a `TaskError`, of its innermost cause."""
+    text: str = ""
+    aborted: bool = False
+    """The step was no read, and its exception ended the program."""
+
+
+class Run(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A task, a constructor or a method has begun to run."""
+
+    step: int
+    attempt: int = 0
+    worker: str = ""
+    node: str = ""
+    incarnation: int = -1
+    """For methods: the attempt number of the actor's constructor."""
+    sequence: int = -1
+    """For methods: how many calls the instance had begun before."""
+
+
+class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The faults that overlapped a program. The driver and its node must survive them."""
+
+    worker_kills: int = 0
+    """Processes of workers and actors that were killed on nodes that lived on."""
+    node_deaths: int = 0
+    """Kills, power losses, silences long enough to be declared dead, and drains that ended before all had moved."""
+    drains: int = 0
+    silences: int = 0
+    """Times that a node became suspect and came back: one for each node that a freeze, outage or partition hid."""
+    disk_full: int = 0
+    corruptions: int = 0
+    """Spill files that were damaged or removed."""
+    head_faults: int = 0
+    drain_deadline_s: float = 0.0
+    """The least time that a drain gave to running tasks. With 0, any of them may have been ended."""
+    dead_nodes: tuple[str, ...] | None = None
+    """The ids (hex) of the nodes in `node_deaths`, if known. The verdict is stricter with them."""
+
+    @property
+    def total(self) -> int:
+        lost = self.worker_kills + self.node_deaths + self.corruptions
+        return lost + self.drains + self.silences + self.disk_full + self.head_faults
+
+
+class Violation(msgspec.Struct, frozen=True):
+    kind: Literal["value", "error", "missing", "runs", "order", "state"]
+    step: int
+    message: str
+    error: str = ""
+    """For the kind `error`, the name of its type."""
+
+    @property
+    def signature(self) -> tuple[str, str]:
+        """Equal for violations that are alike, so that shrinking does not turn one defect into another."""
+        return self.kind, self.error
+
+    def __str__(self) -> str:
+        return f"step {self.step}: {self.message}"
+
+
+def digest(value: object) -> str:
+    """The length and checksum of bytes, or of the concatenation of a list of them."""
+    pieces: Sequence[object] = value if isinstance(value, list) else [value]
+    size = checksum = 0
+    for piece in pieces:
+        if not isinstance(piece, bytes):
+            return f"a {type(piece).__name__}"
+        size, checksum = size + len(piece), zlib.crc32(piece, checksum)
+    return f"{size}:{checksum:08x}"

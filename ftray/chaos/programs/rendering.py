@@ -1,0 +1,258 @@
+"""The Python source of a program. Running a program means executing this source.
+
+Role: logic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple, assert_never
+
+from ftray.chaos.programs import library
+from ftray.chaos.programs.expectations import Expectations
+from ftray.chaos.programs.oracle import expected_values
+from ftray.chaos.programs.records import FaultSummary
+from ftray.chaos.programs.steps import (
+    ENDLESS,
+    Actor,
+    Call,
+    Cancel,
+    Drop,
+    Exit,
+    Group,
+    Kill,
+    Open,
+    Pause,
+    Program,
+    Put,
+    Read,
+    Step,
+    Take,
+    Wait,
+    is_box,
+)
+
+THREADS = 3
+_CLASS_NAMES = {False: "Actor", True: "AsyncActor"}
+_HELPERS = {
+    "task": ("compute",), "parts": ("compute",), "stream": ("items",), "nested": ("task", "compute"),
+    "caller": ("compute",), "put_box": ("compute",), "task_box": ("task", "compute"),
+}  # fmt: skip
+
+
+class Source(NamedTuple):
+    """Definitions up to and including `main(probe)`."""
+
+    text: str
+    steps: dict[int, int]
+    """Line number -> the id of the step on that line."""
+
+
+def source_of(program: Program) -> Source:
+    return _Renderer(program).source()
+
+
+def render(program: Program) -> str:
+    """A script that starts a local cluster, runs the program without faults and checks what it reads."""
+    shape = program.shape
+    values = expected_values(program)
+    allowed = [
+        f"    {step}: {[*([values.get(step, 'history')] if expected.value else []), *sorted(expected.errors)]},"
+        for step, expected in Expectations(program, FaultSummary()).of_reads().items()
+    ]
+    cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
+    lines = [
+        source_of(program).text,
+        "",
+        "ALLOWED = {  # for each read: length and checksum of the value, or errors",
+        *allowed,
+        "}",
+        "",
+        'if __name__ == "__main__":',
+        "    from ftray.cluster_utils import Cluster",
+        "",
+        f'    with Cluster({cluster}, config={{"inline_bytes_max": {shape.inline_bytes}}}) as cluster:',
+        *(f"        cluster.add_node({shape.cpus}, resources={shape.resources_of(n)})" for n in range(shape.nodes)),
+        "        cluster.connect()",
+        "        probe = Probe(on_pause=lambda number: None)  # the place for faults: cluster.nodes[0].process.kill()",
+        "        main(probe)",
+        "        probe.check(ALLOWED)",
+    ]
+    return "\n".join(lines).replace("'", '"') + "\n"
+
+
+class _Renderer:
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._makers = program.makers()
+        self._features = {"mix"}
+        self._methods: dict[bool, set[str]] = {}  # whether the class is async -> the methods that are called
+        self._holds_cpus = any(isinstance(s, Group) or (isinstance(s, Actor) and s.cpus) for s in program.steps)
+
+    def source(self) -> Source:
+        steps = self._program.steps
+        body = [(step.id, line) for step in steps for line in self._lines(step)]
+        dropped = {step.target for step in steps if isinstance(step, Drop)}
+        groups = [step for step in steps if isinstance(step, Group) and step.defines[0] not in dropped]
+        body += [(group.id, f"remove_placement_group({group.defines[0]})") for group in groups]
+        features = self._features
+        blocks = [library.IMPORTS, *(text for name, text in library.DEFINITIONS.items() if name in features)]
+        blocks += [self._class(is_async) for is_async in sorted(self._methods)]
+        start = ["def main(probe):", "    probe.start()"]
+        if "affinity" in features:
+            start.append("    here = ftray.get_runtime_context().get_node_id()")
+        if "nodes" in features:
+            start.append(
+                '    nodes = [n["NodeID"] for n in ftray.nodes() if n["Alive"] and n["NodeID"] != here] or [here]'
+            )
+        head = "\n\n\n".join([*(library.select(block, features) for block in blocks), "\n".join(start)])
+        first = head.count("\n") + 2
+        text = "\n".join([head, *(f"    {line}" for _, line in body)]) + "\n"
+        return Source(text, {first + offset: step for offset, (step, _) in enumerate(body)})
+
+    def _class(self, is_async: bool) -> str:
+        methods = library.ASYNC_METHODS if is_async else library.METHODS
+        head = library.CLASS.format(name=_CLASS_NAMES[is_async], def_="async def" if is_async else "def")
+        return "\n".join([head, *(text for name, text in methods.items() if name in self._methods[is_async])])
+
+    def _lines(self, step: Step) -> Iterator[str]:
+        names = ", ".join(step.defines)
+        match step:
+            case Put():
+                yield f"{names} = ftray.put(mix({step.id}, {step.size}))"
+            case Call():
+                yield f"{names} = {self._call(step)}"
+            case Actor():
+                if step.where.place == "scarce":  # the task that makes its argument needs the resource first
+                    yield from (f"ftray.wait([{arg.ref}], fetch_local=False)" for arg in step.args if arg.ref)
+                yield f"{names} = {self._actor(step)}"
+            case Group():
+                self._features.add("group")
+                yield f'{names} = placement_group([{{"CPU": 1}}] * {step.bundles}, strategy="{step.strategy}")'
+                if step.wait:
+                    yield f"ftray.get({names}.ready())"
+            case Take(rest=True):
+                yield f"{names} = list({step.target})"
+            case Take():
+                self._features.add("take")
+                yield f"{names} = take({step.target})"
+            case Open():
+                self._features.add("open")
+                yield f"{names} = inner({step.target})"
+            case Cancel():
+                how = ", force=True" * step.force + ", recursive=False" * (not step.recursive)
+                yield f"ftray.cancel({step.target}{how})"
+            case Kill():
+                yield f"ftray.kill({step.target}{', no_restart=False' * step.restart})"
+            case Exit():
+                self._need_method(step.target, "exit")
+                yield f"{step.target}.exit.remote({step.id})"
+            case Drop():
+                is_group = isinstance(self._makers[step.target], Group)
+                yield f"remove_placement_group({step.target})" if is_group else f"del {step.target}"
+            case Read():
+                yield f"probe.read({step.id}, lambda: {self._read(step)})"
+            case Wait():
+                how = f", num_returns={step.count}" * (step.count > 1) + ", fetch_local=False" * (not step.fetch_local)
+                yield f"ftray.wait([{', '.join(step.refs)}]{how})"
+            case Pause():
+                yield f"probe.pause({step.id})"
+            case _:
+                assert_never(step)
+
+    def _may_be_box(self, name: str) -> bool:
+        """Whether the value may be a box; if so, `unbox` is rendered. `inner` returns a box that it cannot read."""
+        maker = self._makers[name]
+        if is_box(maker) or isinstance(maker, Open):
+            self._features.add("unbox")
+            return True
+        return False
+
+    def _read(self, step: Read) -> str:
+        first = self._makers[step.refs[0]]
+        if isinstance(first, Call) and first.kind == "stream":
+            return f"[ftray.get(ref) for ref in {step.refs[0]}]"
+        boxes = any(map(self._may_be_box, step.refs))
+        if len(step.refs) == 1:
+            return f"unbox(ftray.get({step.refs[0]}))" if boxes else f"ftray.get({step.refs[0]})"
+        got = f"ftray.get([{', '.join(step.refs)}])"
+        return f"[unbox(each) for each in {got}]" if boxes else got
+
+    def _need_method(self, actor: str, method: str) -> None:
+        maker = self._makers[actor]
+        self._methods[isinstance(maker, Actor) and maker.style == "async"].add(method)
+
+    def _args(self, step: Call | Actor) -> Iterator[str]:
+        for arg in step.args:
+            if arg.ref and (self._may_be_box(arg.ref) or arg.nested):
+                self._features.add("unbox")
+            yield f"[{arg.ref}]" if arg.nested else arg.ref or f"bytes({arg.size})"
+
+    def _call(self, call: Call) -> str:
+        several, endless = len(call.sizes) > 1, call.count == ENDLESS
+        flags = {
+            "returns": several, "endless": endless, "sleep": call.sleep_ms, "fails": call.fails, "recut": call.recut,
+        }  # fmt: skip
+        self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
+        if call.actor:
+            self._need_method(call.actor, call.kind)
+        else:
+            self._features.add(call.kind)
+        if call.handle:
+            self._need_method(call.handle, "task")
+        options = {
+            "num_returns": len(call.sizes) if several else None,
+            "max_task_retries" if call.actor else "max_retries": call.retries,
+            "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
+            "generator_backpressure_num_objects": call.backpressure or None,
+            **self._placement(call),
+        }
+        how = {
+            "actor": call.handle, "count": 0 if endless else call.count, "padding": call.padding,
+            "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut,
+        }  # fmt: skip
+        size = [] if call.kind in ("history", "pass_box") else [str(list(call.sizes) if several else call.sizes[0])]
+        args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
+        return _remote(f"{call.actor}.{call.kind}" if call.actor else call.kind, options, args)
+
+    def _actor(self, actor: Actor) -> str:
+        is_async = actor.style == "async"
+        self._methods.setdefault(is_async, set())
+        if is_async:
+            self._features.add("async")
+        options = {
+            "max_restarts": actor.restarts or None,
+            "max_task_retries": actor.retries or None,
+            "max_concurrency": THREADS if actor.style == "threaded" else None,
+            "num_cpus": actor.cpus or None,
+            **self._placement(actor),
+        }
+        return _remote(_CLASS_NAMES[is_async], options, [str(actor.id), *self._args(actor)])
+
+    def _placement(self, step: Call | Actor) -> dict[str, object]:
+        shape, where = self._program.shape, step.where
+        # A task that is bound to one node must not wait for CPUs that actors and groups hold there.
+        cpus = {"num_cpus": 0} if self._holds_cpus and isinstance(step, Call) else {}
+        match where.place:
+            case "default":
+                return {}
+            case "spread":
+                return {"scheduling_strategy": '"SPREAD"'}
+            case "remote":
+                return {"resources": f'{{"{shape.remote}": 1}}'}
+            case "scarce":
+                return {"resources": f'{{"{shape.scarce}": 1}}', **cpus}
+            case "node":
+                self._features.update(("affinity", "nodes"))
+                node = f"nodes[{where.index} % len(nodes)]"
+                return {"scheduling_strategy": f"NodeAffinitySchedulingStrategy({node}, soft=True)", **cpus}
+            case "driver":
+                self._features.add("affinity")
+                return {"scheduling_strategy": "NodeAffinitySchedulingStrategy(here, soft=False)", "num_cpus": 0}
+            case "group":
+                return {"placement_group": where.group, "placement_group_bundle_index": where.index}
+
+
+def _remote(callee: str, options: dict[str, object], args: list[str]) -> str:
+    given = ", ".join(f"{key}={value}" for key, value in options.items() if value is not None)
+    return f"{callee}{f'.options({given})' if given else ''}.remote({', '.join(args)})"

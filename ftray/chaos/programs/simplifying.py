@@ -1,0 +1,75 @@
+"""Simpler variants of single steps, for shrinking.
+
+Role: logic. Each variant keeps the program free of deadlocks, and applying variants again and again comes to an end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from ftray.chaos.programs.steps import (
+    ENDLESS,
+    SIZE_MIN,
+    Actor,
+    Arg,
+    Call,
+    Cancel,
+    Group,
+    Program,
+    Put,
+    Read,
+    Step,
+    Take,
+    Wait,
+    Where,
+)
+
+
+def simpler_steps(program: Program, step: Step) -> list[Step]:
+    """Variants for `Program.replacing`: first with all options at their defaults, then with one change each."""
+    defaults = _defaults(program, step)
+    changes = [{key: value for each in defaults for key, value in each.items()}, *defaults, *_others(program, step)]
+    variants: list[Step] = [replace(step, **change) for change in changes]
+    return [variant for variant in dict.fromkeys(variants) if variant != step]
+
+
+def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
+    if isinstance(step, Call):
+        changes: list[dict[str, Any]] = [{"sleep_ms": 0}, {"fails": 0, "retry_exceptions": "no"}, {"padding": 0}]
+        if not (step.actor and step.fails):  # the actor's own limit may be none
+            changes.append({"retries": None})
+        if step.count != ENDLESS:
+            changes += [{"backpressure": 0}, {"recut": 0}]
+        if step.kind in ("parts", "nested", "caller"):
+            changes.append({"kind": "task", "count": 0, "handle": ""})
+        return changes
+    if isinstance(step, Actor):
+        calls = [each for each in program.steps if isinstance(each, Call) and each.actor == step.defines[0]]
+        may_be_plain = not any(call.backpressure for call in calls)
+        return [{"cpus": 0}, {"restarts": 0}, {"retries": 0}, *[{"style": "plain"}] * may_be_plain]
+    if isinstance(step, Group):
+        return [{"wait": False}, {"strategy": "PACK"}]
+    if isinstance(step, Cancel):
+        return [{"force": False}, {"recursive": True}]
+    return []
+
+
+def _others(program: Program, step: Step) -> Iterator[dict[str, Any]]:
+    stored = program.shape.inline_bytes + 1000
+    if isinstance(step, Put):
+        yield from ({"size": min(step.size, size)} for size in (SIZE_MIN, stored))
+    if isinstance(step, Call):
+        yield from ({"sizes": tuple(min(each, size) for each in step.sizes)} for size in (SIZE_MIN, stored))
+        if step.count > 1:
+            taken = sum(isinstance(each, Take) and each.target == step.defines[0] for each in program.steps)
+            yield {"count": min(step.count, max(taken, 2 if step.recut else 1))}
+    if isinstance(step, Call | Actor):
+        yield {"where": Where()}
+        if not (isinstance(step, Call) and step.kind == "pass_box"):
+            yield {"args": tuple(Arg(arg.ref) for arg in step.args if arg.ref)}
+            yield from ({"args": step.args[:at] + step.args[at + 1 :]} for at in range(len(step.args)))
+    if isinstance(step, Read | Wait) and len(step.refs) > 1:
+        yield from ({"refs": step.refs[:at] + step.refs[at + 1 :]} for at in range(len(step.refs)))

@@ -1,0 +1,320 @@
+"""A random program as data: the steps that its driver takes, and the cluster that it is made for.
+
+Role: logic.
+
+Steps name each other's results by the variables of the rendered source: `r3` (a reference, or `r3_0`, `r3_1` of several
+returns), `g4` (a generator), `a5` (an actor) and `pg6` (a placement group). The number is the id of the step. Ids grow
+along the program and do not change when other steps are removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+ALWAYS = 1_000_000
+"""`Call.fails` of a call that raises in every attempt."""
+ENDLESS = -1
+"""`Call.count` of a generator that never ends."""
+SIZE_MIN = 16
+REMOTE_AMOUNT = 1_000.0
+
+Kind = Literal["task", "parts", "stream", "nested", "caller", "put_box", "task_box", "pass_box", "history"]
+"""What a call does with its arguments. A *box* is a list whose first element is a reference.
+
+task      returns one value for each of `sizes`
+parts     the same, as a generator with a fixed `num_returns`
+stream    yields `count` items
+nested    passes its arguments to `count` tasks, and combines their results
+caller    the same with `count` calls of the actor `handle`
+put_box   returns a box with a value that the worker has put
+task_box  returns a box with the result of a task that the worker has submitted
+pass_box  returns a box with the reference that it was given
+history   returns the ids of the calls that this incarnation of the actor has begun
+"""
+BOXES: tuple[Kind, ...] = ("put_box", "task_box", "pass_box")
+
+Place = Literal["default", "spread", "remote", "node", "driver", "scarce", "group"]
+"""`remote`: any node but the driver's; `node`: soft affinity to node `index`; `driver`: the driver's node; `scarce`:
+needs the scarce resource; `group`: bundle `index` of `group`."""
+
+
+class Shape(msgspec.Struct, frozen=True, kw_only=True):
+    """What the cluster offers. A node that is lost must be replaced by one with the same resources."""
+
+    nodes: int = 3
+    """Nodes besides the driver's, which must not be lost."""
+    cpus: int = 2
+    """Of each of them."""
+    driver_cpus: int = 0
+    store_bytes: int = 64 << 20
+    remote: str = "remote"
+    """A custom resource of every node but the driver's; empty if there is none."""
+    scarce: str = "scarce"
+    """A custom resource of which the whole cluster has one unit, on node 0; empty if there is none."""
+    inline_bytes: int = 100 * 1024
+    """The setting `inline_bytes_max`."""
+    calls: int = 20
+    """The approximate number of remote calls in a program."""
+
+    def resources_of(self, node: int) -> dict[str, float]:
+        """The custom resources of a node, counted from 0 without the driver's."""
+        resources = {self.remote: REMOTE_AMOUNT} if self.remote else {}
+        return {**resources, self.scarce: 1.0} if self.scarce and node == 0 else resources
+
+
+class Arg(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A reference, a reference inside a list (`nested`), or without `ref` a literal of `size` bytes."""
+
+    ref: str = ""
+    nested: bool = False
+    size: int = 0
+
+
+class Where(msgspec.Struct, frozen=True, omit_defaults=True):
+    place: Place = "default"
+    index: int = 0
+    group: str = ""
+
+
+class _Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="do", tag=str.lower):
+    id: int
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return ()
+
+
+class Put(_Step, frozen=True):
+    size: int = SIZE_MIN
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"r{self.id}",)
+
+
+class Call(_Step, frozen=True):
+    """A task, or with `actor` a call of a method."""
+
+    kind: Kind = "task"
+    args: tuple[Arg, ...] = ()
+    sizes: tuple[int, ...] = (SIZE_MIN,)
+    actor: str = ""
+    handle: str = ""
+    count: int = 0
+    padding: int = 0
+    """Bytes in a box besides the reference."""
+    sleep_ms: int = 0
+    fails: int = 0
+    """So many first attempts raise ValueError; a generator does so halfway."""
+    retries: int | None = None
+    """`max_retries`, or `max_task_retries` in place of the actor's."""
+    retry_exceptions: Literal["no", "all", "listed"] = "no"
+    backpressure: int = 0
+    recut: int = 0
+    """A generator cuts the same data into this many more items with each attempt."""
+    where: Where = Where()
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        if self.kind == "stream":
+            return (f"g{self.id}",)
+        if len(self.sizes) == 1:
+            return (f"r{self.id}",)
+        return tuple(f"r{self.id}_{part}" for part in range(len(self.sizes)))
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return tuple(filter(None, (self.actor, self.handle, self.where.group, *(arg.ref for arg in self.args))))
+
+    @property
+    def children(self) -> range:
+        """The ids of the calls that it makes. No step has them."""
+        count = self.count if self.kind in ("nested", "caller") else int(self.kind == "task_box")
+        return range(self.id + 1, self.id + 1 + count)
+
+
+class Actor(_Step, frozen=True):
+    style: Literal["plain", "threaded", "async"] = "plain"
+    args: tuple[Arg, ...] = ()
+    restarts: int = 0
+    retries: int = 0
+    cpus: int = 0
+    where: Where = Where()
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"a{self.id}",)
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return tuple(filter(None, (self.where.group, *(arg.ref for arg in self.args))))
+
+
+class Group(_Step, frozen=True):
+    """A placement group with one CPU in each bundle."""
+
+    bundles: int = 1
+    strategy: str = "PACK"
+    wait: bool = False
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"pg{self.id}",)
+
+
+class _OnTarget(_Step, frozen=True):
+    target: str
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return (self.target,)
+
+
+class Take(_OnTarget, frozen=True):
+    """Takes the next reference from a generator, or with `rest` a list of all that are left."""
+
+    rest: bool = False
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"r{self.id}",)
+
+
+class Open(_OnTarget, frozen=True):
+    """Takes the reference out of a box."""
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"r{self.id}",)
+
+
+class Cancel(_OnTarget, frozen=True):
+    force: bool = False
+    recursive: bool = True
+
+
+class Kill(_OnTarget, frozen=True):
+    restart: bool = False
+
+
+class Exit(_OnTarget, frozen=True):
+    """Calls a method that calls `exit_actor`."""
+
+
+class Drop(_OnTarget, frozen=True):
+    """Deletes a variable; a placement group is removed."""
+
+
+class _OnRefs(_Step, frozen=True):
+    refs: tuple[str, ...]
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return self.refs
+
+
+class Read(_OnRefs, frozen=True):
+    """Gets the values of references, or all that is left of one generator, and records the outcome."""
+
+
+class Wait(_OnRefs, frozen=True):
+    count: int = 1
+    fetch_local: bool = False
+
+
+class Pause(_Step, frozen=True):
+    """Calls `probe.pause(id)`, where the harness may inject faults."""
+
+
+Step = Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Pause
+
+
+class Program(msgspec.Struct, frozen=True):
+    shape: Shape
+    steps: tuple[Step, ...]
+
+    @property
+    def pauses(self) -> tuple[int, ...]:
+        """The numbers with which it calls `probe.pause`, in order."""
+        return tuple(step.id for step in self.steps if isinstance(step, Pause))
+
+    @property
+    def calls(self) -> int:
+        """The number of remote calls in a run without faults."""
+        return sum(1 + len(s.children) if isinstance(s, Call) else isinstance(s, Actor | Exit) for s in self.steps)
+
+    def makers(self) -> dict[str, Step]:
+        """The step that defines each variable."""
+        return {name: step for step in self.steps for name in step.defines}
+
+    def to_json(self) -> bytes:
+        return msgspec.json.encode(self)
+
+    @staticmethod
+    def from_json(text: bytes | str) -> Program:
+        return msgspec.json.decode(text, type=Program)
+
+    def without(self, ids: Iterable[int]) -> Program:
+        """A valid program without these steps.
+
+        An argument whose task is removed becomes that task's own first argument, so a chain gets shorter and stays a
+        chain. Other uses of a removed variable are left out, with their steps if those need it.
+        """
+        removed = frozenset(ids)
+        makers = self.makers()
+        names: dict[str, str] = {}  # variables that exist -> themselves; removed ones -> their substitute
+        kept: list[Step] = []
+        for step in self.steps:
+            repaired = None if step.id in removed else _repaired(step, names)
+            if repaired is not None:
+                kept.append(repaired)
+                names.update((name, name) for name in repaired.defines)
+            elif isinstance(step, Call):
+                inputs = [names[arg.ref] for arg in step.args if arg.ref in names]
+                plain = [name for name in inputs if not is_box(makers[name])]
+                names.update((name, plain[0]) for name in step.defines if plain)
+        last_use = {name: step.id for step in kept for name in step.uses if not isinstance(step, Drop)}
+        steps = (s for s in kept if not isinstance(s, Drop) or last_use.get(s.target, -1) < s.id)
+        return Program(self.shape, tuple(steps))
+
+    def replacing(self, step: Step) -> Program:
+        """A valid program with this in place of the step with the same id."""
+        return Program(self.shape, tuple(step if each.id == step.id else each for each in self.steps)).without(())
+
+
+def is_box(step: Step) -> bool:
+    return isinstance(step, Call) and step.kind in BOXES
+
+
+def _repaired(step: Step, names: dict[str, str]) -> Step | None:
+    """The step with only such variables as exist, or None if it cannot do without the others."""
+
+    def exists(name: str) -> bool:
+        return not name or names.get(name) == name
+
+    if isinstance(step, Call | Actor):
+        args = tuple(replace(arg, ref=names.get(arg.ref, "")) for arg in step.args if not arg.ref or arg.ref in names)
+        where = step.where if exists(step.where.group) else Where()
+        if isinstance(step, Call):
+            if not exists(step.actor) or not exists(step.handle) or (step.kind == "pass_box" and not args):
+                return None
+            return replace(step, args=args, where=where)
+        return replace(step, args=args, where=where)
+    if isinstance(step, Read | Wait):
+        refs = tuple(filter(exists, step.refs))
+        if not refs:
+            return None
+        return (
+            Read(step.id, refs)
+            if isinstance(step, Read)
+            else replace(step, refs=refs, count=min(step.count, len(refs)))
+        )
+    return step if all(map(exists, step.uses)) else None

@@ -1,0 +1,174 @@
+"""Judges one run of a program: its outcomes, how often each call ran, and the order and state of its actors.
+
+Role: logic.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from ftray.chaos.programs.expectations import Expectations, Expected
+from ftray.chaos.programs.oracle import expected_values
+from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
+from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read
+
+
+def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
+    """All that the documentation forbids in a run that has ended. `runs` are in the order in which they began."""
+    case = _Case(program, outcomes, runs, faults)
+    return [*case.check_outcomes(), *case.check_run_counts(), *case.check_actors()]
+
+
+class _Case:
+    def __init__(
+        self, program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary
+    ) -> None:
+        self._program, self._outcomes, self._runs, self._faults = program, outcomes, runs, faults
+        self._expectations = Expectations(program, faults, runs)
+        self._makers = program.makers()
+        self._steps = {step.id: step for step in program.steps}
+        self._calls = [step for step in program.steps if isinstance(step, Call)]
+        self._counts = Counter(run.step for run in runs)
+        self._lives: dict[tuple[str, int, str], list[Run]] = {}
+        """The runs of methods, by actor, incarnation and worker."""
+        actors = {step.id: step.target for step in program.steps if isinstance(step, Exit)}
+        for call in self._calls:
+            actors.update(dict.fromkeys(call.children, call.handle) if call.handle else {call.id: call.actor})
+        for run in runs:
+            if actor := actors.get(run.step):
+                self._lives.setdefault((actor, run.incarnation, run.worker), []).append(run)
+
+    # --- outcomes -----------------------------------------------------------------------------------------------------
+
+    def check_outcomes(self) -> Iterator[Violation]:
+        values, expectations = expected_values(self._program), self._expectations.of_reads()
+        seen: set[str] = set()  # variables that have been read, and cannot be lost
+        end = None
+        for outcome in self._outcomes:
+            step = outcome.step
+            if outcome.aborted:
+                end = step
+                if outcome.error not in self._expectations.of_abort():
+                    yield Violation("error", step, f"{outcome.error} ended the program: {outcome.text}", outcome.error)
+                continue
+            read = self._steps[step]
+            assert isinstance(read, Read)
+            expected = Expected() if seen.issuperset(read.refs) else expectations[step]
+            allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
+            what = f"reading {', '.join(read.refs)}"
+            if outcome.error:
+                if outcome.error not in expected.errors:
+                    message = f"{what} raised {outcome.error}; allowed is {allowed}. {outcome.text}"
+                    yield Violation("error", step, message, outcome.error)
+            elif not expected.value:
+                yield Violation("value", step, f"{what} gave a value; allowed is {allowed}")
+            elif step not in values:
+                yield from self._check_history(read, outcome)
+            elif outcome.value != values[step]:
+                yield Violation("value", step, f"{what} gave {outcome.value}, not {values[step]} (length:checksum)")
+            else:
+                seen.update(name for name in read.refs if self._expectations.is_permanent(name))
+                yield from self._check_ran(read)
+        recorded = {outcome.step for outcome in self._outcomes}
+        for step in expectations:
+            if step not in recorded and (end is None or step < end):
+                yield Violation("missing", step, "the read has no outcome")
+
+    def _check_ran(self, read: Read) -> Iterator[Violation]:
+        for name in read.refs:
+            call = self._makers[name]
+            if isinstance(call, Call) and not self._counts[call.id]:
+                yield Violation("runs", call.id, f"{name} has a value, but no run was reported")
+
+    # --- run counts ---------------------------------------------------------------------------------------------------
+
+    def check_run_counts(self) -> Iterator[Violation]:
+        faults = self._faults
+        for step in self._program.steps:
+            limits: list[tuple[int, int | None]] = []
+            if isinstance(step, Actor):
+                limits.append((step.id, self._limit(step.restarts, self._restarts(step.defines[0]))))
+            elif isinstance(step, Exit):
+                limits.append((step.id, self._call_limit(Call(step.id, actor=step.target))))
+            elif isinstance(step, Call):
+                limits.append((step.id, self._call_limit(step)))
+                each = self._call_limit(Call(step.id, actor=step.handle)) if step.children else None
+                limits += [(child, None if each is None else each * self._counts[step.id]) for child in step.children]
+            for step_id, limit in limits:
+                if limit is not None and self._counts[step_id] > limit:
+                    when = "with these faults" if faults.total else "without faults"
+                    yield Violation("runs", step_id, f"ran {self._counts[step_id]} times; the limit {when} is {limit}")
+
+    def _restarts(self, actor: str) -> int:
+        return sum(isinstance(step, Kill) and step.target == actor and step.restart for step in self._program.steps)
+
+    def _call_limit(self, call: Call) -> int | None:
+        explicit = call.actor or call.retries is not None
+        budget = self._expectations.retries_of(call) if explicit else -1
+        planned = self._expectations.planned_retries(call) + self._restarts(call.actor)
+        return self._limit(budget, planned)
+
+    def _limit(self, budget: int, planned: int) -> int | None:
+        """The most runs with this budget of repetitions, of which the program itself causes `planned`."""
+        faults = self._faults
+        limits = []
+        if budget >= 0:
+            limits.append(1 + budget + (faults.drains if budget else 0))
+        if not (faults.silences or faults.disk_full or faults.corruptions or faults.head_faults):
+            limits.append(1 + planned + faults.total)  # one fault costs a call at most one more run
+        return min(limits, default=None)
+
+    # --- actors -------------------------------------------------------------------------------------------------------
+
+    def check_actors(self) -> Iterator[Violation]:
+        first_runs: dict[int, Run] = {}
+        for run in self._runs:
+            first_runs.setdefault(run.step, run)
+        for (name, incarnation, _), runs in self._lives.items():
+            style = self._expectations.actor(name).style
+            who = f"incarnation {incarnation} of {name}"
+            if style != "threaded":
+                for position, run in enumerate(runs):
+                    if run.sequence != position:
+                        message = f"{who} had begun {position} calls before this one, but remembers {run.sequence}"
+                        yield Violation("state", run.step, message)
+                        break
+            if style == "plain":
+                yield from self._check_order(who, [x for x in runs if x is first_runs[x.step] or self._keeps_turn(x)])
+
+    def _keeps_turn(self, run: Run) -> bool:
+        """Whether a repeated call is in the caller's order, as it is unless it reconstructs or follows an exception."""
+        step, faults = self._steps.get(run.step), self._faults
+        if not isinstance(step, Call) or step.fails or faults.disk_full:
+            return False
+        stored = step.recut or any(map(self._expectations.is_stored, (*step.sizes, step.padding)))
+        return not (stored and (faults.node_deaths or faults.corruptions))
+
+    def _check_order(self, who: str, runs: list[Run]) -> Iterator[Violation]:
+        callers = {child: call.id for call in self._calls for child in call.children}
+        last: dict[int, int] = {}  # by the calling task, or 0 for the driver
+        for run in runs:
+            caller = callers.get(run.step, 0)
+            if caller and self._counts[caller] > 1:  # each of its attempts is another caller
+                continue
+            if run.step < last.get(caller, 0):
+                yield Violation(
+                    "order", run.step, f"{who} ran it after step {last[caller]}, a later call of its caller"
+                )
+            last[caller] = run.step
+
+    def _check_history(self, read: Read, outcome: Outcome) -> Iterator[Violation]:
+        """What an actor remembers must be the calls that one of its incarnations had begun by then."""
+        call = self._makers[read.refs[0]]
+        assert isinstance(call, Call)
+        history = list(outcome.history or ())
+        threaded = self._expectations.actor(call.actor).style == "threaded"
+        for (name, _, _), runs in self._lives.items():
+            steps = [run.step for run in runs]
+            if name != call.actor or call.id not in history:
+                continue
+            if Counter(history) <= Counter(steps) if threaded else history == steps[: len(history)]:
+                if threaded or history[-1] == call.id:
+                    return
+        yield Violation("state", read.id, f"{call.actor} remembers the calls {history}, which no incarnation of it ran")
