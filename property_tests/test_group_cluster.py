@@ -484,3 +484,13 @@ class Cluster(RuleBasedStateMachine):
 
 Cluster.TestCase.settings = settings(stateful_step_count=40)
 TestGroupCluster = Cluster.TestCase
+
+
+def test_a_group_is_repaired_on_a_draining_node_that_restarted() -> None:
+    """The node's next incarnation registers before the drained one is declared dead."""
+    cluster = Cluster()
+    cluster.begin([Strategy.STRICT_PACK, Strategy.SPREAD, Strategy.PACK], [1, 2, 1])
+    cluster.all_settles()
+    cluster.node_is_drained(1)
+    cluster.node_ends(1, "starts anew")
+    cluster.teardown()
