@@ -18,4 +18,8 @@ def load() -> None:
     settings.register_profile("quick", base, max_examples=50)
     settings.register_profile("ci", base, max_examples=50, derandomize=True, database=None, print_blob=True)
     settings.register_profile("thorough", base, max_examples=5_000, print_blob=True)
-    settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "quick"))
+    name = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "quick")
+    settings.load_profile(name)
+    if name == "thorough":
+        # A hundred times as many examples do not fit the usual limit of 60 s for a test.
+        os.environ.setdefault("PYTEST_TIMEOUT", "6000")
