@@ -549,6 +549,7 @@ class CrossLanguageError(FtrayError):
 class SerializationError(FtrayError, TypeError):
     """The value can't be pickled, or its bytes can't be read back. Leave out or replace the part that is named.
 
+    If the writer and the reader have different versions of a package that the value uses, the message names both.
     Attribute: `path`, the part at fault, such as `argument 1['model'].lock`.
     """
 
