@@ -87,10 +87,11 @@ def a_helper_outlives_its_node(_: str) -> None:
 
 def what_running_generators_lose_is_lost(_: str) -> None:
     """Nobody waits for the items that an interrupted generator makes once more."""
-    from ftray.worker.recovery import Recovery
+    from ftray.ownership.reconstruction import Reconstruction
+    from ftray.ownership.recovery_errors import no_lineage_error
 
-    _patch(Recovery, "yielded_again", lambda own, object_id: None)
-    _patch(Recovery, "_yield_again", lambda own, lost, *more: own._fail([lost], own._unknown(lost, *more)))
+    _patch(Reconstruction, "on_yielded_again", lambda own, object_id: None)
+    _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))
 
 
 def frees_are_not_passed_on(_: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ftray.gcs.client import GcsClient
+from ftray.ownership.reconstruction import Reconstruction
 from ftray.worker.actors import ActorClient
 from ftray.worker.cancelling import Canceller
 from ftray.worker.core import Core
@@ -15,6 +16,7 @@ from ftray.worker.peers import Peers
 from ftray.worker.raylet_client import RayletClient
 from ftray.worker.recovery import Recovery
 from ftray.worker.refs import ObjectRef
+from ftray.worker.resubmission import Resubmitter
 from ftray.worker.serialization import set_default_ref_loader
 from ftray.worker.streams import Streams
 from ftray.worker.submit import Submitter
@@ -26,12 +28,22 @@ def assemble(core: Core, session_dir: str) -> None:
     core.liveness = Liveness(core)
     core.peers = Peers(core, ObjectRef)
     core.raylet = RayletClient(core)
-    core.recovery = Recovery(core)
     core.outcomes = Outcomes(core)
     core.submitter = Submitter(core)
     core.streams = Streams(core)
     core.actors = ActorClient(core)
     core.canceller = Canceller(core)
+    assemble_recovery(core)
     core.groups = Groups(core)
     core.gcs = GcsAccess(GcsClient(core.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], core.worker_id))
     set_default_ref_loader(core.peers.ref_loader(None))
+
+
+def assemble_recovery(core: Core) -> None:
+    """Adds recovery to a core that has its object and task components."""
+    tasks = Resubmitter(core.submitter, core.actors, core.canceller, core.outcomes, core.streams)
+    core.reconstruction = Reconstruction(core.table, core.states, tasks)
+    core.recovery = Recovery(
+        core.reconstruction, core.states, tasks, core.objects, core.raylet, core.reactor,
+        lambda: core.config.lineage_bytes_max, core.settle,
+    )  # fmt: skip

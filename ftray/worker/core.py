@@ -9,7 +9,7 @@ Role: shell. `Core` ties the parts together and runs the effects of the referenc
 - `peers.Peers`: other workers: borrowing, values that a borrower asks for
 - `raylet_client.RayletClient`: the link to this node's raylet
 - `outcomes.Outcomes`: what becomes of tasks and calls
-- `recovery.Recovery`: what it takes to make lost objects again
+- `recovery.Recovery`: recovers lost objects; `reconstruction` is its logic
 - `cancelling.Canceller`: cancels tasks submitted here
 - `execution.Executor`: in workers, runs what is pushed
 - `callbacks.Callbacks`: threads for what must not run under the lock
@@ -50,6 +50,7 @@ from ftray.worker.questions import Questions
 from ftray.worker.recent_exports import RecentExports
 
 if TYPE_CHECKING:
+    from ftray.ownership.reconstruction import Reconstruction
     from ftray.worker.actors import ActorClient
     from ftray.worker.cancelling import Canceller
     from ftray.worker.execution import Executor
@@ -122,6 +123,7 @@ class Core:
     peers: Peers
     streams: Streams
     raylet: RayletClient
+    reconstruction: Reconstruction
     recovery: Recovery
     gcs: GcsAccess
     groups: Groups

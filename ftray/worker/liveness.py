@@ -157,7 +157,7 @@ class Liveness:
             if any(place_of(dial.endpoint).node_id == node_id for dial in dials)
         }
         there |= self.lives.doubted(lambda endpoint: place_of(endpoint).node_id == node_id)
-        objects = core.recovery.node_gone(node_id, why)
+        objects = core.recovery.on_node_dead(node_id, why)
         core.submitter.node_gone(node_id, why)
         lost = core.submitter.interrupted.pop(node_id, 0), objects, core.actors.node_gone(node_id, why)
         log_summary(node_id, why, *lost, warn=core.is_driver and (any(lost) or not routine))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
@@ -28,10 +28,10 @@ from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.references import Entry
 from ftray.wire import values as kinds
 from ftray.wire.messages import (
+    ObjectsLost,
     ResolveObjects,
     Value,
 )
-from ftray.wire.store_messages import EVERYWHERE
 from ftray.worker.arrays import load_array, note_array
 from ftray.worker.call_sites import note_site
 from ftray.worker.explaining import describe
@@ -46,6 +46,7 @@ log = logging.getLogger("ftray.worker")
 READ_PATIENCE_S = 1.0
 """What is ready in the store may take so long to be read, whatever the caller's timeout: the node is asked for it, and
 it may have to come back from disk. With less, `get(..., timeout=0)` would fail for what `wait` calls ready."""
+PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -82,7 +83,7 @@ class ObjectPlane(StoreClient):
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
             if value.node_id != self.core.node_id and entry.owner is None:
-                self.core.recovery.elsewhere()
+                self.core.recovery.enable()
             states.resolve(object_id, entry, Location(value.node_id, value.size))
         elif value.kind == kinds.ERROR:
             states.fail(object_id, entry, bytes(payload))
@@ -94,7 +95,7 @@ class ObjectPlane(StoreClient):
         if value.kind == kinds.IN_STORE:
             location = self.core.states.location(object_id)
             if location is not None and location.node_id == self.core.node_id != value.node_id:
-                self.core.recovery.moved.add(object_id)  # freed with the object: each free also applies to this node
+                self.core.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
             elif location is None or location.node_id != value.node_id:
                 self.free_in_store(object_id, value.node_id)
 
@@ -102,11 +103,11 @@ class ObjectPlane(StoreClient):
         """Nobody holds an object owned here."""
         if entry.state is IN_STORE:
             self.unhold(object_id)
-            self.core.recovery.freed(object_id, entry.value.node_id)
+            self.core.recovery.on_freed(object_id, entry.value.node_id)
         elif entry.task is not None:
             self.core.streams.let_go(object_id, entry.task)
-        elif self.core.recovery.moved and object_id in self.core.recovery.moved:  # it was lost, and is not stored again
-            self.core.recovery.freed(object_id, EVERYWHERE)
+        elif (moved := self.core.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
+            self.core.recovery.on_freed(object_id, None)
         if self.core.sites:
             self.core.sites.pop(object_id, None)
         if object_id[16:] == b"\0\0\0\0":
@@ -155,6 +156,52 @@ class ObjectPlane(StoreClient):
             entry = self.core.entries.get(object_id)
             if entry is None or entry.state is not IN_STORE:
                 self.free_in_store(object_id)
+
+    # --- lost objects ------------------------------------------------------------------------------------------------
+
+    def may_recover(self, object_ids: Iterable[bytes]) -> bool:
+        """Whether reporting these objects as unreadable may help. Not under the lock."""
+        entries = self.core.entries
+        borrowed = ((entry := entries.get(x)) is not None and entry.owner is not None for x in object_ids)
+        return self.core.reconstruction.enabled or any(borrowed)
+
+    def report_unreadable(self, object_id: bytes, entry: Entry, why: str) -> None:
+        """Tells a stored object's owner that it cannot be read. It is pending until it is recovered. Under the lock."""
+        core = self.core
+        if entry.owner is None:
+            core.recovery.on_unreadable(object_id, entry.value.node_id, why)
+            return
+        location = core.states.mark_lost(object_id, entry)
+        line = core.peers.link_to(entry.owner, entry.owner_endpoint)
+        if line is not None:
+            line.send(ObjectsLost((object_id,), location.node_id, why))
+
+    def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int) -> None:
+        """Waits until these objects can be read again, or have failed. Not under the lock.
+
+        `lost` says why each could not be read, `tries` how often that has happened in a row. Raises GetTimeoutError.
+        """
+        core = self.core
+        if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
+            pause_s = min(PAUSE_S * 2.0 ** min(tries, 10), PAUSE_MAX_S)
+            self.block(Waiter(1), pause_s if timeout_s is None else min(pause_s, timeout_s))
+        with core.lock:
+            core.drain()
+            hung: list[bytes] = []
+            waiter = Waiter(0)
+            for object_id, why in lost.items():
+                entry = core.entries.get(object_id)
+                if entry is None:
+                    raise ObjectFreedError(object_id.hex())
+                if entry.state is IN_STORE:
+                    self.report_unreadable(object_id, entry, why)
+                if entry.state is PENDING:
+                    hung.append(object_id)
+                    self.hang(object_id, entry, waiter)
+            waiter.remaining += len(hung)
+            core.settle()
+        if hung and not self.block(waiter, timeout_s, hung):
+            raise GetTimeoutError(self.describe_pending(hung, timeout_s)) from None
 
     # --- put ---------------------------------------------------------------------------------------------------------
 

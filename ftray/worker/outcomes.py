@@ -50,8 +50,8 @@ class Outcomes:
         whatever becomes of the task."""
         core = self.core
         if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
-            core.recovery.yielded_again(item_id(task.task_id, task.num_returns, message.index))
-        again = task is not None and task.num_returns < 0 and core.recovery.runs(task)
+            core.reconstruction.on_yielded_again(item_id(task.task_id, task.num_returns, message.index))
+        again = task is not None and task.num_returns < 0 and core.reconstruction.is_rerun(task)
         if task is None or (task.num_returns < 0 and not again):
             core.streams.item(message, payload, worker_id, endpoint)
             return
@@ -86,7 +86,7 @@ class Outcomes:
         core = self.core
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
-            core.recovery.yielded_again(object_id)
+            core.reconstruction.on_yielded_again(object_id)
         core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
         entry = core.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
@@ -108,7 +108,7 @@ class Outcomes:
         self._free_unused(return_ids(attempt.task_id, max(attempt.num_returns, 0)), lease.node_id, attempt.attempt)
 
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
-        unused = tuple(x for x in object_ids if not self.core.recovery.may_be_on(x, node_id))
+        unused = tuple(x for x in object_ids if not self.core.reconstruction.may_be_on(x, node_id))
         if unused:
             self.core.objects.free_run(unused, node_id, attempt)
 
@@ -147,7 +147,7 @@ class Outcomes:
                 offset += value.size
         if task.num_returns < 0:
             core.streams.ended(task, message.yielded)
-        core.recovery.ended(task, message.yielded)
+        self.release(task, core.recovery.on_finished(task, message.yielded))
 
     def failed(self, task: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
         """An actor's method raised: the call is retried if that is allowed."""
@@ -167,7 +167,7 @@ class Outcomes:
         if task.original is not None:  # a backup that never started
             core.submitter.backups.lose(task, final=True)
             return
-        if task.attempt and core.recovery.on_failed(task):
+        if task.attempt and core.recovery.on_failing(task):
             return
         if task.cancelled:
             error = core.canceller.error(task)
@@ -186,19 +186,18 @@ class Outcomes:
             core.streams.failed(task, error)
         self.release(task)
 
-    def release(self, task: TaskRecord) -> None:
+    def release(self, task: TaskRecord, keep_arguments: bool = False) -> None:
         """A task is over, one way or the other."""
         core = self.core
         if core.submitter.oom.spent:
             core.submitter.oom.ended(task.task_id)
         if self.partial:
             self.partial.pop(task.task_id, None)
-        if core.recovery.awaited:
-            core.recovery.unmade(task)
-        if task.attempt:
+        if task.attempt or core.reconstruction.awaited:
             core.recovery.on_released(task)
+        if task.attempt:
             core.objects.free_leftovers(task.task_id, task.num_returns)
-        if task.holds:
+        if task.holds and not keep_arguments:
             holds, task.holds = task.holds, ()
             core.table.remove_submitted(holds)
         if core.table.effects:

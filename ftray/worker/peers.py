@@ -247,7 +247,7 @@ class Peers:
                 self._serve(link, object_id)
         elif isinstance(message, ObjectsLost):
             for object_id in message.object_ids:
-                core.recovery.lost(object_id, message.node_id, message.why)
+                core.recovery.on_unreadable(object_id, message.node_id, message.why)
         elif isinstance(message, PeerPing):
             link.send(PeerPong(message.number))
         elif isinstance(message, PeerPong):

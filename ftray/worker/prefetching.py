@@ -110,7 +110,7 @@ class Prefetch:
             return
         entry = core.entries.get(object_id)
         if entry is not None and entry.state is IN_STORE and core.objects.whereabouts(entry).node_id == place.node_id:
-            core.recovery.missing(object_id, entry, why)
+            core.objects.report_unreadable(object_id, entry, why)
         core.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._again, object_id))
 
     def _again(self, object_id: bytes) -> None:

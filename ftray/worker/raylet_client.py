@@ -170,7 +170,7 @@ class RayletClient:
 
             take_up(core, bytes(payload))
         elif isinstance(message, ObjectsMoved):
-            core.recovery.brought_away(message)
+            core.recovery.on_objects_moved(message)
         elif isinstance(message, LifeKnown):
             core.liveness.from_raylet(message)
         elif isinstance(message, LeaseCutOff):

@@ -252,9 +252,9 @@ class StoreClient:
                     _raise_if_full(code, error.why[object_id])
                 tries += 1
                 failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
-                if failures > TRIES_MAX or not self.core.recovery.may_help(error.why):
+                if failures > TRIES_MAX or not self.core.objects.may_recover(error.why):
                     raise error.error from None
-                self.core.recovery.bring_back(error.why, timeout_s, tries)
+                self.core.objects.wait_for_recovery(error.why, timeout_s, tries)
                 if deadline is not None:
                     timeout_s = deadline - time.monotonic()
                     if timeout_s <= 0:

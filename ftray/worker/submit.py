@@ -161,7 +161,7 @@ class Submitter:
                 core.settle()
                 return
             dispatcher = self.dispatcher
-            if task.deps and core.recovery.several:
+            if task.deps and core.reconstruction.enabled:
                 self._move_near(task)
             dispatcher.enqueue(task)
             if dispatcher.pushes:
@@ -175,8 +175,8 @@ class Submitter:
         """Hangs a task on its pending dependencies; True when there are any (or one has failed)."""
         core = self.core
         task.args = payload
-        if core.recovery.stranded:
-            core.recovery.need_arguments(task)
+        if core.reconstruction.stranded:
+            core.recovery.on_arguments_needed(task)
         waiter = DependencyWaiter(core, task)
         task.deps_left, failed = core.objects.hang_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:
@@ -203,7 +203,7 @@ class Submitter:
             task.actor.ready(task)
             self.core.actors.pump(task.actor)
             return
-        if self.core.recovery.several:
+        if self.core.reconstruction.enabled:
             if self.lacks(task) and self.waits(task, task.args):
                 return
             self._move_near(task)
@@ -285,7 +285,7 @@ class Submitter:
         core = self.core
         dirty = core.reactor.dirty
         pushes = self.dispatcher.pushes
-        several = core.recovery.several
+        several = core.reconstruction.enabled
         while pushes:
             batch = pushes[:]
             pushes.clear()
@@ -313,8 +313,8 @@ class Submitter:
 
     def lacks(self, task: TaskRecord) -> bool:
         """Whether an argument was lost after it had been there."""
-        if self.core.recovery.stranded:
-            self.core.recovery.need_arguments(task)
+        if self.core.reconstruction.stranded:
+            self.core.recovery.on_arguments_needed(task)
         entries = self.core.entries
         return any(entries[object_id].state is PENDING for _, object_id in task.deps)
 
@@ -349,7 +349,7 @@ class Submitter:
                     LeaseDemand(
                         cls.class_id, cls.want, None if cls.declared else cls.resources, cls.name,
                         "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
-                        self._next_arguments(cls) if cls.queue and self.core.recovery.several else {},
+                        self._next_arguments(cls) if cls.queue and self.core.reconstruction.enabled else {},
                         None if cls.declared else cls.where, False, cls.failed_on, cls.excluded,
                     )
                 )  # fmt: skip
@@ -506,7 +506,7 @@ class Submitter:
             self.backups.abandon(task)
 
     def describe_worker(self, lease: Lease) -> str:
-        suspect = lease.node_id in self.core.recovery.suspects
+        suspect = lease.node_id in self.core.reconstruction.suspects
         return f"worker pid {lease.pid}" + (f" of node {short(lease.node_id)}, which is unreachable" if suspect else "")
 
     def leave(self) -> None:
@@ -641,8 +641,8 @@ class Submitter:
         for link in list(self.channels.values()):
             if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
                 reactor.drop(link, why)
-        self.backups.on_suspects(self.core.recovery.suspects)
-        if self.core.recovery.several:
+        self.backups.on_suspects(self.core.reconstruction.suspects)
+        if self.core.reconstruction.enabled:
             self._wait_for_lost()
         self.after()
 
@@ -650,7 +650,7 @@ class Submitter:
         """Tasks whose arguments were on a dead node wait for these. Each would find out by itself, in a worker that
         another one could use to make them again."""
         for task in self.unfinished.values():
-            self.core.recovery.need_arguments(task)
+            self.core.recovery.on_arguments_needed(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self.lacks(task))
         for task in tasks:
             if not task.cancelled and not self.waits(task, task.args):
@@ -713,7 +713,7 @@ class Submitter:
                 failing = [running]
         if self.core.groups.is_gone(lease.cls):
             self.core.groups.end(lease.cls)
-        failing = [task for task in failing if not self.core.recovery.on_failed(task)]
+        failing = [task for task in failing if not self.core.recovery.on_failing(task)]
         if failing and lease.cls.group:
             self.core.groups.after_deaths(failing, lambda left: self._crashed(left, lease.worker_id, reason))
         elif failing:

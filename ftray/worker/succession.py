@@ -126,7 +126,7 @@ def take_up(core: Core, payload: bytes) -> None:
             core.states.fail(object_id, entry, value)
         elif entry is not None:
             core.states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
-    core.recovery.elsewhere()
+    core.recovery.enable()
     for actor_id, (name, owned, holds) in will.actors.items():
         calls = core.actors.watch(actor_id, name)
         calls.unowned = calls.handle_id not in core.entries

@@ -177,12 +177,12 @@ def test_items_that_are_lost_with_a_running_generator_come_once_more(
     doomed.die()
     with ThreadPoolExecutor(2) as pool:
         found = [pool.submit(ftray.get, each, timeout=LIMIT_S) for each in refs]
-        wait_until(lambda: get_core().recovery.awaited, what="the owner waits for what was lost")
+        wait_until(lambda: get_core().reconstruction.awaited, what="the owner waits for what was lost")
         go.touch()
         assert [float(each.result()[0]) for each in found] == [0, 1]
     rest = list(made) if kind == "streaming" else made[2:]
     assert [float(ftray.get(each, timeout=LIMIT_S)[0]) for each in rest] == [2]
-    assert runs(path) == 2 and not get_core().recovery.awaited
+    assert runs(path) == 2 and not get_core().reconstruction.awaited
 
 
 def test_a_queued_task_waits_for_its_lost_arguments_without_a_worker(

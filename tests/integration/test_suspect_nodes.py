@@ -54,7 +54,7 @@ def unreachable(cluster):
     """Cuts the second node off from the driver's. The head still hears it, so no timeout ends the test's wait."""
     cluster.board.hold("outage", [Condition("cut", "node 0", "node 1")])
     try:
-        wait_until(lambda: get_core().recovery.suspects, LIMIT_S, "the suspicion")
+        wait_until(lambda: get_core().reconstruction.suspects, LIMIT_S, "the suspicion")
         yield
     finally:
         cluster.board.clear()

@@ -23,6 +23,7 @@ from ftray.raylet.spec import NodeSpec, resources_of
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker import inheritance
+from ftray.worker.assembly import assemble_recovery
 from ftray.worker.core import Core, TaskContext
 from ftray.worker.exports import fetch
 from ftray.worker.groups import Groups
@@ -30,7 +31,6 @@ from ftray.worker.objects import ObjectPlane
 from ftray.worker.outcomes import Outcomes
 from ftray.worker.peers import Peers
 from ftray.worker.raylet_client import RayletClient
-from ftray.worker.recovery import Recovery
 from ftray.worker.refs import ObjectRef
 from ftray.worker.serialization import set_default_ref_loader
 from ftray.worker.waiting import Waiter, wait_lock
@@ -94,7 +94,6 @@ class LocalCore(Core):
         self.node_id = os.urandom(NODE_ID_BYTES)
         self.job_id = os.urandom(JOB_ID_BYTES)
         self.root_context = TaskContext(driver_prefix(self.job_id, self.worker_id), b"")
-        self.recovery = Recovery(self)
         self.running: list[Place] = []
         """Tasks that have begun and not ended."""
         self._functions: dict[bytes, Any] = {}
@@ -192,6 +191,7 @@ def begin(
     core.streams = LocalStreams(core)
     core.actors = LocalActors(core)
     core.canceller = LocalCanceller(core)
+    assemble_recovery(core)
     core.gcs = LocalControl(core)
     core.groups = Groups(core)
     core.namespace = namespace or os.urandom(16).hex()

@@ -1,0 +1,87 @@
+"""What the recovery logic asks of its shell: typed effects, and the interface to an owner's tasks.
+
+Role: pure data. The shell carries out effects in order, one at a time. Events that an effect causes may queue more.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol, TypeAlias
+
+from ftray.ownership.references import Entry
+from ftray.ownership.tasks import TaskRecord
+
+
+class Wake(NamedTuple):
+    """An object is no longer pending: call `ObjectTable.wake`."""
+
+    object_id: bytes
+    entry: Entry
+
+
+class ScheduleSearch(NamedTuple):
+    """Call `Reconstruction.start_search` soon. The delay lets one search cover many objects."""
+
+
+class SearchCopies(NamedTuple):
+    """Ask all nodes for copies, and pass the answer to `Reconstruction.on_searched`."""
+
+    object_ids: tuple[bytes, ...]
+    origins: tuple[bytes, ...]
+    """The nodes that had the primary copies."""
+    why: str
+
+
+class CopyToOwner(NamedTuple):
+    """Fetch spare copies to the owner's node, if it has free space."""
+
+    object_ids: tuple[bytes, ...]
+
+
+class FreeCopies(NamedTuple):
+    """Delete an object from the store of a node, or of all nodes if `node_id` is None."""
+
+    object_id: bytes
+    node_id: bytes | None
+
+
+class Resubmit(NamedTuple):
+    """Run finished tasks again. Each comes after those that make its arguments."""
+
+    tasks: tuple[TaskRecord, ...]
+
+
+class RestartGenerator(NamedTuple):
+    """A running generator has passed an item that is lost."""
+
+    task: TaskRecord
+    attempt: int
+
+
+class Abandon(NamedTuple):
+    """Stop a resubmitted task without resolving its results."""
+
+    task: TaskRecord
+
+
+Effect: TypeAlias = (
+    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Resubmit | RestartGenerator | Abandon
+)
+
+
+class TaskResubmitter(Protocol):
+    """An owner's tasks and actor calls. The logic calls only the two queries; the shell calls the rest for effects."""
+
+    def find(self, task_id: bytes) -> TaskRecord | None:
+        """The task, if it has not ended."""
+
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
+        """Whether the current attempt of a generator has yet to reach an item that an earlier attempt yielded."""
+
+    def resubmit(self, tasks: tuple[TaskRecord, ...]) -> None:
+        """Queues the tasks. Their arguments are held already, and may be pending."""
+
+    def restart_generator(self, task: TaskRecord, attempt: int) -> None:
+        """Restarts a generator if this attempt still runs, or else lets it run to its end without a reader."""
+
+    def abandon(self, task: TaskRecord) -> None:
+        """Stops a task without resolving its results."""

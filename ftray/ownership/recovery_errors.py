@@ -1,0 +1,53 @@
+"""The errors for lost objects that cannot be reconstructed. Each reason has its own exception type.
+
+Role: pure. In each function `why` says how the object was lost from the node `node_id`.
+"""
+
+from __future__ import annotations
+
+from ftray.exceptions import (
+    ActorDiedError,
+    FtrayError,
+    ObjectLostError,
+    ObjectReconstructionFailedError,
+    ObjectReconstructionFailedLineageEvictedError,
+    ObjectReconstructionFailedMaxAttemptsExceededError,
+)
+from ftray.ids import PUT_INDEX
+from ftray.ownership.calls import DEAD
+from ftray.ownership.lineage import Lineage
+from ftray.ownership.tasks import TaskRecord
+
+
+def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, why: str) -> FtrayError:
+    """The error for an object without lineage. `lineage` is None if its owner records none."""
+    name, node = object_id.hex(), node_id.hex()
+    if lineage is None:
+        return ObjectLostError(name, why, node_id=node)
+    if object_id[16:] == PUT_INDEX:
+        return ObjectLostError(name, f"{why}; it was made by ftray.put, which can't be repeated", node_id=node)
+    if lineage.was_forgotten(object_id):
+        limit = lineage.bytes_max
+        text = f"{why}; how it was made was forgotten, because all of that took more than {limit:,} bytes"
+        return ObjectReconstructionFailedLineageEvictedError(name, text, node_id=node)
+    return ObjectReconstructionFailedError(name, f"{why}; how it was made was not remembered", node_id=node)
+
+
+def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) -> FtrayError | None:
+    """The error for an object that needs another run of `task`; None if the task may run again."""
+    name, node, what = object_id.hex(), node_id.hex(), task.function.name
+    if task.actor is not None:
+        what = f"{task.actor.name}.{task.method}"
+        if task.actor.state == DEAD:
+            error = ObjectReconstructionFailedError(name, f"{why}; {what} made it, and the actor is dead", node_id=node)
+            error.__cause__ = ActorDiedError("", actor_id=task.actor.actor_id.hex(), class_name=task.actor.name)
+            return error
+    if task.has_node_retry:
+        return None
+    if task.last_attempt == 0 and task.node_retries_left is None:
+        option = "max_task_retries" if task.actor is not None else "max_retries"
+        text = f"{why}; {what} made it, which may not run twice ({option} is 0)"
+        return ObjectReconstructionFailedError(name, text, node_id=node)
+    text = f"{why}; {what} made it, which has run {task.last_attempt + 1} times"
+    text += "" if task.node_retries_left is None else " (the limit is the setting task_node_retries)"
+    return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)

@@ -1,0 +1,211 @@
+"""One owner's real recovery logic among model nodes, workers and readers.
+
+The model knows which node has which copy and how often each task ran. Nothing happens by itself: a test decides which
+task runs next and when a search is answered, and `settle` runs everything that is left.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from itertools import count
+
+from ftray.exceptions import WorkerCrashedError
+from ftray.ids import return_id, return_ids
+from ftray.ownership import recovery_effects as effects
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.references import ReferenceTable
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
+
+HOME = b"home"
+"""The owner's node, which never fails."""
+
+
+class World:
+    def __init__(self, lineage_bytes_max=1 << 30):
+        self.table = ReferenceTable(b"owner")
+        self.entries = self.table.entries
+        self.states = ObjectTable(self.entries)
+        self.logic = Reconstruction(self.table, self.states, self)
+        self.logic.enable(lineage_bytes_max)
+        self.copies = defaultdict(set)
+        self.dead = set()
+        self.refs = []
+        """The references that the program holds."""
+        self.tasks = {}
+        """Unfinished tasks."""
+        self.searches = []
+        self.runs = Counter()
+        self._numbers = count()
+
+    # --- the program -------------------------------------------------------------------------------------------------
+
+    def submit(self, *arguments, returns=1, retries=-1):
+        task_id = next(self._numbers).to_bytes(16, "big")
+        task = TaskRecord(task_id, FunctionInfo(b"", "f"), returns, retries, holds=arguments)
+        task.deps = tuple(enumerate(arguments))
+        self.tasks[task_id] = task
+        self.table.add_submitted(arguments)
+        results = list(return_ids(task_id, max(returns, 0)))
+        self.table.add_returns(results)
+        self.refs += results
+        self.logic.on_arguments_needed(task)
+        self.flush()
+        return task
+
+    def call(self, node, *arguments, **options):
+        """Runs a new task on a node, and returns its results."""
+        task = self.submit(*arguments, **options)
+        self.run(task, node)
+        return list(return_ids(task.task_id, task.num_returns))
+
+    def drop(self, *object_ids):
+        for object_id in object_ids:
+            self.refs.remove(object_id)
+            self.table.remove_local(object_id)
+        self.flush()
+
+    def read(self, object_id):
+        """Whether a `get` would end now. Reports the object if it cannot be fetched."""
+        entry = self.entries[object_id]
+        if entry.state is IN_STORE and not self.has(entry.value.node_id, object_id):
+            self.logic.on_unreadable(object_id, entry.value.node_id, "no copy")
+            self.flush()
+        return entry.state is not PENDING
+
+    def get(self, object_id, node=b"spare"):
+        """Runs tasks on the node until the object can be read. Returns its error, or None."""
+        for _ in range(100):
+            if self.read(object_id):
+                entry = self.entries[object_id]
+                return entry.value if entry.state is FAILED else None
+            self.step(node)
+        raise AssertionError(f"get hangs with {len(self.tasks)} unfinished tasks")
+
+    # --- nodes -------------------------------------------------------------------------------------------------------
+
+    def has(self, node, object_id):
+        return node not in self.logic.suspects and object_id in self.copies[node]
+
+    def kill(self, node):
+        self.dead.add(node)
+        self.copies[node].clear()
+        self.logic.on_node_dead(node, "killed", 0.0)
+        self.flush()
+
+    def suspect(self, *nodes):
+        self.logic.on_suspects(frozenset(nodes))
+        self.flush()
+
+    def answer_search(self):
+        search = self.searches.pop(0)
+        found = {i: n for i, x in enumerate(search.object_ids) for n in sorted(self.copies) if self.has(n, x)}
+        self.logic.on_searched(search, found, self.logic.suspects)
+        self.flush()
+
+    # --- workers -----------------------------------------------------------------------------------------------------
+
+    def run(self, task, node):
+        """Runs a task to its end if its arguments can be read."""
+        if self.start(task):
+            self.finish(task, node)
+
+    def start(self, task):
+        self.logic.on_arguments_needed(task)
+        self.flush()
+        arguments = [self.entries[x] for _, x in task.deps]
+        if failed := [entry for entry in arguments if entry.state is FAILED]:
+            self.fail(task, failed[0].value)
+            return False
+        if not all([self.read(x) for _, x in task.deps]):  # noqa: C419, a worker reports all that are lost
+            return False
+        task.pushed = True
+        self.runs[task.task_id] += 1
+        return True
+
+    def finish(self, task, node):
+        del self.tasks[task.task_id]
+        for index in range(task.num_returns):
+            self.store(return_id(task.task_id, index), node)
+        self.release(task, self.logic.on_finished(task, 0, 0.0))
+
+    def store(self, object_id, node):
+        if self.states.is_pending(object_id):
+            self.copies[node].add(object_id)
+            self.states.resolve(object_id, self.entries[object_id], Location(node, 1))
+
+    def fail(self, task, error=None):
+        if task.attempt and self.logic.on_failing(task):
+            self.flush()
+            return
+        del self.tasks[task.task_id]
+        for object_id in filter(self.states.is_pending, return_ids(task.task_id, task.num_returns)):
+            self.states.fail(object_id, self.entries[object_id], error or WorkerCrashedError("crashed"))
+        self.release(task, False)
+
+    def release(self, task, keep_arguments):
+        self.logic.on_released(task)
+        if not keep_arguments:
+            holds, task.holds = task.holds, ()
+            self.table.remove_submitted(holds)
+        self.flush()
+
+    def step(self, node):
+        while self.searches:
+            self.answer_search()
+        for task in list(self.tasks.values()):
+            if self.tasks.get(task.task_id) is task:
+                self.run(task, node)
+
+    # --- the shell ---------------------------------------------------------------------------------------------------
+
+    def find(self, task_id):
+        return self.tasks.get(task_id)
+
+    def will_yield(self, task, object_id):
+        return False
+
+    def flush(self):
+        while self.logic.effects or self.table.effects:
+            while self.logic.effects:
+                self.carry_out(self.logic.effects.popleft())
+            for freed in self.table.take_effects():
+                if freed.entry.state is IN_STORE:
+                    self.logic.on_freed(freed.object_id, freed.entry.value.node_id)
+                elif freed.object_id in self.logic.moved:
+                    self.logic.on_freed(freed.object_id, None)
+
+    def carry_out(self, effect):
+        match effect:
+            case effects.ScheduleSearch():
+                self.logic.start_search()
+            case effects.SearchCopies():
+                self.searches.append(effect)
+            case effects.FreeCopies(object_id, node_id):
+                for node in self.copies if node_id is None else [node_id]:
+                    self.copies[node].discard(object_id)
+            case effects.Resubmit(tasks):
+                for task in tasks:
+                    assert task.task_id not in self.tasks, "a task runs twice at once"
+                    self.tasks[task.task_id] = task
+            case effects.Abandon(task):
+                assert self.tasks.pop(task.task_id) is task
+
+    # --- checks ------------------------------------------------------------------------------------------------------
+
+    def check(self):
+        self.table.check()
+        for task in self.tasks.values():
+            assert all(x in self.entries for _, x in task.deps), "an argument of an unfinished task was freed"
+        searched = {x for search in self.searches for x in search.object_ids}
+        for object_id in filter(self.states.is_pending, self.entries):
+            assert object_id in searched or object_id[:16] in self.tasks, "nothing will resolve a pending object"
+
+    def check_nothing_is_left(self):
+        self.drop(*self.refs)
+        for _ in range(100):
+            if self.tasks or self.searches:
+                self.step(b"spare")
+        logic = self.logic
+        assert not (self.tasks or self.entries or logic.lineage.tasks or logic.moved or logic.stranded or logic.awaited)
+        assert not any(self.copies.values())
