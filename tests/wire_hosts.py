@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from ftray import system
 from ftray.config import Config
 from ftray.wire import reactor as reactor_module
 from ftray.wire.handshake import ROLE_CLIENT, ClientHandshake
@@ -25,13 +26,16 @@ ROUNDS_MAX = 10_000
 
 
 class Clock:
-    """Stands in for the `time` module in the reactor."""
+    """Stands in for `ftray.system` in the reactor: only the clock differs."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
 
     def monotonic(self) -> float:
         return self.now_s
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(system, name)
 
     def advance_ms(self, ms: float) -> None:
         self.now_s += ms / 1000.0
@@ -40,7 +44,7 @@ class Clock:
 def install_clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     """From now on all reactors of this test read this clock."""
     clock = Clock()
-    monkeypatch.setattr(reactor_module, "time", clock)
+    monkeypatch.setattr(reactor_module, "system", clock)
     return clock
 
 

@@ -12,9 +12,9 @@ calls that come while the interpreter shuts down, which would leave a node behin
 from __future__ import annotations
 
 import sys
-import threading
 from typing import Any
 
+from ftray import system
 from ftray.exceptions import NotInitializedError
 from ftray.worker import core as core_module
 from ftray.worker import inheritance
@@ -47,7 +47,7 @@ def _begin(given: Any) -> Core:
         raise NotInitializedError(
             "a child made by os.fork has no part in its parent's session: call ftray.init() first to have its own"
         )
-    if threading.current_thread().name.startswith(OWN_THREADS):
+    if system.current_thread().name.startswith(OWN_THREADS):
         return running_core()  # its session has just ended under it
     if _is_ending():
         raise NotInitializedError("this program is ending, and a call begins no session then: call ftray.init() first")
@@ -60,5 +60,5 @@ def _is_ending() -> bool:
     """Whether the interpreter shuts down. Threads that it waits for may go on, after the main thread too."""
     if sys.is_finalizing():
         return True
-    main, thread = threading.main_thread(), threading.current_thread()
+    main, thread = system.main_thread(), system.current_thread()
     return not main.is_alive() and (thread is main or thread.daemon)

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from ftray import system
 from ftray.api.output import OutputPrinter
 from ftray.api.trace_files import TraceFiles
 from ftray.config import Config
@@ -56,7 +57,7 @@ def join(
     """
     if mismatch := python_mismatch("this program", "its node", info.get("python_minor", 0)):
         raise FtrayError(mismatch)
-    worker_id = os.urandom(16)
+    worker_id = system.urandom(16)
     session_dir: str = info["session_dir"]
     endpoint = f"unix:{session_dir}/sockets/d-{worker_id.hex()[:12]}.sock"
     core = Core(
@@ -76,8 +77,8 @@ def join(
         core.raylet.connect(
             info["raylet_endpoint"],
             RegisterClient(
-                worker_id, os.getpid(), endpoint, True, b"", shown(" ".join(sys.argv))[:500], namespace, log_to_driver,
-                *_places(), trace is not None,
+                worker_id, system.getpid(), endpoint, True, b"", shown(" ".join(sys.argv))[:500], namespace,
+                log_to_driver, *_places(), trace is not None,
             ),
         )  # fmt: skip
         with core.lock:
@@ -118,7 +119,8 @@ def join(
 
             core.trace_sink = trace.write
             Tracer(core, trace.write).begin()
-        inheritance.install()
+        if system.owns_interpreter:
+            inheritance.install()
         interrupts.install(core.ask_loop)
         core.start_loop()
         if not own_node:
@@ -141,7 +143,7 @@ def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
     try:
         return Arena(fd, size_bytes)
     except BaseException:
-        os.close(fd)
+        system.close(fd)
         raise
 
 
@@ -149,7 +151,7 @@ def _places() -> tuple[tuple[str, ...], str]:
     """Where this program imports from, and its directory: empty if that has been removed, as its workers then have none
     either."""
     try:
-        cwd = sendable(os.getcwd())
+        cwd = sendable(system.getcwd())
     except FileNotFoundError:
         cwd = ""
     return import_paths.first(), cwd
@@ -193,6 +195,6 @@ def leave(core: Core, node_ends: bool = True) -> None:
 
 def _unlink(endpoint: str) -> None:
     try:
-        os.unlink(endpoint.partition(":")[2])
+        system.unlink(endpoint.partition(":")[2])
     except OSError:
         pass

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
-from ftray.worker import core as core_module
+from ftray.worker.core import process
 from ftray.worker.refs import ObjectRef, check_current
 from ftray.worker.serialization import serialize
 
@@ -97,7 +97,7 @@ def wait(
     generator among the references is ready when its next one is there, or its end.
     Raises TypeError for what is not a list of references, ValueError for duplicates or a `num_returns` out of range.
     """
-    if num_returns == 1 and num_returns is not True and timeout is None and (session := core_module._core) is not None:
+    if num_returns == 1 and num_returns is not True and timeout is None and (session := process.core) is not None:
         # Programs wait for one of many, again and again, with what was left.
         found: tuple[list[Any], list[Any]] | None = session.objects.next_of_rest(refs)
         if found is not None:

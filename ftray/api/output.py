@@ -8,12 +8,11 @@ at once is printed once, with a count.
 from __future__ import annotations
 
 import os
-import queue
 import sys
-import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from ftray import system
 from ftray.api.screen import Screen, Shown
 from ftray.wire.messages import LogLines
 from ftray.wire.text import colours_wanted
@@ -29,8 +28,8 @@ class OutputPrinter:
     """Takes `LogLines`; its thread starts with the first."""
 
     def __init__(self) -> None:
-        self._queue: queue.SimpleQueue[LogLines | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
+        self._queue: system.SimpleQueue[LogLines | None] = system.SimpleQueue()
+        self._thread: system.Thread | None = None
         self._screen = Screen()
 
     def __call__(self, message: Any) -> None:

@@ -6,12 +6,12 @@ group, which this process watches (`worker/groups.py`).
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec import structs
 
+from ftray import system
 from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import rules_of_selector
 from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemoved
@@ -144,7 +144,7 @@ def placement_group(
     where = _conditions(bundle_label_selector, len(specs))
     core = get_core()
     detached = lifetime == "detached"
-    group_id = os.urandom(GROUP_ID_BYTES)
+    group_id = system.urandom(GROUP_ID_BYTES)
     executor = core.executor
     if not detached and executor is not None and executor.actor_id:
         group_id = actor_group_id(group_id, executor.actor_id, executor.incarnation)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.gcs.files import OS_FILES, Files
 from ftray.gcs.journal import Journal
@@ -86,7 +87,7 @@ class RaftHost:
         stopped by itself; it is closed then.
 
         What the simulator has its own of: the `files` under the journal; `rng`, for the pauses before elections (None:
-        seeded by the system); the `cluster_id` (None: the reactor's) and the `replica_id` that the journal must have
+        seeded by the reactor); the `cluster_id` (None: the reactor's) and the `replica_id` that the journal must have
         (None: any); and what makes the replica, called as `RaftReplica` is. Raises the errors of `Journal` and of
         `RaftReplica`.
         """
@@ -108,7 +109,7 @@ class RaftHost:
         try:
             self.replica = replica_kind(
                 journal, endpoint=endpoint, heads=heads, transport=_Transport(self), now_ms=reactor.now_ms,
-                rng=rng or random.Random(), join=join, value_bytes_max=reactor.config.value_bytes_max,
+                rng=rng or random.Random(reactor.draw(16)), join=join, value_bytes_max=reactor.config.value_bytes_max,
             )  # fmt: skip
         except BaseException:
             journal.close()
@@ -301,7 +302,7 @@ class HeadTool:
         if query.what == "heads":
             guests = [{"replica": replica_id.hex(), "endpoint": endpoint} for replica_id, endpoint in replica.guests]
             status = {
-                **replica.status(), "heads": list(host.endpoints()), "guests": guests, "pid": os.getpid(),
+                **replica.status(), "heads": list(host.endpoints()), "guests": guests, "pid": system.getpid(),
                 "why_no_leader": "",
             }  # fmt: skip
             if not replica.leader_hint and not replica.is_leader:

@@ -16,6 +16,7 @@ import os
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
+from ftray import system
 from ftray.raylet.pieces import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, disk_errors, send_piece
 from ftray.raylet.streams import Stream
 from ftray.store.arena import Arena
@@ -153,8 +154,8 @@ class _NewFile:
     def __init__(self, path: str) -> None:
         from xxhash import xxh3_64
 
-        os.makedirs(os.path.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
-        self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
+        self._fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         self._path = path
         self.checksum = 0
         self.digest = xxh3_64()
@@ -162,12 +163,12 @@ class _NewFile:
     def write(self, piece: memoryview, at: int) -> None:
         left = piece
         while left:
-            left = left[os.pwrite(self._fd, left, at + piece.nbytes - left.nbytes) :]
+            left = left[system.pwrite(self._fd, left, at + piece.nbytes - left.nbytes) :]
         self.checksum = crc32(piece, self.checksum)
         self.digest.update(piece)
 
     def close(self, keep: bool) -> None:
-        os.close(self._fd)
+        system.close(self._fd)
         if not keep:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(self._path)
+                system.unlink(self._path)

@@ -7,11 +7,11 @@ have spoken or gone, or when time is up: who has not answered by then is named.
 from __future__ import annotations
 
 import json
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from ftray import system
 from ftray.raylet.clients import Client
 from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.reactor import Reactor, Timer
@@ -90,7 +90,7 @@ class Asking:
 
     def gone(self, client: Client, what: str) -> None:
         """A process is dead: nobody waits for its answer."""
-        self.lives.append((time.time(), client.pid, "ended", what))
+        self.lives.append((system.wall_time(), client.pid, "ended", what))
         for request, question in list(self._questions.items()):
             if question.waiting.pop(client.worker_id, None) is not None:
                 question.said.append(Said(client.worker_id, client.pid, client.driver, None, "it has ended"))

@@ -14,8 +14,10 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
+from ftray import system
 from ftray.raylet import template
 from ftray.raylet.template import END_MS, MESSAGE_BYTES_MAX, Report, Request, decode_report, run_template
 from ftray.wire.reactor import Reactor
@@ -44,31 +46,29 @@ class TemplateProcess:
 
     __slots__ = ("pid", "sock")
 
-    def __init__(self, pid: int, sock: socket.socket) -> None:
+    def __init__(self, pid: int, sock: system.Socket) -> None:
         self.pid = pid
         self.sock = sock
 
 
 def fork_template(spec: TemplateSpec) -> TemplateProcess:
     """Forks a template. Only before threads. Raises OSError."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    parent_pid = os.getpid()
+    ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    kept = (spec.arena_fd,) if spec.arena_fd >= 0 else ()
+    child = partial(run_template, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
     try:
-        pid = os.fork()
+        pid = system.fork(child)
     except OSError:
         ours.close()
-        theirs.close()
         raise
-    if pid == 0:
-        kept = (spec.arena_fd,) if spec.arena_fd >= 0 else ()
-        run_template(theirs, parent_pid, spec.entry, spec.start_type, kept, spec.log_path)
-    theirs.close()
+    finally:
+        theirs.close()
     return TemplateProcess(pid, ours)
 
 
 def spawn_template(spec: TemplateSpec) -> TemplateProcess:
     """Executes a template, from a process that can't fork safely. Raises OSError."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     top = max(theirs.fileno(), spec.arena_fd, 2) + 1
     inherited = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), top)]
     if spec.arena_fd >= 0:
@@ -77,7 +77,7 @@ def spawn_template(spec: TemplateSpec) -> TemplateProcess:
     # With this process's path, whatever has become of it: the starter may have had it from anywhere.
     code = f"import sys; sys.path[:] = {sys.path!r}; from {template.__name__} import main; main(sys.argv[1:])"
     command = [
-        sys.executable, "-P", "-c", code, str(top), str(os.getpid()),
+        sys.executable, "-P", "-c", code, str(top), str(system.getpid()),
         spec.entry, spec.start_type, str(spec.arena_fd), spec.log_path,
     ]  # fmt: skip
     try:
@@ -141,7 +141,7 @@ class Forker:
             data, fds = self._queue[0]
             try:
                 if fds:
-                    socket.send_fds(self._process.sock, [data], list(fds))
+                    system.send_fds(self._process.sock, [data], list(fds))
                 else:
                     self._process.sock.send(data)
             except BlockingIOError:  # it is busy forking; nothing tells when a queue of packets has room
@@ -198,8 +198,8 @@ class Forker:
 
     def _wait(self) -> str:
         try:
-            os.kill(self.pid, signal.SIGKILL)  # it has closed its socket: it is dead or of no use
-            _, status = os.waitpid(self.pid, 0)
+            system.kill(self.pid, signal.SIGKILL)  # it has closed its socket: it is dead or of no use
+            _, status = system.waitpid(self.pid, 0)
         except (ChildProcessError, ProcessLookupError):
             return "is gone"
         code = os.waitstatus_to_exitcode(status)
@@ -216,8 +216,8 @@ class Forker:
         try:
             if not self._hears_its_end():
                 log.error("the template process %d does not end: killing it", self.pid)
-                os.kill(self.pid, signal.SIGKILL)
-            os.waitpid(self.pid, 0)
+                system.kill(self.pid, signal.SIGKILL)
+            system.waitpid(self.pid, 0)
         except (ChildProcessError, ProcessLookupError):
             pass
         self._process.sock.close()
@@ -225,7 +225,7 @@ class Forker:
     def _hears_its_end(self) -> bool:
         """Asks the template to end by an end-of-file, and waits for its own. False if that takes too long."""
         sock = self._process.sock
-        poll = select.poll()
+        poll = system.poll()
         poll.register(sock, select.POLLIN)
         until_ms = self._reactor.now_ms() + CLOSE_MS
         try:
@@ -240,4 +240,4 @@ class Forker:
 
 def _close(fds: tuple[int, ...]) -> None:
     for fd in fds:
-        os.close(fd)
+        system.close(fd)

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ftray.config import Config
+from ftray.gcs.files import Files
 from ftray.gcs.state.errors import JournalOpenError
 from ftray.raylet.spec import NodeSpec
 from ftray.wire.handshake import ROLE_GCS
@@ -58,12 +60,14 @@ class Hosting:
         spec: NodeSpec,
         reactor: Reactor,
         session_dir: str,
+        files: Files,
         parts: list[Callable[[], None]],
         on_failed: Callable[[Exception], None],
         listen: Callable[[int, Callable[[Link], Handler | None]], str],
         others: Callable[[Link], Handler | None],
     ) -> None:
         self.host: RaftHost | None = None
+        self._files = files
         self._listen = listen
         self._others = others
         self.listens = ""
@@ -87,7 +91,7 @@ class Hosting:
         from ftray.gcs.replica import SingleReplica
         from ftray.gcs.server import GcsServer
 
-        if os.path.lexists(os.path.join(directory, HEADS_JOURNAL)):
+        if self._files.exists(Path(directory, HEADS_JOURNAL)):
             raise JournalOpenError(
                 f"the directory {directory} is that of one of several heads: start this head as that one again (--host "
                 "and --port, and --heads if there is a list), or with another directory"
@@ -95,8 +99,9 @@ class Hosting:
         endpoint = f"unix:{session_dir}/sockets/gcs.sock"
         limit = reactor.config.value_bytes_max
         replica = SingleReplica(
-            directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms
-        )
+            directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms,
+            files=self._files,
+        )  # fmt: skip
         parts.append(replica.close)
         server = GcsServer(reactor, replica, reactor.config)
         parts.append(server.close)
@@ -112,8 +117,9 @@ class Hosting:
         from ftray.gcs.raft_host import RaftHost
 
         self.host = host = RaftHost(
-            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=fsync, on_failed=on_failed
-        )
+            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=fsync, on_failed=on_failed,
+            files=self._files,
+        )  # fmt: skip
         parts.append(host.close)
         host.other_tools = self._others
         _, (_, port) = parse_endpoint(endpoint)

@@ -27,6 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.config import Config
 from ftray.wire.messages import LogLines
 from ftray.wire.reactor import Link, Reactor, Timer
@@ -146,29 +147,29 @@ class RotatedFile:
                 self._open()
             elif self._bytes + len(data) > self._bytes_max:
                 self._rotate()
-            self._bytes += os.write(self._fd, data)
+            self._bytes += system.write(self._fd, data)
         except OSError:
             self.failed += 1
 
     def _open(self) -> None:
-        self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        self._bytes = os.fstat(self._fd).st_size
+        self._fd = system.open_fd(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._bytes = system.file_size(self._fd)
 
     def _rotate(self) -> None:
         self.close()
         for number in range(self._files_max - 1, 0, -1):
             older = f"{self.path}.{number - 1}" if number > 1 else self.path
             try:
-                os.replace(older, f"{self.path}.{number}")
+                system.replace(older, f"{self.path}.{number}")
             except FileNotFoundError:
                 pass
         if self._files_max <= 1:
-            os.unlink(self.path)
+            system.unlink(self.path)
         self._open()
 
     def close(self) -> None:
         if self._fd >= 0:
-            os.close(self._fd)
+            system.close(self._fd)
             self._fd = -1
 
 
@@ -233,7 +234,7 @@ class LogHub:
     def tell(self, job_id: bytes, lines: Iterable[str]) -> None:
         """The node's own words for a driver, as if printed to stderr."""
         for text in lines:
-            self._put(job_id, (STDERR, "raylet", os.getpid(), text))
+            self._put(job_id, (STDERR, "raylet", system.getpid(), text))
 
     def tell_all(self, lines: Iterable[str]) -> None:
         """The node's own words for all drivers."""
@@ -291,7 +292,7 @@ class LogHub:
         config = self._config
         streams = []
         for number, fd, suffix in ((STDOUT, out_fd, "out"), (STDERR, err_fd, "err")):
-            os.set_blocking(fd, False)
+            system.set_blocking(fd, False)
             path = os.path.join(self.directory, f"worker-{pid}.{suffix}")
             streams.append(Stream(number, fd, RotatedFile(path, config.log_file_bytes_max, config.log_files_max)))
         logs = WorkerLogs(pid, (streams[0], streams[1]), config.log_tail_lines)
@@ -308,7 +309,7 @@ class LogHub:
     def _read(self, logs: WorkerLogs, stream: Stream) -> bool:
         """Reads once. False when there is nothing more now, or ever."""
         try:
-            data = os.read(stream.fd, READ_BYTES)
+            data = system.read(stream.fd, READ_BYTES)
         except BlockingIOError:
             return False
         except OSError:
@@ -352,7 +353,7 @@ class LogHub:
             stream.timer.cancel()
         if stream.fd >= 0:
             self._reactor.unwatch(stream.fd)
-            os.close(stream.fd)
+            system.close(stream.fd)
             stream.fd = -1
         stream.file.close()
 

@@ -21,6 +21,7 @@ import sys
 import traceback
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from ftray import system
 from ftray.exceptions import FtrayError
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def read_spec(fd: int) -> bytes:
 
     text = bytearray()
     while not text.endswith(b"\n") or goes_on(bytes(text)):
-        data = os.read(fd, 1)
+        data = system.read(fd, 1)
         if not data:
             break
         text += data
@@ -56,7 +57,7 @@ def read_spec(fd: int) -> bytes:
 def say(answer: dict[str, Any]) -> None:
     """The one line for the starter."""
     try:
-        os.write(1, json.dumps(answer).encode() + b"\n")
+        system.write(1, json.dumps(answer).encode() + b"\n")
     except OSError:
         pass  # the starter is gone; the lifeline will tell
 
@@ -87,10 +88,10 @@ def set_descriptor_limit() -> None:
 
 def to_log(path: str) -> None:
     """From now on, what this process prints and logs goes to the session's log."""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    os.dup2(fd, 1)
-    os.dup2(fd, 2)
-    os.close(fd)
+    fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    system.dup2(fd, 1)
+    system.dup2(fd, 2)
+    system.close(fd)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(levelname)s %(message)s", force=True)
 
 
@@ -98,7 +99,7 @@ def note_stop_signals() -> list[int]:
     """Lets SIGTERM and SIGINT do nothing but be noted in what is returned."""
     noted: list[int] = []
     for number in STOP_SIGNALS:
-        signal.signal(number, lambda signum, frame: noted.append(signum))
+        system.set_signal_handler(number, lambda signum, frame: noted.append(signum))
     return noted
 
 
@@ -114,7 +115,7 @@ def watch_lifeline(node: Node) -> None:
 
     def readable() -> None:
         try:
-            data = os.read(0, 4096)
+            data = system.read(0, 4096)
         except OSError:
             data = b""
         if not data:
@@ -130,12 +131,10 @@ def run() -> int:
     gc.disable()  # nothing dies while modules are imported, and looking for it costs a tenth of the start
     from ftray.raylet.node import Node
     from ftray.raylet.spec import parse_spec, run_hooks
-    from ftray.raylet.template import name_process
     from ftray.raylet.terminal import leave_terminal
-    from ftray.wire.loop import serve
 
     leave_terminal()
-    name_process("ftray:node")
+    system.set_process_name("ftray:node")
     try:
         set_descriptor_limit()
         spec = parse_spec(read_spec(0))
@@ -158,6 +157,13 @@ def run() -> int:
         log.warning("%s", node.warning)
     gc.freeze()
     gc.enable()
+    return serve_until_stopped(node, noted)
+
+
+def serve_until_stopped(node: Node, noted: list[int]) -> int:
+    """Runs a node that has joined its cluster, then closes it. Returns the process's exit code."""
+    from ftray.wire.loop import serve
+
     try:
         if node.spec.lifeline:
             watch_lifeline(node)
@@ -165,7 +171,7 @@ def run() -> int:
     except BaseException:
         log.exception("the node failed")
         node.exit_code = 1
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Not SIGTERM: a duplicate of the first may still arrive.
+    system.set_signal_handler(signal.SIGINT, signal.SIG_DFL)  # Not SIGTERM: a duplicate of the first may still arrive.
     node.close()
     return node.exit_code
 
@@ -180,7 +186,7 @@ def main() -> NoReturn:
     except Exception:
         traceback.print_exc()
     finally:
-        os._exit(code)
+        system.exit_now(code)
 
 
 if __name__ == "__main__":

@@ -16,24 +16,25 @@ import contextlib
 import logging
 import os
 import select
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.config import Config, config_from, settings_of_cluster
 from ftray.exceptions import AuthenticationError, ProtocolVersionError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut, RegisterNode
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Result, Table, kv_key
 from ftray.ids import NODE_ID_BYTES
-from ftray.raylet import claims, scratch, session
+from ftray.raylet import claims
 from ftray.raylet.admission import Admission, reachability_warning
 from ftray.raylet.forking import TemplateSpec, fork_template
 from ftray.raylet.hosting import Hosting
 from ftray.raylet.membership import Membership
+from ftray.raylet.node_storage import LocalStorage, NodeStorage
 from ftray.raylet.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
 from ftray.raylet.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
 from ftray.raylet.template import Terminating
@@ -80,7 +81,7 @@ CLUSTER_NAMESPACE = "ftray.cluster"
 
 def _is_deserted() -> bool:
     """Whether nobody reads any more what this process would say when it is ready."""
-    answer = select.poll()
+    answer = system.poll()
     answer.register(1, 0)
     return any(event & select.POLLERR for _, event in answer.poll(0))
 
@@ -88,7 +89,7 @@ def _is_deserted() -> bool:
 class Node:
     """See the module. Made before threads; raises FtrayError or OSError if it can't be."""
 
-    def __init__(self, spec: NodeSpec, environ: Mapping[str, str]) -> None:
+    def __init__(self, spec: NodeSpec, environ: Mapping[str, str], storage: NodeStorage | None = None) -> None:
         self.spec = spec
         self.exit_code = 0
         self.stopping = ""
@@ -103,15 +104,10 @@ class Node:
         self._gpus = gpus_of(spec, environ)
         resources = resources_of(spec, self._gpus)
         store_bytes = store_bytes_of(spec)
-        root = spec.session_root or environ.get("FTRAY_SESSION_ROOT") or session.default_root()
-        session.clean_dead_sessions(session.checked_root(root))
-        scratch.sweep()
-        self.session_dir = session.create_session(root)
-        self._parts.append(lambda: session.clean_session(self.session_dir))
+        self._storage = storage or LocalStorage(environ)
+        self.session_dir = self._storage.open_session(spec.session_root, token)
+        self._parts.append(self._storage.close_session)
         try:
-            spill_directory = environ.get("FTRAY_SPILL_DIRECTORY", "")
-            if spill_directory:
-                session.spill_elsewhere(self.session_dir, spill_directory)
             self._make(token, config, resources, store_bytes)
         except BaseException:
             self._undo()
@@ -119,7 +115,6 @@ class Node:
 
     def _make(self, token: bytes, config: Config, resources: dict[str, float], store_bytes: int) -> None:
         session_dir = self.session_dir
-        session.write_token(session_dir, token)
         arena = Arena.create(store_bytes)
         self._parts.append(arena.close)
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
@@ -131,16 +126,16 @@ class Node:
         from ftray.raylet.transfers import Transfers
 
         NAMES.share(session_dir, saves=True)
-        node_id = os.urandom(NODE_ID_BYTES)
+        node_id = system.urandom(NODE_ID_BYTES)
         cluster_id = ANY_CLUSTER
         if self.spec.head:
             # What a journal outlives, or several heads have in common, follows from what they have in common.
             shared = self.spec.head_endpoint is not None or self.spec.gcs_dir is not None
-            cluster_id = cluster_id_of(token) if shared else os.urandom(len(ANY_CLUSTER))
+            cluster_id = cluster_id_of(token) if shared else system.urandom(len(ANY_CLUSTER))
         self.reactor = Reactor(config, token, cluster_id, name="node")
         self._parts.append(self.reactor.close)
         self.hosting: Hosting | None = None
-        self._started = time.time()
+        self._started = system.wall_time()
         self._failure = ""
         heads = endpoints_of(self.spec.address) if self.spec.address and not self.spec.head else []
         self.warning = ""
@@ -148,11 +143,12 @@ class Node:
         self._bind = listen_address(self.spec.host) if self.spec.host else ""
         if self.spec.head:
             self.hosting = Hosting(
-                self.spec, self.reactor, session_dir, self._parts, self._head_failed, self._listen, self._accept
-            )
+                self.spec, self.reactor, session_dir, self._storage.files, self._parts, self._head_failed, self._listen,
+                self._accept,
+            )  # fmt: skip
             address = self.hosting.listens
             if self.spec.gcs_dir is not None:
-                claims.spare(self.spec.gcs_dir)  # the journal of an idle cluster is old, and needed
+                self._storage.keep(self.spec.gcs_dir)  # the journal of an idle cluster is old, and needed
         else:
             address = tcp_endpoint(LOOPBACK, 0)  # `_admit` chooses it, once the other members are known.
         endpoints = heads if self.hosting is None else self.hosting.endpoints
@@ -296,7 +292,7 @@ class Node:
         """Others find this node by what is in its session's folder."""
         known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
-        session.write_node_json(self.session_dir, {**self.ready(), **known})
+        self._storage.announce({**self.ready(), **known})
 
     def _announce_again(self) -> None:
         try:
@@ -314,7 +310,7 @@ class Node:
         """What the starter is told, and the session's `node.json`; the token is not in it."""
         info = self.info
         return {
-            "pid": os.getpid(),
+            "pid": system.getpid(),
             "node_id": info.node_id.hex(),
             "cluster_id": info.cluster_id.hex(),
             "raylet_endpoint": info.raylet_endpoint,
@@ -339,8 +335,8 @@ class Node:
 
     def _about(self, incarnation: int) -> RegisterNode:
         info = self.info
-        endpoint, host = info.address or info.raylet_endpoint, shown(os.uname().nodename)
-        return RegisterNode(info.node_id, endpoint, info.resources, info.labels, incarnation, host, os.getpid())
+        endpoint, host = info.address or info.raylet_endpoint, shown(system.hostname())
+        return RegisterNode(info.node_id, endpoint, info.resources, info.labels, incarnation, host, system.getpid())
 
     def _joined(self, first: bool) -> None:
         if first and self.info.address:
@@ -444,7 +440,7 @@ class Node:
         self.reactor.call_later(TIDY_PERIOD_MS, self._tidy)
 
     def _show_life(self) -> None:
-        claims.show_life()
+        self._storage.touch()
         self.reactor.call_later(SIGN_PERIOD_MS, self._show_life)
 
     # --- the end ------------------------------------------------------------------------------------------------------
@@ -524,7 +520,7 @@ class Node:
     def _leave(self) -> None:
         """Tells the cluster, which would find out by itself, later."""
         info = self.info
-        cause = DeathCauseRecord(info.node_id.hex(), os.getpid(), what="node", reason=self.stopping)
+        cause = DeathCauseRecord(info.node_id.hex(), system.getpid(), what="node", reason=self.stopping)
         left: list[Result] = []
         with self.reactor.lock:
             self.membership.leave(cause, left.append)

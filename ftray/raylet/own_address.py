@@ -9,10 +9,10 @@ Rejected: looking up the machine's own name as a default (often 127.0.1.1, or no
 from __future__ import annotations
 
 import ipaddress
-import os
 import socket
 from collections.abc import Iterable
 
+from ftray import system
 from ftray.wire.endpoints import family_of, is_name
 from ftray.wire.names import look_up
 
@@ -32,7 +32,7 @@ def is_loopback(host: str) -> bool:
 def source_for(address: str) -> str | None:
     """This machine's address on the route to another one; None without a route."""
     try:
-        with socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
+        with system.Socket(family_of(address), socket.SOCK_DGRAM) as probe:
             probe.connect((address, 9))
             return str(probe.getsockname()[0])
     except OSError:
@@ -41,11 +41,7 @@ def source_for(address: str) -> str | None:
 
 def interface_addresses() -> list[str]:
     """This machine's addresses except loopback and IPv6 link-local ones, IPv4 first."""
-    import psutil
-
-    found = [each for addresses in psutil.net_if_addrs().values() for each in addresses]
-    usable = [each.address for family in (socket.AF_INET, socket.AF_INET6) for each in found if each.family == family]
-    return [address for address in usable if "%" not in address and not is_loopback(address)]
+    return [address for address in system.interface_addresses() if "%" not in address and not is_loopback(address)]
 
 
 def is_local(address: str) -> bool:
@@ -59,7 +55,7 @@ def _is_own_name(host: str, addresses: tuple[str, ...]) -> bool:
     """Whether a name is loopback here only, and leads other machines to this one."""
     if not is_name(host) or is_loopback(host) or not addresses or not is_loopback(addresses[0]):
         return False
-    return OWN_NAME_ADDRESS in addresses or host.lower().split(".")[0] == os.uname().nodename.lower().split(".")[0]
+    return OWN_NAME_ADDRESS in addresses or host.lower().split(".")[0] == system.hostname().lower().split(".")[0]
 
 
 def listen_address(host: str) -> str:

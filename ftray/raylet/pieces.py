@@ -29,6 +29,7 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
+from ftray import system
 from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES
 from ftray.raylet.streams import Stream
 from ftray.store.arena import Arena
@@ -121,7 +122,7 @@ class SpilledObject:
         from xxhash import xxh3_64
 
         with disk_errors():
-            self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
         self._size = size
         self._at = 0
         self._hash = xxh3_64()
@@ -154,9 +155,9 @@ class SpilledObject:
             count = min(PIECE_BYTES_MAX, end - self._at)
             with disk_errors():
                 try:
-                    piece = await trio.to_thread.run_sync(os.pread, self._fd, count, self._at)
+                    piece = await trio.to_thread.run_sync(system.pread, self._fd, count, self._at)
                 except RuntimeError:  # there is no thread for it: then the others wait for the disk, too
-                    piece = os.pread(self._fd, count, self._at)
+                    piece = system.pread(self._fd, count, self._at)
             if len(piece) < count:
                 raise DiskError("the file has ended")
             self.checksum = crc32(piece, self.checksum)
@@ -164,4 +165,4 @@ class SpilledObject:
             await use(piece)
 
     def close(self) -> None:
-        os.close(self._fd)
+        system.close(self._fd)

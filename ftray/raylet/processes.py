@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import logging
 import os
-import resource
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.raylet.forking import Forker, TemplateProcess, TemplateSpec
 from ftray.raylet.logs import LogHub, WorkerLogs
 from ftray.raylet.template import End, Fork, Forked, ForkFailed, Kill, Report
@@ -91,18 +91,18 @@ class Processes:
         error = ""
         try:
             for _ in range(2):
-                fds += os.pipe2(os.O_CLOEXEC)
+                fds += system.pipe2(os.O_CLOEXEC)
         except OSError as problem:
             error = problem.strerror or str(problem)
         else:
             # Whoever is there needs some to connect by: without those, even what could run would wait.
             unconnected = sum(worker_id not in self._raylet.clients.by_id for worker_id in self.by_id)
-            limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+            limit = system.descriptor_limit()
             if 0 <= limit <= max(fds) + LINKS * unconnected + DESCRIPTORS_SPARE:
                 error = f"the node may have {limit} files open at a time, which are used up: raise `ulimit -n`"
         if error:
             for fd in fds:
-                os.close(fd)
+                system.close(fd)
             return error
         out_r, out_w, err_r, err_w = fds
         self.by_id[worker_id] = Process(worker_id, out_r, err_r)
@@ -160,8 +160,8 @@ class Processes:
 
     def _forget_unborn(self, process: Process) -> None:
         del self.by_id[process.worker_id]
-        os.close(process.out_r)
-        os.close(process.err_r)
+        system.close(process.out_r)
+        system.close(process.err_r)
 
     def _on_lost(self, how: str) -> None:
         for process in list(self.by_id.values()):

@@ -24,13 +24,13 @@ Rejected: a table of all copies at the owner (a message for each, where hardly o
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from ftray import system
 from ftray.ids import short, short_object
 from ftray.raylet.clients import Client
 from ftray.raylet.store_service import PullFailure
@@ -89,7 +89,7 @@ class _Own:
 
     def __init__(self, name: bytes, told: Any) -> None:
         self.worker_id = name
-        self.pid = os.getpid()
+        self.pid = system.getpid()
         self.link: Any = self
         self.send = told
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import ProtocolError
 from ftray.gcs.client import GcsClient
@@ -217,7 +218,7 @@ class Raylet:
         path = place_of(client.endpoint).socket.removeprefix("unix:")
         if os.path.dirname(path) == os.path.join(self.info.session_dir, "sockets"):
             try:
-                os.unlink(path)
+                system.unlink(path)
             except OSError:
                 pass
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import importlib
 import json
-import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.raylet.forking import WORKER_ENTRY, WORKER_START
 from ftray.raylet.gpus import NO_GPUS, Gpus, find_gpus
@@ -148,7 +148,7 @@ def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
     text = spec.token or environ.get("FTRAY_TOKEN", "")
     if not text:
         if spec.head:
-            return os.urandom(TOKEN_BYTES)
+            return system.urandom(TOKEN_BYTES)
         raise SpecError("joining a cluster needs its token: set FTRAY_TOKEN to what is in the head's token file")
     try:
         return bytes.fromhex(text.strip())

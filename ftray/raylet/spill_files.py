@@ -16,12 +16,11 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 from collections import deque
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import NamedTuple
 
+from ftray import system
 from ftray.raylet.news import News
 from ftray.store.arena import Arena
 from ftray.store.spill_io import (
@@ -60,8 +59,8 @@ class _Lane:
     def __init__(self, name: str, work: Callable[[Job], None]) -> None:
         self._name = name
         self._work = work
-        self._todo: SimpleQueue[Job | None] = SimpleQueue()
-        self._thread: threading.Thread | None = None
+        self._todo: system.SimpleQueue[Job | None] = system.SimpleQueue()
+        self._thread: system.Thread | None = None
 
     def submit(self, job: Job) -> None:
         """Raises RuntimeError when there can be no thread now: the job is not taken."""

@@ -11,6 +11,7 @@ import os
 import socket
 from collections.abc import Callable
 
+from ftray import system
 from ftray.wire import tcp
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import parse_endpoint
@@ -29,7 +30,7 @@ class Stream:
 
     __slots__ = ("on_received", "sock")
 
-    def __init__(self, sock: socket.socket, on_received: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, sock: system.Socket, on_received: Callable[[], None] = lambda: None) -> None:
         self.sock = sock
         self.on_received = on_received
 
@@ -64,14 +65,14 @@ class Stream:
         """Sends a part of a file, or of shared memory."""
         while count:
             try:
-                sent = os.sendfile(self.sock.fileno(), fd, offset, count)
+                sent = system.sendfile(self.sock.fileno(), fd, offset, count)
             except BlockingIOError:
                 await self._wait(writable=True)
                 continue
             except OSError as error:
                 if error.errno not in _NO_SENDFILE:
                     raise
-                data = os.pread(fd, count, offset)
+                data = system.pread(fd, count, offset)
                 await self.give(data)
                 sent = len(data)
             if not sent:
@@ -95,13 +96,13 @@ class Stream:
         raise OSError(f"nothing {'was taken' if writable else 'arrived'} for {SILENCE_S:g} s")
 
 
-async def connect(endpoint: str) -> socket.socket:
+async def connect(endpoint: str) -> system.Socket:
     """Opens a non-blocking connection. Raises OSError."""
     import trio
 
     family, address = parse_endpoint(endpoint)
     if family == socket.AF_UNIX:
-        local = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        local = system.Socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         if code := local.connect_ex(address):
             local.close()
             raise OSError(code, os.strerror(code))
@@ -113,12 +114,12 @@ async def connect(endpoint: str) -> socket.socket:
         return sock
 
 
-def is_here(sock: socket.socket) -> bool:
+def is_here(sock: system.Socket) -> bool:
     """Whether the other end may be on this machine. Only a hint: a local proxy looks the same."""
     return sock.family != socket.AF_UNIX and sock.getpeername()[0] == sock.getsockname()[0]
 
 
-def tune(sock: socket.socket) -> None:
+def tune(sock: system.Socket) -> None:
     """Buffers and delays as large objects want them."""
     if sock.family != socket.AF_UNIX:
         tcp.configure(sock, ROLE_TRANSFER)

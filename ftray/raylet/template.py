@@ -22,7 +22,6 @@ descriptor does the same).
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import importlib
 import os
@@ -30,15 +29,16 @@ import select
 import signal
 import socket
 import sys
-import time
 import traceback
 import types
 from array import array
 from collections import deque
+from functools import partial
 from typing import Any, NoReturn
 
 import msgspec
 
+from ftray import system
 from ftray.wire.termination import termination_flags
 from ftray.wire.threads import explained
 
@@ -52,7 +52,6 @@ LOOK_MS = 20
 ENDING = "ftray:ending"
 """What a worker calls itself that has begun to end."""
 _FDS = array("i")
-_PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 
 
 class Fork(msgspec.Struct, array_like=True, tag=1):
@@ -98,25 +97,18 @@ encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(Request).decode
 decode_report = msgspec.msgpack.Decoder(Report).decode
 
-_prctl = ctypes.CDLL(None, use_errno=True).prctl
-
 
 def die_with_parent(parent_pid: int, signum: int) -> None:
     """Asks for `signum` when the parent dies; ends this process at once if it has died already."""
-    _prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
-    if os.getppid() != parent_pid:
-        os._exit(0)
-
-
-def name_process(name: str) -> None:
-    """The name in `ps` and `top` (15 characters)."""
-    _prctl(_PR_SET_NAME, ctypes.c_char_p(name.encode()), 0, 0, 0)
+    system.set_parent_death_signal(signum)
+    if system.getppid() != parent_pid:
+        system.exit_now(0)
 
 
 class Template:
     """The template's own side. `entry` is `module:function`, called with the decoded start in each forked worker."""
 
-    def __init__(self, sock: socket.socket, entry: str, start_type: str, kept_fds: tuple[int, ...]) -> None:
+    def __init__(self, sock: system.Socket, entry: str, start_type: str, kept_fds: tuple[int, ...]) -> None:
         self._sock = sock
         self._entry = entry
         self._start_type = start_type
@@ -128,22 +120,22 @@ class Template:
         self._ending: dict[int, float] = {}
         """Workers that were asked to end -> when, by `time.monotonic`."""
         self._over = False
-        self._pid = os.getpid()
-        self._node_pid = os.getppid()
+        self._pid = system.getpid()
+        self._node_pid = system.getppid()
         self._termination = termination_flags()
 
     def run(self) -> NoReturn:
         """Serves until the node is gone."""
-        wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.signal(signal.SIGCHLD, lambda signum, frame: None)
-        signal.signal(signal.SIGTERM, self._terminate)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
+        wake_r, wake_w = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        system.set_signal_handler(signal.SIGCHLD, lambda signum, frame: None)
+        system.set_signal_handler(signal.SIGTERM, self._terminate)
+        system.set_signal_handler(signal.SIGINT, signal.SIG_IGN)
+        system.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
         function, start_type = self._warm_up()
-        poll = select.poll()
+        poll = system.poll()
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
-        later: tuple[str, ...] = LATER
+        later: tuple[str, ...] = LATER if system.owns_interpreter else ()
         while not self._over:
             ready = poll.poll(0 if self._queue else LOOK_MS if self._ending else LATER_MS if later else None)
             if self._ending:
@@ -154,7 +146,7 @@ class Template:
                 continue
             self._read_requests()
             try:
-                os.read(wake_r, 4096)
+                system.read(wake_r, 4096)
             except BlockingIOError:
                 pass
             self._reap()
@@ -164,16 +156,17 @@ class Template:
         self._end(poll, wake_r)
 
     def _terminate(self, signum: int, frame: object) -> None:
-        if os.getppid() != self._node_pid:
+        if system.getppid() != self._node_pid:
             self._over = True
 
     def _warm_up(self) -> tuple[Any, Any]:
         loaded = [getattr(importlib.import_module(path), name) for path, _, name in self._names()]
-        sys.modules["__main__"] = types.ModuleType("__main__")  # a worker's main program is not the node's
-        sys.argv = [""]
-        gc.collect()
-        gc.freeze()
-        gc.disable()  # a collection here would unshare pages for nothing
+        if system.owns_interpreter:
+            sys.modules["__main__"] = types.ModuleType("__main__")  # a worker's main program is not the node's
+            sys.argv = [""]
+            gc.collect()
+            gc.freeze()
+            gc.disable()  # a collection here would unshare pages for nothing
         return loaded[0], loaded[1]
 
     def _names(self) -> list[tuple[str, str, str]]:
@@ -218,49 +211,48 @@ class Template:
             if waiting[0].worker_id == worker_id:
                 self._queue.remove(waiting)
                 for fd in waiting[1]:
-                    os.close(fd)
+                    system.close(fd)
                 self._report(ForkFailed(worker_id, "not wanted any more"))
                 return
 
     def _fork(self, request: Fork, fds: tuple[int, ...], function: Any, start_type: Any) -> None:
         # SIGTERM would be lost on the child as long as it has our handler.
-        signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
+        system.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
         try:
-            pid = os.fork()
+            pid = system.fork(partial(self._become_worker, request, fds, function, start_type))
         except OSError as error:  # out of processes or memory
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
+            system.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
             self._report(ForkFailed(request.worker_id, f"cannot fork: {explained(error)}"))
         else:
-            if pid == 0:
-                self._become_worker(request, fds, function, start_type)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
+            system.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
             try:
-                os.setpgid(pid, pid)  # both sides do it, so that neither has to wait for the other
+                system.setpgid(pid, pid)  # both sides do it, so that neither has to wait for the other
             except OSError:
                 pass
             self._workers[pid] = request.worker_id
             self._pids[request.worker_id] = pid
             self._report(Forked(request.worker_id, pid))
         for fd in fds:
-            os.close(fd)
+            system.close(fd)
 
     def _become_worker(self, request: Fork, fds: tuple[int, ...], function: Any, start_type: Any) -> NoReturn:
         code = 70
         try:
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-            signal.pthread_sigmask(signal.SIG_SETMASK, ())
+            system.set_wakeup_fd(-1)
+            system.set_signal_handler(signal.SIGCHLD, signal.SIG_DFL)
+            system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
+            system.set_signal_handler(signal.SIGINT, signal.default_int_handler)
+            system.pthread_sigmask(signal.SIG_SETMASK, ())
             die_with_parent(self._pid, signal.SIGKILL)
-            os.setpgid(0, 0)
-            name_process("ftray:worker")
-            null = os.open(os.devnull, os.O_RDONLY)
-            os.dup2(null, 0)
-            os.dup2(fds[0], 1)
-            os.dup2(fds[1], 2)
-            close_all_but(self._kept_fds)
-            gc.enable()
+            system.setpgid(0, 0)
+            system.set_process_name("ftray:worker")
+            null = system.open_fd(os.devnull, os.O_RDONLY)
+            system.dup2(null, 0)
+            system.dup2(fds[0], 1)
+            system.dup2(fds[1], 2)
+            system.close_all_but(self._kept_fds)
+            if system.owns_interpreter:
+                gc.enable()
             function(msgspec.msgpack.decode(request.start, type=start_type))
             code = 0
         except SystemExit as stop:
@@ -272,39 +264,32 @@ class Template:
                 sys.stdout.flush()
                 sys.stderr.flush()
             finally:
-                os._exit(code)
+                system.exit_now(code)
 
     # --- the end of workers ------------------------------------------------------------------------------------------
 
     def _ask_to_end(self, pid: int) -> None:
         if pid not in self._ending:
-            self._ending[pid] = time.monotonic()
+            self._ending[pid] = system.monotonic()
             self._termination.set_exit_requested(pid, True)
-            os.kill(pid, signal.SIGTERM)
+            system.kill(pid, signal.SIGTERM)
 
     def _insist(self) -> None:
         """Kills those who take too long to end."""
-        now = time.monotonic()
+        now = system.monotonic()
         for pid, asked in self._ending.items():
             passed_ms = (now - asked) * 1000.0
-            if passed_ms > END_MS or (passed_ms > BEGIN_MS and not _is_ending(pid)):
+            if passed_ms > END_MS or (passed_ms > BEGIN_MS and system.process_name(pid) != ENDING):
                 _kill_group(pid)
 
     def _reap(self) -> None:
-        while True:
-            try:
-                found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            except ChildProcessError:
-                return
-            if found is None:
-                return
-            pid = found.si_pid
+        while pid := system.exited_child():
             worker_id = self._workers.pop(pid, None)
             if self._ending.pop(pid, None) is not None:
                 self._termination.set_exit_requested(pid, False)
             if worker_id is not None:
                 _kill_group(pid)  # as long as it has not been reaped, its id means this group
-            _, status = os.waitpid(pid, 0)
+            _, status = system.waitpid(pid, 0)
             if worker_id is not None:  # otherwise it was a grandchild that was left to us
                 del self._pids[worker_id]
                 self._report(Reaped(worker_id, pid, os.waitstatus_to_exitcode(status)))
@@ -315,36 +300,28 @@ class Template:
         except OSError:
             self._over = True
 
-    def _end(self, wake: select.poll, wake_r: int) -> NoReturn:
+    def _end(self, wake: system.poll, wake_r: int) -> NoReturn:
         for pid in self._workers:
             self._ask_to_end(pid)
         while True:
             self._reap()
             if not self._workers:
-                os._exit(0)
+                system.exit_now(0)
             if wake.poll(LOOK_MS):
-                os.read(wake_r, 4096)
+                system.read(wake_r, 4096)
             self._insist()
-
-
-def _is_ending(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/comm") as file:
-            return file.read().strip() == ENDING
-    except OSError:
-        return False
 
 
 def _kill_group(pid: int) -> None:
     try:
-        os.killpg(pid, signal.SIGKILL)
+        system.killpg(pid, signal.SIGKILL)
     except ProcessLookupError:
         pass
     except PermissionError:  # a member has become another user's: the leader is still ours
-        os.kill(pid, signal.SIGKILL)
+        system.kill(pid, signal.SIGKILL)
 
 
-def receive(sock: socket.socket) -> tuple[bytes, tuple[int, ...]]:
+def receive(sock: system.Socket) -> tuple[bytes, tuple[int, ...]]:
     """One message and the descriptors that came with it, without waiting. Raises OSError.
 
     Not `socket.recv_fds`: it ignores its flags.
@@ -358,42 +335,31 @@ def receive(sock: socket.socket) -> tuple[bytes, tuple[int, ...]]:
     return data, tuple(fds)
 
 
-def close_all_but(fds: tuple[int, ...]) -> None:
-    """Closes every descriptor above 2 that is not one of these."""
-    # Up to the last one that is open: the limit may be a billion, and some builds of Python close one by one.
-    end = max(map(int, os.listdir("/proc/self/fd"))) + 1
-    start = 3
-    for fd in sorted(fds):
-        os.closerange(start, fd)
-        start = max(start, fd + 1)
-    os.closerange(start, end)
-
-
 def run_template(
-    sock: socket.socket, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str
+    fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str
 ) -> NoReturn:
-    """Turns this process, a fresh child of the node, into the template. Never returns."""
+    """Turns this process, a fresh child of the node, into the template. `fd` is its socket to the node."""
     try:
-        _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # what workers leave behind is reaped here
+        system.adopt_orphans()  # what workers leave behind is reaped here
         die_with_parent(parent_pid, signal.SIGTERM)
-        name_process("ftray:template")
-        null = os.open(os.devnull, os.O_RDONLY)
-        log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        os.dup2(null, 0)
-        os.dup2(log, 1)
-        os.dup2(log, 2)
-        close_all_but((sock.fileno(), *kept_fds))
-        Template(sock, entry, start_type, kept_fds).run()
+        system.set_process_name("ftray:template")
+        null = system.open_fd(os.devnull, os.O_RDONLY)
+        log = system.open_fd(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        system.dup2(null, 0)
+        system.dup2(log, 1)
+        system.dup2(log, 2)
+        system.close_all_but((fd, *kept_fds))
+        Template(system.Socket(fileno=fd), entry, start_type, kept_fds).run()
     except BaseException:
         traceback.print_exc()
         sys.stderr.flush()
     finally:
-        os._exit(70)
+        system.exit_now(70)
 
 
 def main(arguments: list[str]) -> NoReturn:
     """A template that replaces one which died: executed, because the node can't fork safely any more."""
     fd, parent_pid, entry, start_type, arena_fd, log_path = arguments
     kept = (int(arena_fd),) if int(arena_fd) >= 0 else ()
-    run_template(socket.socket(fileno=int(fd)), int(parent_pid), entry, start_type, kept, log_path)
+    run_template(int(fd), int(parent_pid), entry, start_type, kept, log_path)
 

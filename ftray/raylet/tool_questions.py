@@ -7,11 +7,10 @@ knows itself. Joining and judging is the tool's: here nothing is decided.
 from __future__ import annotations
 
 import json
-import os
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.raylet.asking import BUSY, Said
 from ftray.raylet.stacks import dump_stack
 
@@ -96,8 +95,8 @@ def _timeline(raylet: Raylet, said: list[Said]) -> dict[str, Any]:
         "ended": [
             {"time_us": int(when * 1e6), "pid": pid, "what": what} for when, pid, _, what in raylet.asking.lives
         ],
-        "now_us": int(time.time() * 1e6),
-        "node_pid": os.getpid(),
+        "now_us": int(system.wall_time() * 1e6),
+        "node_pid": system.getpid(),
     }
 
 

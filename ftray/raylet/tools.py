@@ -7,10 +7,10 @@ GCS knows is asked there (`gcs_tables.py`); a node whose GCS is away still answe
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
@@ -92,7 +92,7 @@ class ToolHandler:
         if what == "node":
             return self.local_status({})
         if what == "stop":
-            return {"stopping": True, "pid": os.getpid()}
+            return {"stopping": True, "pid": system.getpid()}
         known = ", ".join(("status", "node", "resources", "list", "logs", "log_tail", "drain", *QUESTIONS))
         raise ValueError(f"{what!r} is no query: ask for {known} or stop")
 
@@ -171,7 +171,7 @@ class ToolHandler:
         return {
             "node": {
                 "node_id": info.node_id.hex(),
-                "pid": os.getpid(),
+                "pid": system.getpid(),
                 "head": info.head,
                 "labels": info.labels,
                 "session_dir": info.session_dir,

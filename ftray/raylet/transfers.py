@@ -24,12 +24,10 @@ from __future__ import annotations
 import errno
 import itertools
 import logging
-import os
-import socket
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import FtrayError
 from ftray.ids import NODE_ID_BYTES
@@ -153,10 +151,10 @@ class Transfers:
         self.address_of: Callable[[bytes], str | None] = lambda node_id: None
         """Where a node is, if it lives. Called in the thread."""
         self._news: News[Fetched | Asked | Sent | Ended] = News()
-        self._thread: threading.Thread | None = None
+        self._thread: system.Thread | None = None
         self._put_off = False
         """Its start is tried again in a moment."""
-        self._starting = threading.Lock()
+        self._starting = system.Lock()
         self._early: list[Callable[[], object]] = []
         """What was to be done before the thread was there."""
         self._trio: trio.lowlevel.TrioToken | None = None
@@ -263,7 +261,7 @@ class Transfers:
         if self._thread is not None:
             self._soon(died)
 
-    def serve(self, sock: socket.socket) -> None:
+    def serve(self, sock: system.Socket) -> None:
         """Takes over a connection of another node, which has been authenticated."""
         self._soon(lambda: self._nursery.start_soon(self._serve, sock))
 
@@ -467,7 +465,7 @@ class Transfers:
         stream = Stream(sock)
         try:
             tune(sock)
-            handshake = ClientHandshake(self._token, ROLE_TRANSFER, self.cluster_id, os.urandom(NONCE_BYTES))
+            handshake = ClientHandshake(self._token, ROLE_TRANSFER, self.cluster_id, system.urandom(NONCE_BYTES))
             await stream.give(handshake.hello)
             while not handshake.done:
                 answer = handshake.receive(await stream.take(1))
@@ -481,7 +479,7 @@ class Transfers:
 
     # --- serving -----------------------------------------------------------------------------------------------------
 
-    async def _serve(self, sock: socket.socket) -> None:
+    async def _serve(self, sock: system.Socket) -> None:
         """One object after another, until the other end closes the connection."""
         stream = Stream(sock)
         try:

@@ -24,6 +24,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from zlib import crc32
 
+from ftray import system
+
 CHUNK_BYTES: Final = 1 << 20
 FULL_ERRORS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 """What the system says of a full disk, a used-up quota, a file beyond the limit."""
@@ -48,10 +50,10 @@ def write_file(path: str, pieces: Sequence[bytes | memoryview], is_stopped: Call
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
-        fd = os.open(path, flags, 0o600)
+        fd = system.open_fd(path, flags, 0o600)
     except FileNotFoundError:
-        os.makedirs(os.path.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
-        fd = os.open(path, flags, 0o600)
+        system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
+        fd = system.open_fd(path, flags, 0o600)
     try:
         checksum = _write(fd, [memoryview(piece).cast("B") for piece in pieces], is_stopped)
     except BaseException:
@@ -62,7 +64,7 @@ def write_file(path: str, pieces: Sequence[bytes | memoryview], is_stopped: Call
 
 def _reserve(fd: int, size_bytes: int) -> None:
     try:
-        os.posix_fallocate(fd, 0, size_bytes)
+        system.posix_fallocate(fd, 0, size_bytes)
     except OSError as error:
         if error.errno not in _NO_RESERVING:
             raise
@@ -79,11 +81,11 @@ def _write(fd: int, pieces: list[memoryview], is_stopped: Callable[[], bool]) ->
                 chunk = piece[start : start + CHUNK_BYTES]
                 checksum = crc32(chunk, checksum)
                 while chunk:
-                    chunk = chunk[os.write(fd, chunk) :]
+                    chunk = chunk[system.write(fd, chunk) :]
     except BaseException:
-        os.close(fd)
+        system.close(fd)
         raise
-    os.close(fd)  # network file systems say only here that there was no room
+    system.close(fd)  # network file systems say only here that there was no room
     return checksum
 
 
@@ -93,11 +95,11 @@ def read_file(path: str, checksum: int, target: memoryview) -> None:
     Raises SpillDamagedError if it has not, or can't be read now or later; other OSErrors may pass.
     """
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             found = _read(fd, checksum, target)
         finally:
-            os.close(fd)
+            system.close(fd)
     except OSError as error:
         if error.errno in _LOST_ERRORS:
             raise SpillDamagedError(f"its file {path} can't be read: {error.strerror}") from None
@@ -109,7 +111,7 @@ def read_file(path: str, checksum: int, target: memoryview) -> None:
 def _read(fd: int, checksum: int, target: memoryview) -> str:
     """What is wrong with the file, or nothing."""
     size = target.nbytes
-    there = os.fstat(fd).st_size
+    there = system.file_size(fd)
     if there != size:
         return f"has {there:,} bytes instead of {size:,}"
     found = 0
@@ -117,7 +119,7 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
         chunk = target[start : start + CHUNK_BYTES]
         done = 0
         while done < chunk.nbytes:
-            count = os.preadv(fd, [chunk[done:]], start + done)
+            count = system.preadv(fd, [chunk[done:]], start + done)
             if not count:
                 return f"ends after {start + done:,} bytes instead of {size:,}"
             done += count
@@ -128,6 +130,6 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
 def unlink_file(path: str) -> None:
     """Removes a file; one that is gone is no error."""
     try:
-        os.unlink(path)
+        system.unlink(path)
     except OSError:
         pass

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
+from ftray import system
+
 PIPE_BYTES: Final = 65_536
 """What a pipe holds."""
 
@@ -22,19 +24,19 @@ class Bell:
         self._rope = -1
         """Of a pipe, the end to write to."""
         try:
-            self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            self._fd = system.eventfd()
         except (AttributeError, OSError):
-            self._fd, self._rope = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            self._fd, self._rope = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def fileno(self) -> int:
         return self._fd
 
     def ring(self) -> None:
         if self._rope < 0:
-            os.eventfd_write(self._fd, 1)
+            system.eventfd_write(self._fd, 1)
             return
         try:
-            os.write(self._rope, b"\0")
+            system.write(self._rope, b"\0")
         except BlockingIOError:
             pass  # it has been rung often enough
 
@@ -42,15 +44,15 @@ class Bell:
         """Silences it; whether it had been rung."""
         try:
             if self._rope < 0:
-                os.eventfd_read(self._fd)
+                system.eventfd_read(self._fd)
             else:
-                os.read(self._fd, PIPE_BYTES)
+                system.read(self._fd, PIPE_BYTES)
         except BlockingIOError:
             return False
         return True
 
     def close(self) -> None:
         """Only when nobody rings it any more."""
-        os.close(self._fd)
+        system.close(self._fd)
         if self._rope >= 0:
-            os.close(self._rope)
+            system.close(self._rope)

@@ -15,8 +15,8 @@ import errno
 import os
 import select
 import socket
-import time
 
+from ftray import system
 from ftray.wire.endpoints import family_of
 from ftray.wire.names import NAMES, Names
 from ftray.wire.tcp import tcp_info
@@ -42,22 +42,22 @@ class Connector:
         self._persistent = persistent
         self._names = names
         self._timeout_s = timeout_s
-        self._next_attempt = time.monotonic()
+        self._next_attempt = system.monotonic()
         self._deadline = self._next_attempt + timeout_s
-        self._attempts: dict[int, tuple[socket.socket, str]] = {}
+        self._attempts: dict[int, tuple[system.Socket, str]] = {}
         """Socket and address by descriptor, oldest first."""
         self._tried: set[str] = set()
         self._errors: dict[str, OSError] = {}
-        self._epoll = select.epoll()
+        self._epoll = system.epoll()
 
     def fileno(self) -> int:
         return self._epoll.fileno()
 
-    def advance(self) -> socket.socket | None:
+    def advance(self) -> system.Socket | None:
         """Returns the connected, non-blocking socket, or None if there is none yet. Raises OSError on failure."""
         if (sock := self._collect()) is not None:
             return sock
-        known, now = self._names.resolve(self.host), time.monotonic()
+        known, now = self._names.resolve(self.host), system.monotonic()
         self._start_attempts(known.addresses, now)
         self.wait_s = self._next_attempt - now
         lookup_s = None if known.pending_since is None else now - known.pending_since
@@ -77,7 +77,7 @@ class Connector:
             self._attempts.popitem()[1][0].close()
         self._epoll.close()
 
-    def _collect(self) -> socket.socket | None:
+    def _collect(self) -> system.Socket | None:
         for fd, _ in self._epoll.poll(0, 16):
             sock, address = self._remove(fd)
             code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -103,7 +103,7 @@ class Connector:
         running = [fd for fd, (_, target) in self._attempts.items() if target == address]
         if len(running) >= ATTEMPTS_PER_ADDRESS:
             self._remove(running[1])[0].close()
-        sock = socket.socket(family_of(address), socket.SOCK_STREAM)
+        sock = system.Socket(family_of(address), socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
             code = sock.connect_ex((address, self.port))
@@ -115,7 +115,7 @@ class Connector:
             raise
         self._attempts[sock.fileno()] = sock, address
 
-    def _remove(self, fd: int) -> tuple[socket.socket, str]:
+    def _remove(self, fd: int) -> tuple[system.Socket, str]:
         self._epoll.unregister(fd)
         return self._attempts.pop(fd)
 
@@ -128,7 +128,7 @@ class Connector:
         return next((error for error in errors if not isinstance(error, ConnectionRefusedError)), errors[0])
 
 
-def _connect_error(sock: socket.socket, code: int) -> OSError:
+def _connect_error(sock: system.Socket, code: int) -> OSError:
     """ICMP "port unreachable" also gives ECONNREFUSED, but only a reset counts as a received segment."""
     if code == errno.ECONNREFUSED:
         info = tcp_info(sock)
@@ -137,10 +137,10 @@ def _connect_error(sock: socket.socket, code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
-def connect_blocking(host: str, port: int, timeout_s: float, names: Names = NAMES) -> socket.socket:
+def connect_blocking(host: str, port: int, timeout_s: float, names: Names = NAMES) -> system.Socket:
     """Drives a `Connector` for callers without an event loop. Raises OSError."""
     with contextlib.closing(Connector(host, port, timeout_s, names=names)) as connector:
-        poller = select.poll()
+        poller = system.poll()
         poller.register(connector, select.POLLIN)
         while (sock := connector.advance()) is None:
             poller.poll(connector.wait_s * 1000)

@@ -10,10 +10,10 @@ descriptors whenever it reads.
 
 from __future__ import annotations
 
-import os
 import socket
 from array import array
 
+from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.wire.frames import encode_frame
 from ftray.wire.handshake import NONCE_BYTES, ROLE_CLIENT, ClientHandshake
@@ -21,7 +21,7 @@ from ftray.wire.messages import OpenStore, encode
 from ftray.wire.reactor import Link, parse_endpoint
 
 
-def receive_fds(sock: socket.socket, count_max: int) -> tuple[bytes, list[int]]:
+def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
     """What `socket.send_fds` has sent, with a byte for each descriptor. Programs that are started here do not inherit
     them, which `socket.recv_fds` can't be told: it ignores its flags. Raises OSError."""
     fds = array("i")
@@ -37,10 +37,10 @@ def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: floa
     """The descriptor, which is the caller's to close. Raises OSError (TimeoutError if nobody answers), and what the
     handshake does."""
     family, address = parse_endpoint(endpoint)
-    with socket.socket(family, socket.SOCK_STREAM) as sock:
+    with system.Socket(family, socket.SOCK_STREAM) as sock:
         sock.settimeout(timeout_s)
         sock.connect(address)
-        handshake = ClientHandshake(token, ROLE_CLIENT, cluster_id, os.urandom(NONCE_BYTES))
+        handshake = ClientHandshake(token, ROLE_CLIENT, cluster_id, system.urandom(NONCE_BYTES))
         sock.sendall(handshake.hello)
         while not handshake.done:
             data = sock.recv(256)
@@ -61,7 +61,7 @@ def give_memory(link: Link, fd: int) -> None:
     if link.sock.family != socket.AF_UNIX:
         raise ProtocolError("shared memory is given to programs of this machine, over the node's unix socket")
     try:
-        socket.send_fds(link.sock, [b"\0"], [fd])
+        system.send_fds(link.sock, [b"\0"], [fd])
     except OSError as error:
         link.close(f"the descriptor could not be sent: {error}")
     else:

@@ -15,11 +15,10 @@ more through a kernel).
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Callable
 from functools import partial
 
+from ftray import system
 from ftray.wire.descriptors import receive_fds
 from ftray.wire.handshake import NO_PROCESS, ROLE_HANDOVER
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -36,7 +35,7 @@ class _Way:
     __slots__ = ("sock", "waiting")
 
     def __init__(self) -> None:
-        self.sock: socket.socket | None = None
+        self.sock: system.Socket | None = None
         """None until it is open."""
         self.waiting: list[Link] = []
 
@@ -120,9 +119,9 @@ class Handover:
             if not link.closed:
                 self._send(opening.sock, link)
 
-    def _send(self, sock: socket.socket, link: Link) -> None:
+    def _send(self, sock: system.Socket, link: Link) -> None:
         try:
-            socket.send_fds(sock, [bytes([link.role])], [link.fd])
+            system.send_fds(sock, [bytes([link.role])], [link.fd])
         except BlockingIOError:
             self._reactor.drop(link, BUSY)
             return
@@ -171,7 +170,7 @@ class Arrivals:
             self._reactor.detach(link)
             self._reactor.watch_socket(link.sock, partial(self._arrived, link.sock))
 
-    def _arrived(self, sock: socket.socket) -> None:
+    def _arrived(self, sock: system.Socket) -> None:
         try:
             roles, fds = receive_fds(sock, SOCKETS_MAX)
         except BlockingIOError:
@@ -181,6 +180,6 @@ class Arrivals:
         if not roles:
             self._reactor.unwatch(sock.fileno())
         for role, fd in zip(roles, fds):
-            self._reactor.adopt(socket.socket(fileno=fd), role, self._accept)
+            self._reactor.adopt(system.Socket(fileno=fd), role, self._accept)
         for fd in fds[len(roles) :]:
-            os.close(fd)  # of no role: nobody would ever
+            system.close(fd)  # of no role: nobody would ever

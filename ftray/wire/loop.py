@@ -15,11 +15,10 @@ from __future__ import annotations
 
 import os
 import select
-import signal
-import threading
 from collections import deque
 from collections.abc import Callable
 
+from ftray import system
 from ftray.wire.bell import Bell
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
@@ -37,7 +36,7 @@ class Background:
         self._polling = False
         self._over = False
         self._errands: deque[Callable[[], object]] = deque()
-        self._thread = threading.Thread(target=self._run, name="ftray-loop", daemon=True)
+        self._thread = system.Thread(target=self._run, name="ftray-loop", daemon=True)
 
     def start(self) -> None:
         """From now on the reactor is driven. Raises RuntimeError (NoThreadError) when there is no thread for it."""
@@ -67,7 +66,7 @@ class Background:
                 self._over = True
                 reactor.on_earlier_timer = None
                 self._bell.ring()
-        if self._thread.is_alive() and self._thread is not threading.current_thread():
+        if self._thread.is_alive() and self._thread is not system.current_thread():
             self._thread.join(STOP_TIMEOUT_S)
 
     def _on_earlier_timer(self) -> None:
@@ -77,7 +76,7 @@ class Background:
     def _run(self) -> None:
         reactor, bell = self._reactor, self._bell
         reader, rung = reactor.reader, bell.fileno()
-        wakers = select.poll()
+        wakers = system.poll()
         wakers.register(reactor.fileno(), select.POLLIN)
         wakers.register(rung, select.POLLIN)
         while not self._over:
@@ -106,33 +105,33 @@ def serve(reactor: Reactor, over: Callable[[], bool], on_signal: Callable[[], No
     `on_signal` is called in the loop once at first, and after each signal that has a handler. Raises what the reactor
     does, and KeyboardInterrupt.
     """
-    thread = threading.get_ident()
-    heard, bell = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    thread = system.get_ident()
+    heard, bell = system.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
 
     def rung() -> None:
-        os.read(heard, 4096)
+        system.read(heard, 4096)
         on_signal()
 
     def on_earlier_timer() -> None:
-        if threading.get_ident() != thread:
+        if system.get_ident() != thread:
             try:
-                os.write(bell, b"\0")
+                system.write(bell, b"\0")
             except BlockingIOError:
                 pass  # it has been rung often enough
 
     with reactor.lock:
         reactor.watch(heard, rung)
         reactor.on_earlier_timer = on_earlier_timer
-    before = signal.set_wakeup_fd(bell, warn_on_full_buffer=False)
+    before = system.set_wakeup_fd(bell, warn_on_full_buffer=False)
     try:
         with reactor.reader:
             on_signal()
             while not over():
                 reactor.poll(min(reactor.next_timer_s(), SLEEP_MAX_S))
     finally:
-        signal.set_wakeup_fd(before)
+        system.set_wakeup_fd(before)
         with reactor.lock:
             reactor.on_earlier_timer = None
             reactor.unwatch(heard)
-        os.close(heard)
-        os.close(bell)
+        system.close(heard)
+        system.close(bell)

@@ -14,15 +14,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import socket
-import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
 
+from ftray import system
 from ftray.wire.endpoints import is_name
 from ftray.wire.threads import start_thread
 
@@ -61,9 +59,9 @@ class Names:
 
     def reset(self) -> None:
         """Forgets everything. A forked child must, since it does not inherit the lookup threads."""
-        self._lock = threading.Lock()
+        self._lock = system.Lock()
         self._hosts: dict[str, Resolution] = {}
-        self._saving = threading.Lock()
+        self._saving = system.Lock()
         self._shared_path = ""
         self._saves = False
 
@@ -76,7 +74,7 @@ class Names:
         if not is_name(host):
             return Resolution((host,))
         with self._lock:
-            known, now = self._hosts.get(host, Resolution()), time.monotonic()
+            known, now = self._hosts.get(host, Resolution()), system.monotonic()
             if known.pending_since is None and now >= known.ended + REFRESH_S:
                 try:
                     start_thread(f"look-up of {host}", self._refresh, host, known.addresses)
@@ -85,14 +83,14 @@ class Names:
                 known = self._hosts[host] = known._replace(pending_since=now)
             return known
 
-    def wait(self, hosts: Sequence[str], sleep: Callable[[float], object] = time.sleep) -> dict[str, tuple[str, ...]]:
+    def wait(self, hosts: Sequence[str], sleep: Callable[[float], object] | None = None) -> dict[str, tuple[str, ...]]:
         """Waits up to `WAIT_S` for the addresses of these hosts; empty for a host that has none by then."""
-        deadline = time.monotonic() + WAIT_S
+        deadline = system.monotonic() + WAIT_S
         while True:
             known = {host: self.resolve(host) for host in hosts}
-            if all(each.addresses or each.error for each in known.values()) or time.monotonic() >= deadline:
+            if all(each.addresses or each.error for each in known.values()) or system.monotonic() >= deadline:
                 return {host: each.addresses for host, each in known.items()}
-            sleep(0.005)
+            (sleep or system.sleep)(0.005)
 
     def _refresh(self, host: str, before: tuple[str, ...]) -> None:
         before = before or self._load(host)
@@ -103,7 +101,7 @@ class Names:
         except Exception as error:
             addresses, failure = (), f"{host} can't be looked up: {getattr(error, 'strerror', None) or error}"
         with self._lock:
-            self._hosts[host] = Resolution(addresses or before, failure, None, time.monotonic())
+            self._hosts[host] = Resolution(addresses or before, failure, None, system.monotonic())
         if self._saves and addresses and set(addresses) != set(before):
             self._save()
 
@@ -120,8 +118,8 @@ class Names:
                 answers = {host: known.addresses for host, known in self._hosts.items()}
             with open(f"{self._shared_path}.new", "wb") as file:
                 file.write(msgspec.json.encode(answers))
-            os.replace(file.name, self._shared_path)
+            system.replace(file.name, self._shared_path)
 
 
 NAMES = Names()
-os.register_at_fork(after_in_child=NAMES.reset)
+system.register_at_fork(after_in_child=NAMES.reset)

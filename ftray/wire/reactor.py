@@ -18,17 +18,15 @@ from __future__ import annotations
 import errno
 import heapq
 import logging
-import os
 import select
 import socket
-import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
 import msgspec
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
 from ftray.wire import tcp
@@ -94,7 +92,7 @@ class Link:
         "refused", "role", "sock", "tag", "watchdog", "writing",
     )  # fmt: skip
 
-    def __init__(self, reactor: Reactor, sock: socket.socket | None, handler: Handler | None, role: int) -> None:
+    def __init__(self, reactor: Reactor, sock: system.Socket | None, handler: Handler | None, role: int) -> None:
         self.reactor = reactor
         self.sock: Any = sock
         """None while there is no connection."""
@@ -181,7 +179,7 @@ class Link:
         """Whether the peer has closed its end. There may be more to read."""
         if self.closed or self.sock is None:
             return self not in self.reactor.connecting
-        poller = select.poll()
+        poller = system.poll()
         poller.register(self.fd, select.POLLRDHUP)
         return bool(poller.poll(0))
 
@@ -213,8 +211,8 @@ class Reactor:
         self.token = token
         self.cluster_id = cluster_id
         self.name = name
-        self.lock = lock if lock is not None else threading.RLock()
-        self.reader = threading.Lock()
+        self.lock = lock if lock is not None else system.RLock()
+        self.reader = system.Lock()
         self.links: dict[int, Link] = {}
         self.connecting: dict[Link, tuple[Connector, Timer]] = {}
         """Links that wait for their TCP connection."""
@@ -227,14 +225,14 @@ class Reactor:
         self.on_earlier_timer: Callable[[], None] | None = None
         self.closed = False
         """A thread that waited while another one closed finds out here."""
-        self._epoll = select.epoll()
-        self._gate = select.epoll()
+        self._epoll = system.epoll()
+        self._gate = system.epoll()
         self._gate.register(self._epoll.fileno(), EPOLLIN)
-        self._listeners: dict[int, tuple[socket.socket, Callable[[Link], Handler | None]]] = {}
+        self._listeners: dict[int, tuple[system.Socket, Callable[[Link], Handler | None]]] = {}
         self._wants = False
         """What is needed to take a connection has run out; said once."""
         self._callbacks: dict[int, Callable[[], None]] = {}
-        self._owned: dict[int, socket.socket] = {}
+        self._owned: dict[int, system.Socket] = {}
         self._timers: list[tuple[float, int, Timer]] = []
         self._timer_count = 0
         self.poll_events = self._epoll.poll
@@ -309,7 +307,7 @@ class Reactor:
     def listen(self, endpoint: str, accept_handler: Callable[[Link], Handler | None], backlog: int = 1024) -> str:
         """Listens; returns the endpoint with the real port. Raises OSError."""
         family, address = parse_endpoint(endpoint)
-        sock = socket.socket(family, socket.SOCK_STREAM)
+        sock = system.Socket(family, socket.SOCK_STREAM)
         try:
             if family != socket.AF_UNIX:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -378,7 +376,7 @@ class Reactor:
             self.watch(connector.fileno(), advance)
             self.connecting[link] = connector, self.call_later(0, advance)
             return
-        sock = socket.socket(family, socket.SOCK_STREAM)
+        sock = system.Socket(family, socket.SOCK_STREAM)
         try:
             sock.setblocking(False)
             sock.connect(address)  # immediate, or refused (also when the queue of the listener is full)
@@ -414,13 +412,13 @@ class Reactor:
         link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
         self._lose(link, f"cannot connect: {error.strerror or error}")
 
-    def _configure(self, sock: socket.socket, role: int) -> None:
+    def _configure(self, sock: system.Socket, role: int) -> None:
         if sock.family != socket.AF_UNIX:
             tcp.configure(sock, role)
             if role in tcp.DURABLE_ROLES:
                 self._stalls.add(sock)
 
-    def _start_handshake(self, link: Link, sock: socket.socket) -> None:
+    def _start_handshake(self, link: Link, sock: system.Socket) -> None:
         assert isinstance(link.handshake, ClientHandshake)
         self._epoll.register(sock.fileno(), EPOLLIN)
         link.sock, link.fd, link.reached = sock, sock.fileno(), True
@@ -442,7 +440,7 @@ class Reactor:
 
         link.watchdog = self.call_later(self.config.handshake_timeout_ms, late)
 
-    def _accept(self, sock: socket.socket, accept_handler: Callable[[Link], Handler | None]) -> None:
+    def _accept(self, sock: system.Socket, accept_handler: Callable[[Link], Handler | None]) -> None:
         for _ in range(64):
             try:
                 conn, _address = sock.accept()
@@ -471,7 +469,7 @@ class Reactor:
             if (oldest := self.strangers.came(link)) is not None:
                 self.drop(oldest, "too many connections wait that have not shown who they are")
 
-    def _pause(self, listener: socket.socket) -> None:
+    def _pause(self, listener: system.Socket) -> None:
         def resume() -> None:
             if listener.fileno() in self._listeners:
                 self._epoll.modify(listener.fileno(), EPOLLIN)
@@ -632,7 +630,7 @@ class Reactor:
         self.links[link.fd] = link
         self._epoll.register(link.fd, EPOLLIN | EPOLLOUT if link.writing else EPOLLIN)
 
-    def adopt(self, sock: socket.socket, role: int, accept_handler: Callable[[Link], Handler | None]) -> None:
+    def adopt(self, sock: system.Socket, role: int, accept_handler: Callable[[Link], Handler | None]) -> None:
         """Takes over a connection that somebody else has accepted and authenticated, and answers it."""
         sock.setblocking(False)
         self._configure(sock, role)
@@ -656,7 +654,7 @@ class Reactor:
         self._callbacks[fd] = callback
         self._epoll.register(fd, EPOLLIN)
 
-    def watch_socket(self, sock: socket.socket, callback: Callable[[], None]) -> None:
+    def watch_socket(self, sock: system.Socket, callback: Callable[[], None]) -> None:
         """As `watch`, and takes the socket over: `unwatch` and `close` close it."""
         self._owned[sock.fileno()] = sock
         self.watch(sock.fileno(), callback)
@@ -681,17 +679,17 @@ class Reactor:
 
     def draw(self, count: int) -> bytes:
         """Random bytes: ids and nonces of whatever runs on this reactor come from here."""
-        return os.urandom(count)
+        return system.urandom(count)
 
     # --- timers ------------------------------------------------------------------------------------------------------
 
     def now_ms(self) -> float:
-        return time.monotonic() * 1000.0
+        return system.monotonic() * 1000.0
 
     def call_later(self, delay_ms: float, fn: Callable[[], None]) -> Timer:
         """Calls `fn` under the lock, not before `delay_ms` from now."""
         timer = Timer(fn)
-        due = time.monotonic() + delay_ms / 1000.0
+        due = system.monotonic() + delay_ms / 1000.0
         earlier = not self._timers or due < self._timers[0][0]
         self._timer_count += 1
         heapq.heappush(self._timers, (due, self._timer_count, timer))
@@ -705,11 +703,11 @@ class Reactor:
             due = self._timers[0][0]
         except IndexError:
             return float("inf")
-        return max(0.0, due - time.monotonic())
+        return max(0.0, due - system.monotonic())
 
     def run_timers(self) -> None:
         """Runs what is due, under the lock."""
-        now = time.monotonic()
+        now = system.monotonic()
         timers = self._timers
         while timers and (timers[0][0] <= now or timers[0][2].fn is None):  # nobody is woken for a cancelled one
             _, _, timer = heapq.heappop(timers)

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-LOOKS = 150
-"""About 60 us: a worker that slept has woken up, run a small task and answered by then."""
+from ftray import system
+
 PAUSE_MAX = 1_023
 
 Events = list[tuple[int, int]]
@@ -38,7 +38,7 @@ class Spinner:
             self._left -= 1
             return []
         poll = self._poll
-        for _ in range(LOOKS):
+        for _ in range(system.busy_polls):
             events = poll(0, 64)
             if events:
                 self._pause = 0

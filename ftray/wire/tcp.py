@@ -19,6 +19,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import NamedTuple
 
+from ftray import system
 from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_PEER, ROLE_RAYLET, ROLE_TASK, ROLE_TRANSFER
 
 REDIALLED_ROLES = frozenset((ROLE_GCS, ROLE_RAYLET, ROLE_HEAD))
@@ -45,7 +46,7 @@ class TcpInfo(NamedTuple):
     segments_in: int
 
 
-def tcp_info(sock: socket.socket) -> TcpInfo:
+def tcp_info(sock: system.Socket) -> TcpInfo:
     """Reads a socket's counters."""
     try:
         raw = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
@@ -54,7 +55,7 @@ def tcp_info(sock: socket.socket) -> TcpInfo:
     return TcpInfo(*_TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0")))
 
 
-def configure(sock: socket.socket, role: int) -> None:
+def configure(sock: system.Socket, role: int) -> None:
     """Sets the options of a connected TCP socket."""
     keepalive_s = 1 if role in REDIALLED_ROLES else KEEPALIVE_S
     _set(sock, socket.TCP_NODELAY, 1)
@@ -69,12 +70,12 @@ def configure(sock: socket.socket, role: int) -> None:
         _set(sock, TCP_RTO_MAX_MS, _BACKOFF_SHORTEST_MS)
 
 
-def allow_timeout(sock: socket.socket) -> None:
+def allow_timeout(sock: system.Socket) -> None:
     """Called before a durable socket is closed, so that the kernel does not retransmit to a dead machine for weeks."""
     _set(sock, socket.TCP_USER_TIMEOUT, 0)
 
 
-def _set(sock: socket.socket, option: int, value: int, level: int = socket.IPPROTO_TCP) -> None:
+def _set(sock: system.Socket, option: int, value: int, level: int = socket.IPPROTO_TCP) -> None:
     with contextlib.suppress(OSError):  # Old kernels and sandboxes lack some options.
         sock.setsockopt(level, option, value)
 
@@ -84,9 +85,9 @@ class StallMonitor:
 
     def __init__(self, call_later: Callable[[float, Callable[[], None]], object]) -> None:
         self._call_later = call_later
-        self._backoff_ms: dict[socket.socket, int] = {}
+        self._backoff_ms: dict[system.Socket, int] = {}
 
-    def add(self, sock: socket.socket) -> None:
+    def add(self, sock: system.Socket) -> None:
         """Monitors a socket until it is closed."""
         if not self._backoff_ms:
             self._call_later(STALL_CHECK_MS, self._check)

@@ -10,9 +10,8 @@ not get it).
 from __future__ import annotations
 
 import mmap
-import os
-import time
-from functools import cache
+
+from ftray import system
 
 SIGTERM_SPREAD_S = 1.0
 """SIGTERMs that reach the processes of a node within this time count as one request to the node."""
@@ -36,17 +35,25 @@ class TerminationFlags:
 
     def should_exit(self) -> bool:
         """Called by a worker that got SIGTERM. Waits up to `SIGTERM_SPREAD_S` for the node to get one too."""
-        deadline = time.monotonic() + SIGTERM_SPREAD_S
-        while not self._flags[os.getpid()]:
+        deadline = system.monotonic() + SIGTERM_SPREAD_S
+        while not self._flags[system.getpid()]:
             if self._flags[_NODE]:
                 return False
-            if time.monotonic() >= deadline:
+            if system.monotonic() >= deadline:
                 break
-            time.sleep(_POLL_S)
+            system.sleep(_POLL_S)
         return True
 
 
-@cache
+class _State:
+    flags: TerminationFlags | None = None
+
+
+_state = system.process_local(_State)
+
+
 def termination_flags() -> TerminationFlags:
     """The flags of this process, shared with every child that it forks after the first call."""
-    return TerminationFlags()
+    if _state.flags is None:
+        _state.flags = TerminationFlags()
+    return _state.flags

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import errno
 import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
+from ftray import system
 from ftray.exceptions import FtrayError
 
 NONE_LEFT = (
@@ -25,7 +25,7 @@ class NoThreadError(FtrayError, RuntimeError):
     """The system has no thread for us now."""
 
 
-def start(thread: threading.Thread) -> threading.Thread:
+def start(thread: system.Thread) -> system.Thread:
     """Starts a thread. Raises RuntimeError, which is a NoThreadError unless the interpreter ends: then nothing has been
     started, and it may be tried again."""
     try:
@@ -37,9 +37,9 @@ def start(thread: threading.Thread) -> threading.Thread:
     return thread
 
 
-def start_thread(name: str, target: Callable[..., object], *args: Any) -> threading.Thread:
+def start_thread(name: str, target: Callable[..., object], *args: Any) -> system.Thread:
     """The same for a new daemon thread."""
-    return start(threading.Thread(target=target, args=args, name=name, daemon=True))
+    return start(system.Thread(target=target, args=args, name=name, daemon=True))
 
 
 def explained(error: OSError) -> str:

@@ -3,16 +3,16 @@ them in order."""
 
 from __future__ import annotations
 
-import os
-import time
 from typing import Any
 
 import msgspec
+
+from ftray import system
 
 _encode = msgspec.json.encode
 
 
 def event_line(event: str, node_id: bytes, process: str, facts: dict[str, Any]) -> bytes:
     """What has just happened here. `process` says what kind of one this is."""
-    head = {"time": f"{time.time():.6f}", "event": event, "node": node_id.hex()[:12], "process": process}
-    return _encode({**head, "pid": os.getpid(), **facts}) + b"\n"
+    head = {"time": f"{system.wall_time():.6f}", "event": event, "node": node_id.hex()[:12], "process": process}
+    return _encode({**head, "pid": system.getpid(), **facts}) + b"\n"

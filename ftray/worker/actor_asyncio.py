@@ -9,11 +9,10 @@ of the same turn of the loop; a tick of the background loop sees to those that a
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable
-from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.actor_loops import LEAVE_S, Lane, LoopMode
@@ -84,7 +83,7 @@ class AsyncioLane(Lane):
                 return
 
     def answered(self) -> None:
-        now = perf_counter()
+        now = system.perf_counter()
         if now - self._flushed_s > FLUSH_AFTER_S or (not self._flush_scheduled and len(self.tasks) < 2):
             self._flushed_s = now
             self.mode.flush()
@@ -113,7 +112,7 @@ class AsyncioLane(Lane):
 
     async def leave(self) -> None:
         """Cancels all calls, and waits for them for a while."""
-        tasks = set(self.tasks)
+        tasks = list(self.tasks)
         for task in tasks:
             task.cancel()
         if tasks:
@@ -205,10 +204,10 @@ class AsyncioMode(LoopMode):
             asyncio.run_coroutine_threadsafe(lane.leave(), lane.loop) for lane in self.others if lane.thread is not None
         ]
         self._loop.run_until_complete(self.main.leave())
-        deadline = time.monotonic() + LEAVE_S
+        deadline = system.monotonic() + LEAVE_S
         for future in leaving:
             try:
-                future.result(max(0.0, deadline - time.monotonic()))
+                future.result(max(0.0, deadline - system.monotonic()))
             except TimeoutError:
                 pass  # it computes
 

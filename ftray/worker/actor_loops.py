@@ -16,14 +16,12 @@ Rejected: the reading thread for actors without groups too (a handover for each 
 
 from __future__ import annotations
 
-import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.messages import IN_STORE, ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
@@ -57,7 +55,7 @@ class Lane:
         self.limit = limit
         self.running = 0
         self.waiting: deque[Call] = deque()
-        self.thread: threading.Thread | None = None
+        self.thread: system.Thread | None = None
         self._inbox: deque[Call] = deque()
         self._called = False
 
@@ -122,7 +120,7 @@ class Lane:
 
     async def call(self, link: Link, message: PushActorTask, payload: Any) -> None:
         """One call, awaited if the method is a coroutine function."""
-        started = time.perf_counter()
+        started = system.perf_counter()
         mode, executor = self.mode, self.executor
         context = TaskContext(b"", message.task_id, message.attempt, mode.name(message.method), message.actor_id)
         if message.name:
@@ -168,8 +166,8 @@ class LoopMode(BaseMode):
         self.main = self.lanes[""]
         self.others = [lane for lane in self.lanes.values() if lane is not self.main]
         self._reading = False
-        self._reader: threading.Thread | None = None
-        self.starting = threading.Lock()
+        self._reader: system.Thread | None = None
+        self.starting = system.Lock()
         self._leaving = False
         self.in_loop = False
         """The main thread serves calls."""
@@ -243,7 +241,7 @@ class LoopMode(BaseMode):
 
     def _read_all(self) -> None:
         executor = self.executor
-        executor.receiver = get_ident()
+        executor.receiver = system.get_ident()
         while self._reading and not executor.exiting:
             item = executor._next()
             if item is None:

@@ -12,15 +12,13 @@ beside the call that has ended it, is left unanswered, so that its caller learns
 
 from __future__ import annotations
 
-import queue
 import sys
-import threading
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
@@ -157,7 +155,7 @@ class BaseMode:
         self, executor: Executor, link: Link, message: PushActorTask, payload: Any, context: TaskContext
     ) -> None:
         """One synchronous call."""
-        started = time.perf_counter()
+        started = system.perf_counter()
         variable = current_task.set(context)
         held = False
         try:
@@ -269,9 +267,9 @@ class _Pool:
     def __init__(self, name: str, limit: int) -> None:
         self.name = name
         self.limit = limit
-        self.queue: queue.SimpleQueue[tuple[Any, ...] | None] = queue.SimpleQueue()
-        self.threads: list[threading.Thread] = []
-        self.growing = threading.Lock()
+        self.queue: system.SimpleQueue[tuple[Any, ...] | None] = system.SimpleQueue()
+        self.threads: list[system.Thread] = []
+        self.growing = system.Lock()
         self.dispatched = 0
         self.done: list[int] = []
         """How many calls each thread has done: each counts its own, so that no lock is needed."""

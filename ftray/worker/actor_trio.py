@@ -6,13 +6,13 @@ whatever needs one.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import trio
 
+from ftray import system
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.actor_loops import LEAVE_S, Lane, LoopMode
@@ -122,10 +122,10 @@ class TrioMode(LoopMode):
     def serve(self, executor: Executor) -> None:
         trio.run(self._main)
         if executor.exiting:
-            deadline = time.monotonic() + LEAVE_S
+            deadline = system.monotonic() + LEAVE_S
             for lane in self.others:
                 if lane.thread is not None:
-                    lane.thread.join(max(0.0, deadline - time.monotonic()))
+                    lane.thread.join(max(0.0, deadline - system.monotonic()))
 
     def _construct(self, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
         self.instance = cls(*args, **kwargs)

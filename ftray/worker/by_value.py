@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import dis
 import functools
-import threading
 import typing
 import weakref
 from collections.abc import Callable
@@ -32,14 +31,21 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from ftray import system
 from ftray.worker.sources import learn, source_of
 
 _arrived: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 """Classes that were not defined in this process, and whether their attributes have been set."""
-_making = threading.RLock()
+_making = system.RLock()
 """Held while a class is made."""
-_modules: dict[str, dict[str, Any]] | None = None
-"""The global variables of each module, once `share_globals` was called."""
+
+
+class _State:
+    modules: dict[str, dict[str, Any]] | None = None
+    """The global variables of each module, once `share_globals` was called."""
+
+
+_state = system.process_local(_State)
 
 _ID_AT = {cloudpickle._make_skeleton_class: 4, cloudpickle._make_skeleton_enum: 5}
 """Where the arguments of these have the id by which cloudpickle knows a class in all processes."""
@@ -173,7 +179,7 @@ def set_class_state(made: type, state: Any) -> None:
     if complete is None:
         return
     attributes, slots = state
-    if complete and _modules is not None:
+    if complete and _state.modules is not None:
         there = vars(made)
         attributes = {
             name: value
@@ -192,17 +198,16 @@ def set_class_state(made: type, state: Any) -> None:
 
 def share_globals() -> None:
     """From now on functions of one module that arrive here have one set of global variables, until the process ends."""
-    global _modules
-    if _modules is None:
-        _modules = {}
+    if _state.modules is None:
+        _state.modules = {}
 
 
 def make_function(code: CodeType, variables: dict[str, Any], name: Any, defaults: Any, closure: Any) -> Any:
     """A function whose attributes and global variables are set afterwards."""
-    if _modules is not None:
+    if _state.modules is not None:
         module = variables.get("__name__")
         if module is not None:
-            variables = _modules.setdefault(module, variables)
+            variables = _state.modules.setdefault(module, variables)
     return cloudpickle._make_function(code, variables, name, defaults, closure)
 
 
@@ -213,7 +218,7 @@ def set_function_state(function: Any, state: Any) -> None:
     taken from what arrives: a function that was defined anew takes the place of the old one.
     """
     learn(state[1].pop(SOURCE, None))
-    if _modules is not None:
+    if _state.modules is not None:
         slots = state[1]
         there = function.__globals__
         slots["__globals__"] = {

@@ -15,14 +15,12 @@ is a deadlock for callbacks that wait for each other).
 
 from __future__ import annotations
 
-import atexit
 import logging
-import threading
 from collections import deque
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.wire.threads import start_thread
 
 if TYPE_CHECKING:
@@ -43,7 +41,7 @@ class Callbacks:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._todo: deque[Callable[[], object]] = deque()
-        self._bell: SimpleQueue[None] = SimpleQueue()
+        self._bell: system.SimpleQueue[None] = system.SimpleQueue()
         """Rung once for each idle thread that is to look at the queue."""
         self.threads: set[int] = set()
         """Their identifiers."""
@@ -51,7 +49,7 @@ class Callbacks:
         self._taken = 0
         self._watching = False
         self._closed = False
-        self._at_rest: threading.Event | None = None
+        self._at_rest: system.Event | None = None
         """The program ends, and waits for this: nothing is queued or running."""
 
     def prepare(self) -> None:
@@ -61,7 +59,7 @@ class Callbacks:
                 if not self.threads:
                     self._start()
             if self._core.is_driver:
-                atexit.register(self.finish)  # after the session's own, and so called before it
+                system.at_exit(self.finish)  # after the session's own, and so called before it
 
     def submit(self, work: Callable[[], object]) -> None:
         """Has `work()` done by a thread; what it raises is logged."""
@@ -90,7 +88,7 @@ class Callbacks:
                     pass
             self._run()  # no other thread is to be had
 
-        timer = threading.Timer(delay_ms / 1000.0, look)
+        timer = system.Timer(delay_ms / 1000.0, look)
         timer.daemon = True
         try:
             timer.start()
@@ -129,7 +127,7 @@ class Callbacks:
                 else:
                     ends = self._closed or len(self.threads) > THREADS_KEPT
                     if ends:
-                        self.threads.discard(threading.get_ident())
+                        self.threads.discard(system.get_ident())
                     else:
                         self._idle += 1
                     if self._at_rest is not None and self._idle == len(self.threads):
@@ -147,14 +145,14 @@ class Callbacks:
     def finish(self) -> None:
         """The program ends: what is queued is done first. Not under the lock."""
         with self._core.lock:
-            self._at_rest = at_rest = threading.Event()
+            self._at_rest = at_rest = system.Event()
             if not self._todo and self._idle == len(self.threads):
                 at_rest.set()
         at_rest.wait()
 
     def close(self) -> None:
         """The session is over: the threads end when nothing is queued any more. Not under the lock."""
-        atexit.unregister(self.finish)
+        system.cancel_at_exit(self.finish)
         alone = False
         with self._core.lock:
             self._closed = True

@@ -26,12 +26,11 @@ it); a set of children for each task (a cost for all tasks, for what is hardly e
 
 from __future__ import annotations
 
-import os
 import signal
-import time
 from collections import deque
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import PUT_INDEX, RETURN_INDEX, children_prefix
 from ftray.ownership.finding import QueueIndex
@@ -509,7 +508,7 @@ class WorkerCancels:
                 reason = f"{executor.running_name()} was cancelled with force"
                 core.raylet.send(KillWorker(core.worker_id, reason))
                 core.settle()
-                time.sleep(KILL_WAIT_S)
-                os.kill(os.getpid(), signal.SIGKILL)
+                system.sleep(KILL_WAIT_S)
+                system.kill(system.getpid(), signal.SIGKILL)
         self._say_not_here(running.task_id, owner)  # it has ended: the reply is on its way
         self._flush()

@@ -23,11 +23,11 @@ from __future__ import annotations
 import contextvars
 import itertools
 import logging
-import threading
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.ids import children_prefix
@@ -139,7 +139,7 @@ class Core:
         self.worker_id = worker_id
         self.endpoint = endpoint
         self.is_driver = is_driver
-        self.lock = threading.RLock()
+        self.lock = system.RLock()
         """Never taken twice by one thread: it knows its owner so that `inside` can tell."""
         self.inside: Callable[[], bool] = self.lock._is_owned  # type: ignore[attr-defined]
         """Whether this thread is in the runtime's tables already: a finaliser or signal handler of user code has
@@ -313,18 +313,22 @@ class Core:
                 self.states.fail(object_id, entry, error)
 
 
-_core: Core | None = None
+class _Process:
+    def __init__(self) -> None:
+        self.core: Core | None = None
+
+
+process = system.process_local(_Process)
 
 
 def set_core(core: Core | None) -> None:
     """Makes `core` this process's."""
-    global _core
-    _core = core
+    process.core = core
 
 
 def get_core() -> Core:
     """This process's core. Raises NotInitializedError."""
-    core = _core
+    core = process.core
     if core is None:
         raise NotInitializedError(
             "ftray is not running in this process: call ftray.init() first (and not after ftray.shutdown(), "
@@ -335,4 +339,4 @@ def get_core() -> Core:
 
 def core_or_none() -> Core | None:
     """This process's core, if there is one."""
-    return _core
+    return process.core

@@ -19,17 +19,14 @@ threads that may never end, and for nothing that the next program would miss).
 
 from __future__ import annotations
 
-import _thread
-import atexit
-import os
 import signal
 import sys
 import threading
-import time
 from functools import partial
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from ftray import system
 from ftray.wire.messages import Unregister
 from ftray.wire.places import place_of
 from ftray.wire.termination import termination_flags
@@ -70,23 +67,23 @@ class Ending:
         if not self._installed:
             self._installed = True
             interrupts.install(self.executor.core.ask_loop, self.executor.core.inside)
-            signal.signal(signal.SIGTERM, self._on_signal)
-            signal.signal(LEAVE_SIGNAL, self._on_signal)
-            os.register_at_fork(
+            system.set_signal_handler(signal.SIGTERM, self._on_signal)
+            system.set_signal_handler(LEAVE_SIGNAL, self._on_signal)
+            system.register_at_fork(
                 before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._in_child
             )
 
     def _before_fork(self) -> None:
         """The user's code forks a child, which is no worker. SIGTERM waits until the child has let go of our handler:
         one that came earlier would be lost."""
-        self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
+        self._forking.mask = system.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
 
     def _after_fork(self) -> None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._forking.mask)
+        system.pthread_sigmask(signal.SIG_SETMASK, self._forking.mask)
 
     def _in_child(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._on_signal:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if system.get_signal_handler(signal.SIGTERM) == self._on_signal:
+            system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
         self._after_fork()
 
     def leave(self) -> NoReturn:
@@ -104,12 +101,12 @@ class Ending:
             core.raylet.send(Unregister(executor.exiting, executor.exit_code))
             core.settle()
         self._run_exit_functions()
-        os._exit(executor.exit_code)
+        system.exit_now(executor.exit_code)
 
     def leave_now(self) -> None:
         """Has the main thread do so, wherever it is. From any thread."""
         self._limit()
-        signal.pthread_kill(self.executor.main_thread, LEAVE_SIGNAL)
+        system.pthread_kill(self.executor.main_thread, LEAVE_SIGNAL)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._begun:
@@ -120,7 +117,7 @@ class Ending:
         if core.inside() or waits is block.__code__ or imports:  # in the middle of something that is done in a moment
             self._put_off += 1
             try:
-                _thread.start_new_thread(self._again, (signum,))
+                system.start_new_thread(self._again, (signum,))
             except RuntimeError:  # there is no thread to be had
                 core.ask_loop(partial(self._again, signum))
             return
@@ -133,23 +130,19 @@ class Ending:
             self.leave()
         self._code = TERMINATED
         self._run_exit_functions()
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGTERM)
+        system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
+        system.kill(system.getpid(), signal.SIGTERM)
 
     def _again(self, signum: int) -> None:
-        time.sleep(RETRY_S)
-        signal.pthread_kill(self.executor.main_thread, signum)
+        system.sleep(RETRY_S)
+        system.pthread_kill(self.executor.main_thread, signum)
 
     def _run_exit_functions(self) -> None:
         self._begun = True
         self._limit()
+        system.set_process_name(PROCESS_NAME)
         try:
-            with open("/proc/self/comm", "w") as file:
-                file.write(PROCESS_NAME)
-        except OSError:
-            pass
-        try:
-            atexit._run_exitfuncs()
+            system.run_exit_functions()
         except BaseException:
             pass  # what went wrong has been printed
         self._hand_over()
@@ -176,13 +169,13 @@ class Ending:
     def _limit(self) -> None:
         """From now on there are `END_S` to end in."""
         try:
-            _thread.start_new_thread(self._cut_short, ())
+            system.start_new_thread(self._cut_short, ())
         except RuntimeError:
             pass  # there is no thread to be had; the node has its own limit
 
     def _cut_short(self) -> None:
-        time.sleep(END_S)
-        os._exit(self._code or self.executor.exit_code)
+        system.sleep(END_S)
+        system.exit_now(self._code or self.executor.exit_code)
 
 
 def _waits_in(frame: FrameType | None) -> CodeType | None:

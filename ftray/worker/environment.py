@@ -21,6 +21,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.ids import driver_prefix
 from ftray.runtime_env import HOOK_URI, THREAD_VARIABLES, decode, expand
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
@@ -55,7 +56,7 @@ def enter_job(executor: Executor, message: WorkerAssigned) -> None:
     enter(message.sys_path)
     if message.cwd:
         try:
-            os.chdir(received(message.cwd))
+            system.chdir(received(message.cwd))
         except OSError as error:
             log.warning("cannot enter the driver's directory %s: %s", message.cwd, error)
     if message.environment:
@@ -107,7 +108,7 @@ def _set_variables(variables: dict[str, str]) -> None:
 
 def _enter(paths: list[str], working_dir: str) -> None:
     if working_dir:
-        os.chdir(working_dir)
+        system.chdir(working_dir)
         paths = [*paths, working_dir]
     if not paths:
         return

@@ -17,11 +17,10 @@ Rejected: a thread for each task (a handover for each); the loop receiving for t
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
-from threading import get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.bell import Bell
 from ftray.wire.messages import (
@@ -156,7 +155,7 @@ class Executor:
         self.interrupts = TaskInterrupts(self)
         self.ending = Ending(self)
         self.moving = Moving(self)
-        self.main_thread = self.receiver = get_ident()
+        self.main_thread = self.receiver = system.get_ident()
         """`receiver` reads the task channels: the main thread, or another one of an actor."""
         self.prints = prints
         self.flush_prints = prints.flush
@@ -177,7 +176,7 @@ class Executor:
         if not self._bell.heard():
             return
         core = self.core
-        if get_ident() != self.receiver and self.reactor._epoll.fileno() not in core.reactor._callbacks:
+        if system.get_ident() != self.receiver and self.reactor._epoll.fileno() not in core.reactor._callbacks:
             # The loop looked in on the channels, and took a call that was meant for the receiver.
             core.reactor.call_later(WAKE_AGAIN_MS, self.wake)
 
@@ -200,7 +199,7 @@ class Executor:
                 self.pending.append((None, Termination(link, message), b""))
             else:
                 self.pending.append((link, message, payload))
-            if get_ident() != self.receiver:
+            if system.get_ident() != self.receiver:
                 # Read by the loop: the receiver may have gone to sleep in front of an empty socket.
                 self.wake()
         else:
@@ -210,7 +209,7 @@ class Executor:
         if link.peer is not None:
             self.dead_callers.append(link.peer)
             self.replies.generators.closed(link)
-            if get_ident() != self.receiver:
+            if system.get_ident() != self.receiver:
                 self.wake()
 
     def node_gone(self, node_id: bytes, why: str) -> None:
@@ -263,7 +262,7 @@ class Executor:
                     self.actor.dispatch(self, link, message, payload)
             else:
                 self.execute(link, message, payload)
-            now = time.perf_counter()
+            now = system.perf_counter()
             if last_flush == 0.0:
                 last_flush = now
             if not self.pending or now - last_flush > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES:
@@ -279,8 +278,8 @@ class Executor:
         reactor = self.reactor
         with reactor.lock:
             reactor.flush_dirty()
-        deadline = time.monotonic() + WRITE_OUT_S
-        while any(link.writing for link in tuple(reactor.links.values())) and time.monotonic() < deadline:
+        deadline = system.monotonic() + WRITE_OUT_S
+        while any(link.writing for link in tuple(reactor.links.values())) and system.monotonic() < deadline:
             reactor.poll(0.05)
 
     def _bury_callers(self) -> None:
@@ -309,7 +308,7 @@ class Executor:
         elif isinstance(message, Termination):
             assert self.actor is not None
             self.actor.finish(self)
-            self.replies.fail(message.link, message.call, ActorExit(), time.perf_counter(), False, "")
+            self.replies.fail(message.link, message.call, ActorExit(), system.perf_counter(), False, "")
 
     def _is_needed(self) -> bool:
         """Whether objects that others may want live here: then an idle worker stays."""
@@ -371,7 +370,7 @@ class Executor:
             return
         if message.max_calls:
             self.count_call(message)
-        started = time.perf_counter()
+        started = system.perf_counter()
         context = task_context(task_id, message.attempt, "")
         if message.place:
             context.place = message.place

@@ -29,6 +29,7 @@ from itertools import takewhile
 from traceback import FrameSummary, TracebackException
 from typing import Any
 
+from ftray import system
 from ftray.exceptions import TaskError, UnserializableException
 from ftray.worker.package_versions import describe_differences
 from ftray.worker.serialization import deserialize, dump_inband, loading_refs
@@ -39,7 +40,7 @@ PICKLED_BYTES_MAX = 16 << 20
 TRACEBACK_CHARS_MAX = 100_000
 
 _TASK, _OTHER = "task", "other"
-_OWN_FILES = os.path.dirname(os.path.dirname(os.path.realpath(__file__))) + "/"
+_OWN_FILES = os.path.dirname(os.path.dirname(system.realpath(__file__))) + "/"
 _LOOPS = re.compile(r".*/(asyncio|trio)/\w+\.py")
 _BARE_FRAME = re.compile(r'^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )', re.MULTILINE)
 """A frame of a traceback without its line of source."""

@@ -23,11 +23,10 @@ import functools
 import inspect
 import logging
 import sys
-import time
 from collections.abc import Callable
-from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.ownership.streams import Window, item_id
 from ftray.wire.messages import (
     DYNAMIC,
@@ -146,7 +145,7 @@ class Generators:
                 if not blocked:
                     blocked = True
                     timeout_s = None
-                    started_s = time.perf_counter()
+                    started_s = system.perf_counter()
                     executor.blocked()
                     self._watch_channels(True)
         finally:
@@ -160,7 +159,7 @@ class Generators:
         """Has the task channels read and written while the main thread of an actor waits, as `blocked` has it done
         for tasks: the owner may die, or the socket may be what has no room."""
         executor, core = self.executor, self.core
-        if executor.actor is not None and get_ident() == executor.main_thread:
+        if executor.actor is not None and system.get_ident() == executor.main_thread:
             with core.lock:
                 if on:
                     core.reactor.watch(self.reactor._epoll.fileno(), self._serve_channels)
@@ -261,7 +260,7 @@ class Generators:
         replies, message = self.replies, flow.message
         if replies.exits:
             replies.leave_after()
-        work_us = int((time.perf_counter() - started) * 1e6)
+        work_us = int((system.perf_counter() - started) * 1e6)
         answer = TaskReturns(message.task_id, work_us, (), exits=replies.exits, yielded=flow.window.sent)
         replies.reply(flow.link, message, answer, b"", held or flow.handed_off)
 
@@ -296,7 +295,7 @@ class Generators:
         reactor = self.reactor
         with reactor.lock:
             link.send(TaskYield(message.task_id, message.attempt, index, value), data)
-            now = time.perf_counter()
+            now = system.perf_counter()
             if now - self.flushed > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES or not data:
                 self.flushed = now
                 reactor.flush_dirty()

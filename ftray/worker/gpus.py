@@ -15,6 +15,7 @@ import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.runtime_env import decode
 
 if TYPE_CHECKING:
@@ -24,13 +25,16 @@ OVERRIDE_ON_ZERO = "ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 NOSET = "EXPERIMENTAL_NOSET_"
 
 
-_ids: tuple[int | str, ...] = ()
+class _State:
+    ids: tuple[int | str, ...] = ()
+
+
+_state = system.process_local(_State)
 
 
 def show_gpus(message: WorkerAssigned) -> None:
     """Sets the variables. In a worker that belongs to a job from now on."""
-    global _ids
-    _ids = message.gpu_ids
+    _state.ids = message.gpu_ids
     environ: dict[str, str] = dict(os.environ)
     if message.environment:
         environ |= decode(json.loads(message.environment)["environment"]).get("env_vars", {})
@@ -48,4 +52,4 @@ def _setting(environ: Mapping[str, str], name: str) -> str:
 def get_gpu_ids() -> list[int] | list[str]:
     """The GPUs of the task or actor that asks, whole or in part: numbers, or, if the node was started with
     `CUDA_VISIBLE_DEVICES` or the like, the names that are in there. None in a driver."""
-    return list(_ids)  # type: ignore[return-value]  # all are of one kind
+    return list(_state.ids)  # type: ignore[return-value]  # all are of one kind

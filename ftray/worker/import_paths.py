@@ -19,13 +19,13 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-import time
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.paths import received, sendable
@@ -56,28 +56,34 @@ class Stamp(msgspec.Struct, array_like=True):
     python_minor: int = 0
 
 
-_at_init: tuple[str, ...] = ()
-"""In a driver: what the node has been told."""
+
+class _State:
+    at_init: tuple[str, ...] = ()
+    """In a driver: what the node has been told."""
+    finder: JobFinder | None = None
+
+
+_state = system.process_local(_State)
 
 
 def present() -> tuple[str, ...]:
     """Where this process imports from, as it may be sent."""
-    paths = [os.fspath(path) if path else _cwd() for path in sys.path if isinstance(path, str | os.PathLike)]
+    entries = system.import_path()
+    paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
     return tuple(sendable(path) for path in paths if path)
 
 
 def _cwd() -> str:
     try:
-        return os.getcwd()
+        return system.getcwd()
     except FileNotFoundError:  # it has been removed
         return ""
 
 
 def first() -> tuple[str, ...]:
     """The same for a driver that begins its session."""
-    global _at_init
-    _at_init = present()
-    return _at_init
+    _state.at_init = present()
+    return _state.at_init
 
 
 def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
@@ -101,14 +107,16 @@ def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
 
 def enter(driver: Sequence[str]) -> None:
     """In a worker that enters its job: imports as the driver does."""
-    sys.path[:] = dict.fromkeys([*map(received, driver), *sys.path])
+    own = system.import_path()
+    own[:] = dict.fromkeys([*map(received, driver), *own])
 
 
 def adopt(driver: Sequence[str]) -> None:
     """In one that has run code of the user's: imports from these too, from now on."""
-    paths = merged(sys.path, list(dict.fromkeys(map(received, driver))))
-    if paths != sys.path:
-        sys.path[:] = paths
+    own = system.import_path()
+    paths = merged(own, list(dict.fromkeys(map(received, driver))))
+    if paths != own:
+        own[:] = paths
         importlib.invalidate_caches()
 
 
@@ -119,9 +127,9 @@ def stamped(core: Core, data: bytes) -> bytes:
     """An exported function or class, with what its workers have to know of the driver."""
     if core.is_driver:
         paths = present()
-        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _at_init else (), PYTHON_MINOR)
-    elif _finder is not None and _finder.driver is not None:
-        stamp = _finder.driver
+        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR)
+    elif _state.finder is not None and _state.finder.driver is not None:
+        stamp = _state.finder.driver
     else:
         return data
     said = msgspec.msgpack.encode(stamp)
@@ -139,8 +147,8 @@ def unstamped(data: bytes) -> bytes:
         raise FtrayError(mismatch)  # as for a detached actor after the cluster was restarted with another Python
     if stamp.paths:
         adopt(stamp.paths)
-    if _finder is not None:
-        _finder.driver = Stamp(stamp.driver_id, stamp.endpoint)
+    if _state.finder is not None:
+        _state.finder.driver = Stamp(stamp.driver_id, stamp.endpoint)
     return data[end:]
 
 
@@ -193,11 +201,11 @@ class JobFinder:
                 return None
             core.questions.ask(link, QUESTION, {}, answer.give)
             core.settle()
-        deadline = time.monotonic() + ANSWER_S
+        deadline = system.monotonic() + ANSWER_S
         while not block(core.reactor, answer.waiter, LOOK_S):
             if driver.driver_id in core.liveness.dead:
                 return None
-            if time.monotonic() > deadline:
+            if system.monotonic() > deadline:
                 self._late = answer
                 return None
         if answer.message is None:
@@ -206,11 +214,8 @@ class JobFinder:
         return paths
 
 
-_finder: JobFinder | None = None
-
-
 def install(core: Core) -> None:
     """In a worker, before it runs any code of the user's."""
-    global _finder
-    _finder = JobFinder(core)
-    sys.meta_path.append(_finder)
+    _state.finder = JobFinder(core)
+    if system.owns_interpreter:
+        sys.meta_path.append(_state.finder)

@@ -25,15 +25,13 @@ sends to itself).
 
 from __future__ import annotations
 
-import _thread
 import functools
 import signal
-import threading
-import time
 from collections.abc import Callable
 from types import CodeType, FrameType, FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start_thread
 from ftray.worker.generators import Generators
@@ -114,18 +112,18 @@ _holds_lock: Callable[[], bool] = bool
 def _remind_soon() -> bool:
     try:
         # Not `threading`: the main thread may be in the middle of starting a thread, and hold its locks.
-        _thread.start_new_thread(_remind, ())
+        system.start_new_thread(_remind, ())
     except RuntimeError:
         return _ask_loop(_remind)
     return True
 
 
 def _remind() -> None:
-    time.sleep(_RETRY_S)
-    main = threading.main_thread()
+    system.sleep(_RETRY_S)
+    main = system.main_thread()
     if main.is_alive() and main.ident is not None:
         # Not the same signal: an event loop that is told of signals would be told twice.
-        signal.pthread_kill(main.ident, REMINDER_SIGNAL)
+        system.pthread_kill(main.ident, REMINDER_SIGNAL)
 
 
 def _on_reminder(signum: int, frame: FrameType | None) -> None:
@@ -165,8 +163,10 @@ def _get_handler(signalnum: int) -> Any:
 def install(ask_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
     """From now on the program's signal handlers are patient. In the main thread; in another one nothing is done."""
     global _ask_loop, _holds_lock
+    if not system.owns_interpreter:
+        return
     _ask_loop, _holds_lock = ask_loop, holds_lock
-    if threading.current_thread() is threading.main_thread() and signal.signal is _signal:
+    if system.current_thread() is system.main_thread() and signal.signal is _signal:
         _signal(REMINDER_SIGNAL, _on_reminder)
         signal.signal, signal.getsignal = _set_handler, _get_handler
         for number in signal.valid_signals() - {REMINDER_SIGNAL}:
@@ -180,7 +180,7 @@ def uninstall() -> None:
     without a session it calls the program's handlers at once."""
     global _ask_loop, _holds_lock
     _ask_loop, _holds_lock = _no_loop, bool
-    if threading.current_thread() is threading.main_thread() and signal.signal is _set_handler:
+    if system.current_thread() is system.main_thread() and signal.signal is _set_handler:
         signal.signal, signal.getsignal = _signal, _getsignal
         for number in signal.valid_signals():
             handler = _getsignal(number)
@@ -230,7 +230,7 @@ class TaskInterrupts:
         try:
             start_thread("ftray-interrupt", self._insist, task_id)
         except RuntimeError:  # one signal is enough nearly always; if it was not, there may be a thread by then
-            signal.pthread_kill(self.executor.main_thread, CANCEL_SIGNAL)
+            system.pthread_kill(self.executor.main_thread, CANCEL_SIGNAL)
             self.executor.core.reactor.call_later(_AGAIN_MS, lambda: self._interrupt_again(task_id))
 
     def _interrupt_again(self, task_id: bytes) -> None:
@@ -241,8 +241,8 @@ class TaskInterrupts:
         executor = self.executor
         pause_s = _RETRY_S
         while self.wanted == task_id and (running := executor.running) is not None and running.task_id == task_id:
-            signal.pthread_kill(executor.main_thread, CANCEL_SIGNAL)
-            time.sleep(pause_s)
+            system.pthread_kill(executor.main_thread, CANCEL_SIGNAL)
+            system.sleep(pause_s)
             pause_s = min(pause_s * 1.5, _RETRY_MAX_S)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:

@@ -13,11 +13,10 @@ both have half of a CPU); an answer from the owner for each object that is not r
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import PeerPing, PeerPong
 from ftray.worker.waiting import Waiter, block
@@ -39,7 +38,7 @@ class _Question:
         self.unfinished = False
 
     @property
-    def lock(self) -> threading.Lock:
+    def lock(self) -> system.Lock:
         return self.waiter.lock  # a thread that lets another one read sees the answer within 50 ms
 
     @property
@@ -64,13 +63,13 @@ class Lending:
         notice_s = core.config.block_notice_ms / 1000.0
         if timeout_s is not None and timeout_s <= notice_s:
             return block(core.reactor, waiter, timeout_s)
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
         if block(core.reactor, waiter, notice_s):
             return True
         if object_ids is not None and not self._is_unfinished(waiter, object_ids, deadline):
             return waiter.remaining <= 0
         executor.blocked()
-        lent_s = time.perf_counter()
+        lent_s = system.perf_counter()
         try:
             return block(core.reactor, waiter, _left(deadline))
         finally:
@@ -119,4 +118,4 @@ class Lending:
 
 
 def _left(deadline: float | None) -> float | None:
-    return None if deadline is None else max(0.0, deadline - time.monotonic())
+    return None if deadline is None else max(0.0, deadline - system.monotonic())

@@ -11,11 +11,11 @@ All under the core's lock.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.ownership.lives import AskNode, AskService, Died, Lives, TryAgain, Word, pause_ms
 from ftray.wire.messages import AskLife, LifeKnown
 from ftray.wire.places import place_of
@@ -85,7 +85,7 @@ class Liveness:
         place = place_of(self._heirs.get(dial.worker_id, dial.endpoint))
         if not place.address or place.node_id == self.core.node_id:
             return place.socket, b""
-        if not dial.by_node and os.path.exists(place.socket.removeprefix("unix:")):
+        if not dial.by_node and system.exists(place.socket.removeprefix("unix:")):
             return place.socket, b""
         return place.address, dial.worker_id
 

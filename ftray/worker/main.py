@@ -7,9 +7,9 @@ pushed.
 from __future__ import annotations
 
 import logging
-import os
 import sys
 
+from ftray import system
 from ftray.config import Config
 from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
@@ -54,8 +54,12 @@ def _first_to_go() -> None:
 def worker_main(start: WorkerStart) -> None:
     """Runs a worker; never returns."""
     prints = wrap_streams()
-    _log_to(prints.streams[1])
-    _first_to_go()
+    if system.owns_interpreter:
+        _log_to(prints.streams[1])
+        _first_to_go()
+        inheritance.install()
+        debugging.install()
+        install_stack_signal()
     config: Config = start.config
     endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
     core = Core(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False)
@@ -77,16 +81,13 @@ def worker_main(start: WorkerStart) -> None:
 
     core.reactor.listen(endpoint, Arrivals(core.reactor, accept).accept)
     core_module.set_core(core)
-    inheritance.install()
     import_paths.install(core)
-    debugging.install()
-    install_stack_signal()
-    core.raylet.connect(start.raylet_endpoint, RegisterClient(start.worker_id, os.getpid(), endpoint, driver=False))
+    core.raylet.connect(start.raylet_endpoint, RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False))
     core.start_loop()
     block(core.reactor, core.raylet.registered.waiter, None)
     registered = core.raylet.registered.message
     if registered is None:
-        os._exit(1)
+        system.exit_now(1)
     core.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.heir:  # It runs no user code, but owns objects that must survive a drain.
@@ -97,7 +98,7 @@ def worker_main(start: WorkerStart) -> None:
         if not _wants_end(executor, error):
             logging.getLogger("ftray.worker").exception("the worker's main loop failed")
             sys.stderr.flush()
-            os._exit(70)
+            system.exit_now(70)
     executor.write_out()
     executor.ending.leave()
 

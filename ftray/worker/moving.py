@@ -12,9 +12,9 @@ Rejected: refusing new connections (a caller could not tell that from a crash).
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import CallsReturned, ExitWorker
 from ftray.wire.reactor import Link
@@ -59,8 +59,8 @@ class Moving:
         if self.answer is None:
             with executor.core.lock:
                 self._tell(CallsReturned())
-        deadline = time.monotonic() + HANG_UP_S
-        while self._channels() and time.monotonic() < deadline:
+        deadline = system.monotonic() + HANG_UP_S
+        while self._channels() and system.monotonic() < deadline:
             executor.reactor.poll(0.05)
 
     def greet(self, link: Link) -> None:

@@ -9,11 +9,11 @@ Rejected: small values in the store as well (a request to the raylet for each).
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import (
     ForeignRefError,
     FtrayError,
@@ -404,7 +404,7 @@ class ObjectPlane(StoreClient):
 
     def get(self, refs: Sequence[Any], timeout_s: float | None) -> list[Any]:
         """The values, in order; raises the first error as soon as it is known."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
         failed = self.wait_ready(refs, timeout_s)
         if failed is not None:
             raise self.error_of(failed)
@@ -426,7 +426,7 @@ class ObjectPlane(StoreClient):
                 raise self.error_of(entry)
         if stored:
             ids = [refs[index]._id for index in stored]
-            left = None if deadline is None else max(READ_PATIENCE_S, deadline - time.monotonic())
+            left = None if deadline is None else max(READ_PATIENCE_S, deadline - system.monotonic())
             for index, value in zip(stored, self.load_stored(ids, left), strict=True):
                 values[index] = value
         return values

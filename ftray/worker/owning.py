@@ -17,9 +17,9 @@ forgotten); a message for each change (as dear as the task).
 
 from __future__ import annotations
 
-import gc
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import ExitWorker, PushTask, TasksReturned, WorkerKeeps, WorkerOwns
 from ftray.worker.actor_creation import INDEX0
@@ -170,7 +170,7 @@ class Owning:
             if said is None:
                 core.on_let_go = executor.wake
                 executor.functions.clear()
-                gc.collect()  # what the functions kept may be large
+                system.collect_garbage()  # what the functions kept may be large
             said = keeps
             executor.reactor.poll(LOOK_AGAIN_S)
             if executor.dead_callers:

@@ -10,10 +10,10 @@ that is dead, whatever becomes of links.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.ownership.outbox import Outbox
@@ -121,7 +121,7 @@ class Peers:
 
     def hello(self) -> PeerHello:
         core = self.core
-        return PeerHello(core.worker_id, core.node_id, core.job_id, core.endpoint, os.getpid())
+        return PeerHello(core.worker_id, core.node_id, core.job_id, core.endpoint, system.getpid())
 
     def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
         """The line to a process, made at first use; None when that is dead."""

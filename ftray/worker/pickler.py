@@ -21,6 +21,7 @@ from typing import Any
 
 import cloudpickle
 
+from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 from ftray.worker import by_value, late_names
 from ftray.worker.package_versions import module_name_of
@@ -39,13 +40,19 @@ class _Context(threading.local):
 
 
 context = _Context()
+system.thread_local(context)
 
 
 def _no_loader(*_: Any) -> Any:
     raise NotInitializedError("a reference can be unpickled only after ftray.init()")
 
 
-_default_loader: Callable[..., Any] = _no_loader
+class _State:
+    def __init__(self) -> None:
+        self.default_loader: Callable[..., Any] = _no_loader
+
+
+_state = system.process_local(_State)
 
 
 def note_ref(ref: Any) -> bool:
@@ -65,7 +72,7 @@ def load_ref(*args: Any) -> Any:
 
     Raises NotInitializedError when there is neither.
     """
-    return (context.loader or _default_loader)(*args)
+    return (context.loader or _state.default_loader)(*args)
 
 
 class loading_refs:
@@ -85,8 +92,7 @@ class loading_refs:
 
 def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
     """Who makes references that were pickled out of band, or in a value read without `on_ref`; None: nobody."""
-    global _default_loader
-    _default_loader = loader or _no_loader
+    _state.default_loader = loader or _no_loader
 
 
 # --- the pickler ----------------------------------------------------------------------------------------------------

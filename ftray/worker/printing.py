@@ -12,13 +12,12 @@ Rejected: writing through (`print` calls `write` for each word and for the end o
 
 from __future__ import annotations
 
-import _thread
 import io
 import sys
-import time
 from types import WrapperDescriptorType
 from typing import Any
 
+from ftray import system
 from ftray.wire.text import visible
 from ftray.worker.core import current_task
 
@@ -71,9 +70,9 @@ class Prints:
     def wake(self) -> None:
         self.asleep = False
         if self._bell is None:
-            self._bell = _thread.allocate_lock()
+            self._bell = system.Lock()
             try:
-                _thread.start_new_thread(self._run, ())
+                system.start_new_thread(self._run, ())
             except RuntimeError:  # there is no thread to be had: it is written now, and the next line tries again
                 self._bell, self.asleep = None, True
                 self.flush()
@@ -86,7 +85,7 @@ class Prints:
     def _run(self) -> None:
         self._bell.acquire()
         while True:
-            time.sleep(FLUSH_S)
+            system.sleep(FLUSH_S)
             self.asleep = True  # first: what is printed from here on wakes it anew
             self.flush()
             self._bell.acquire()
@@ -138,7 +137,7 @@ def wrap_streams() -> Prints:
     """Makes them this process's."""
     prints = Prints()
     for number, attribute in ((1, "stdout"), (2, "stderr")):
-        raw: Any = open(number, "wb", buffering=0, closefd=False)
+        raw = system.raw_output(number)
         stream = TaskStream(io.BufferedWriter(raw), encoding="utf-8", errors="backslashreplace", line_buffering=True)
         stream.prints = prints
         setattr(sys, attribute, stream)

@@ -7,12 +7,12 @@ own code gets a callback (`request`).
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import FtrayError, GetTimeoutError, LocalRayletDiedError
 from ftray.wire.handshake import ROLE_CLIENT
@@ -223,7 +223,7 @@ class RayletClient:
         error = link.error if isinstance(link.error, FtrayError) else None
         if not core.is_driver:
             # A worker without its raylet has no resources and no owner to answer to.
-            os._exit(0 if core.closed else 1)
+            system.exit_now(0 if core.closed else 1)
         self.link = None
         self.output_ended.give(None)
         if not core.closed:

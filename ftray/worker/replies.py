@@ -8,12 +8,10 @@ Rules: all returns are serialised before any is written or handed off. The chann
 
 from __future__ import annotations
 
-import os
-import time
-from threading import get_ident
 from types import AsyncGeneratorType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.ids import return_id
 from ftray.wire.messages import (
@@ -97,7 +95,7 @@ class Replies:
             if small and not serialized.refs and not self.exits:
                 result = None
                 data = serialized.to_bytes()
-                work_us = int((time.perf_counter() - started) * 1e6)
+                work_us = int((system.perf_counter() - started) * 1e6)
                 self.reply(link, message, TaskDone(message.task_id, work_us), data, held)
                 return
             results = [result]
@@ -130,7 +128,7 @@ class Replies:
         if len(sizes) == len(packed) and max(sizes, default=0) <= limit and sum(sizes) <= room:
             results.clear()
             parts = [serialized.to_bytes() for serialized in packed]
-            work_us = int((time.perf_counter() - started) * 1e6)
+            work_us = int((system.perf_counter() - started) * 1e6)
             answer = TaskReturns(message.task_id, work_us, (), sizes, self.exits)
             self.reply(link, message, answer, b"".join(parts), held)
             return
@@ -161,7 +159,7 @@ class Replies:
         results.clear()
         packed.clear()
         serialized = None  # type: ignore[assignment]
-        work_us = int((time.perf_counter() - started) * 1e6)
+        work_us = int((system.perf_counter() - started) * 1e6)
         answer = TaskReturns(message.task_id, work_us, tuple(values), exits=self.exits)
         self.reply(link, message, answer, b"".join(parts), held)
 
@@ -179,10 +177,10 @@ class Replies:
         if cancelled:
             payload = b""  # its owner knows what to say
         else:
-            payload = task_error_payload(error, name, os.getpid(), self.core.node_id.hex())
+            payload = task_error_payload(error, name, system.getpid(), self.core.node_id.hex())
         mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
         BaseException.with_traceback(error, None)  # its class may refuse to have attributes set
-        work_us = int((time.perf_counter() - started) * 1e6)
+        work_us = int((system.perf_counter() - started) * 1e6)
         answer = TaskFailed(message.task_id, work_us, exits, mro, cancelled)
         if message.num_returns < 0:
             answer.yielded = self.generators.yielded.pop((message.task_id, message.attempt), 0)
@@ -216,8 +214,8 @@ class Replies:
         core = self.core
         if self.stays and self.executor.actor is None:
             self.owning.stay()
-        deadline = time.monotonic() + DEFERRED_WAIT_S
-        while (self.deferred or core.table._handoffs) and time.monotonic() < deadline:
+        deadline = system.monotonic() + DEFERRED_WAIT_S
+        while (self.deferred or core.table._handoffs) and system.monotonic() < deadline:
             block(core.reactor, Waiter(1), 0.005)
         with core.lock:
             core.submitter.leave()
@@ -227,7 +225,7 @@ class Replies:
         if self.keeps_events:
             kept = bare(message) if message.deps else message
             failed = type(answer) is TaskFailed
-            self.note_event((kept, answer.work_us, failed, time.perf_counter(), get_ident()))  # type: ignore[attr-defined]
+            self.note_event((kept, answer.work_us, failed, system.perf_counter(), system.get_ident()))  # type: ignore[attr-defined]
         if self.executor.cancelled:
             self.executor.cancelled.discard(message.task_id)
         if held:

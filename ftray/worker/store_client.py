@@ -14,13 +14,12 @@ a view (a message for each `put`, and a request for each `get` of what was put h
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from pickle import loads
-from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
 from ftray.ownership.objects import IN_STORE, Location, location_of
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
@@ -169,11 +168,11 @@ class StoreClient:
             self._send_frees()  # first: the room of what has just been let go is warm, and may be all that there is
         created = self._ask_for_room(object_id, size, owner, attempt, owner_node)
         if created.offset == IN_FILE:
-            asked_s = time.monotonic()
+            asked_s = system.monotonic()
             while created.offset == IN_FILE:
                 if self._write_file(object_id, serialized, created.path):
                     return
-                waited_ms = (time.monotonic() - asked_s) * 1000.0
+                waited_ms = (system.monotonic() - asked_s) * 1000.0
                 created = self._ask_for_room(object_id, size, owner, attempt, owner_node, waited_ms)
         if created.offset == EXISTS:
             return  # the same attempt made it before, or a later one does; its owner's pin keeps it
@@ -239,7 +238,7 @@ class StoreClient:
     ) -> list[Any]:
         """Maps (or reads from files) and deserialises objects of the stores; what is on another node is fetched.
         `arguments`: for a task that is about to run. Raises ObjectLostError."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
         tries = failures = 0
         while True:
             try:
@@ -256,7 +255,7 @@ class StoreClient:
                     raise error.error from None
                 self.core.objects.wait_for_recovery(error.why, timeout_s, tries)
                 if deadline is not None:
-                    timeout_s = deadline - time.monotonic()
+                    timeout_s = deadline - system.monotonic()
                     if timeout_s <= 0:
                         raise _late(error) from None
                 entries = self.core.entries
@@ -264,7 +263,7 @@ class StoreClient:
                     return [self.core.objects.load_ready(object_id, timeout_s) for object_id in object_ids]
         views.reverse()
         load: Callable[..., Any] = loads
-        if get_ident() in self.core.callbacks.threads:  # an event loop may be waiting for this one
+        if system.get_ident() in self.core.callbacks.threads:  # an event loop may be waiting for this one
             from ftray.worker.gentle import loads_gently
 
             load = loads_gently

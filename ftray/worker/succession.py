@@ -18,10 +18,10 @@ from __future__ import annotations
 
 import logging
 import pickle
-import time
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ftray import system
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
 from ftray.ownership.succession import Estate, estate_of, inherit, let_go
@@ -66,8 +66,8 @@ def hand_over(core: Core) -> None:
         core.drain()
         _bequeath(core, link)
         core.settle()
-    deadline = time.monotonic() + WRITE_S
-    while link.out and not link.closed and time.monotonic() < deadline:
+    deadline = system.monotonic() + WRITE_S
+    while link.out and not link.closed and system.monotonic() < deadline:
         block(core.reactor, Waiter(1), LOOK_S)
 
 

@@ -8,14 +8,13 @@ Rejected: sending events as they happen (a message for each task, for something 
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.wire.messages import PushTask
 
 TASK, WAIT = "task", "wait"
@@ -38,13 +37,13 @@ class TaskEvents:
 
     def waited(self, task_id: bytes, started_s: float) -> None:
         """The process has waited in `get` or `wait` since then, by `time.perf_counter`."""
-        now = time.perf_counter()
-        self.append((task_id, int((now - started_s) * 1e6), False, now, get_ident()))
+        now = system.perf_counter()
+        self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
 
     def rows(self, limit: int) -> list[dict[str, Any]]:
         """The newest `limit`, oldest first, with times in microseconds since the epoch."""
         newest = list(self._ring)[-limit:] if limit else []
-        began_s = time.time() - time.perf_counter()
+        began_s = system.wall_time() - system.perf_counter()
         rows = []
         for what, work_us, failed, ended_s, thread in newest:
             if isinstance(what, bytes):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.ids import return_id, short_object
 from ftray.wire.messages import LeaseDemand, ReturnLeases, SealObject, TaskReturns, TraceEvents
 from ftray.wire.traces import event_line
@@ -117,9 +118,8 @@ class Tracer:
             return found
 
         def ended(message: Any, started: float, failed: bool) -> None:
-            import time
 
-            duration_s = time.perf_counter() - started
+            duration_s = system.perf_counter() - started
             facts = {"task": name_of(message), "id": short_object(message.task_id), "seconds": round(duration_s, 6)}
             self.note("task_ran", **facts, failed=failed)
 

@@ -6,11 +6,10 @@ then. `block` is the waiter-reads rule of ARCHITECTURE.md: the thread drives the
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from ftray import system
 from ftray.ownership.objects import FAILED
 
 if TYPE_CHECKING:
@@ -25,7 +24,7 @@ class Waiter:
 
     def __init__(self, remaining: int) -> None:
         self.remaining = remaining
-        self.lock = threading.Lock()
+        self.lock = system.Lock()
         self.lock.acquire()
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
@@ -69,7 +68,7 @@ def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     return reactor.spinner.look() or reactor.poll_events(timeout_s, 64)
 
 
-def wait_lock(lock: threading.Lock, timeout_s: float) -> bool:
+def wait_lock(lock: system.Lock, timeout_s: float) -> bool:
     """As `wait_events`, for a thread that lets another one read."""
     return lock.acquire(timeout=timeout_s)
 
@@ -78,7 +77,7 @@ class Waits(Protocol):
     """What `block` waits with: done when nothing remains; the lock is released then, or another thread looks again."""
 
     @property
-    def lock(self) -> threading.Lock: ...
+    def lock(self) -> system.Lock: ...
 
     @property
     def remaining(self) -> int: ...
@@ -89,11 +88,11 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
 
     The caller has flushed its output and does not hold the lock.
     """
-    deadline = None if timeout_s is None else time.monotonic() + timeout_s
+    deadline = None if timeout_s is None else system.monotonic() + timeout_s
     reader = reactor.reader
     while waiter.remaining > 0:
         if not reader.acquire(blocking=False):
-            left = 0.05 if deadline is None else min(0.05, deadline - time.monotonic())
+            left = 0.05 if deadline is None else min(0.05, deadline - system.monotonic())
             # Bounded, so that this thread takes over reading when the one that reads now leaves.
             if left <= 0 or (wait_lock(waiter.lock, left) and waiter.remaining <= 0):
                 break
@@ -101,7 +100,7 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
         try:
             reactor.close_gate()
             while waiter.remaining > 0:
-                left = -1.0 if deadline is None else deadline - time.monotonic()
+                left = -1.0 if deadline is None else deadline - system.monotonic()
                 if deadline is not None and left <= 0:
                     break
                 timer = reactor.next_timer_s()

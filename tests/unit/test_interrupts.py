@@ -3,7 +3,6 @@ real signals, in this process's main thread."""
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import functools
 import signal
@@ -17,6 +16,7 @@ from typing import Any
 import pytest
 import trio
 
+from ftray import system
 from ftray.worker import interrupts
 from ftray.worker.interrupts import CANCEL_SIGNAL, TaskInterrupts, interruptible
 
@@ -257,7 +257,7 @@ def test_ctrl_c_where_no_thread_can_be_started(driver: None, has_loop: bool, mon
         loop.submit(int).result()  # its thread is there
         if has_loop:
             interrupts.install(lambda errand: bool(loop.submit(errand)))
-        monkeypatch.setattr(_thread, "start_new_thread", no_thread)
+        monkeypatch.setattr(system, "start_new_thread", no_thread)
         state: list[str] = []
         with pytest.raises(KeyboardInterrupt):
             interrupted_inside(state)

@@ -54,7 +54,11 @@ LOGIC = (
 SHELLS_IN_LOGIC_ROOMS = ("ftray.store.arena", "ftray.store.neighbour", "ftray.store.spill_io")
 
 LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions")
-CORE = (*LEAVES, "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling", "ftray.store", "ftray.gcs")
+SYSTEM = "ftray.system"
+CORE = (
+    *LEAVES, SYSTEM, "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling", "ftray.store",
+    "ftray.gcs",
+)  # fmt: skip
 BELOW_API = (*CORE, "ftray.raylet", "ftray.worker")
 EVERYTHING = ("ftray", "ftray.*")
 
@@ -66,14 +70,15 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.config": (),
     "ftray.exceptions": (),
     "ftray.runtime_env": ("ftray.ids", "ftray.exceptions"),
-    "ftray.wire": LEAVES,
+    SYSTEM: (),
+    "ftray.wire": (*LEAVES, SYSTEM),
     "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.where"),
     "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.where"),
-    "ftray.store": LEAVES,
+    "ftray.store": (*LEAVES, SYSTEM),
     "ftray.gcs.state": (
         *LEAVES, "ftray.wire.messages", "ftray.wire.group_messages", "ftray.wire.values", "ftray.wire.where",
     ),
-    "ftray.gcs": (*LEAVES, "ftray.gcs.state", "ftray.wire"),
+    "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
     "ftray.raylet": CORE,
     "ftray.worker": CORE,
     "ftray.api": BELOW_API,
@@ -81,7 +86,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,
     "ftray.perf": EVERYTHING,
-    "ftray.sim": (*CORE, "ftray.raylet", "ftray.chaos.checkers"),
+    "ftray.sim": (*BELOW_API, "ftray", "ftray.api", "ftray.util", "ftray.chaos.checkers", "ftray.chaos.programs"),
     "ftray.chaos": EVERYTHING,
     "ftray.chaos.checkers": (),
     "chaos": ("ftray.chaos",),

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from wire_hosts import make_reactor
 
+from ftray import system
 from ftray.raylet.main import STOP_SIGNALS, heed, note_stop_signals
 from ftray.wire.loop import Background, serve
 from ftray.wire.reactor import Reactor
@@ -141,7 +142,7 @@ def test_a_timer_of_another_thread_wakes_it(reactor: Reactor) -> None:
 def test_the_loop_s_own_timers_wake_nobody(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
     rung: list[int] = []
     write: Any = os.write
-    monkeypatch.setattr(os, "write", lambda fd, data: (rung.append(fd), write(fd, data)))
+    monkeypatch.setattr(system, "write", lambda fd, data: (rung.append(fd), write(fd, data)))
     left = [20]
 
     def again() -> None:

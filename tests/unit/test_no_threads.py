@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _thread
 import io
 import signal
 import sys
@@ -13,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from ftray import system
 from ftray.api.output import OutputPrinter
 from ftray.wire.messages import LogLines
 from ftray.worker.callbacks import Callbacks
@@ -28,7 +28,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", no_thread)
-    monkeypatch.setattr(_thread, "start_new_thread", no_thread)
+    monkeypatch.setattr(system, "start_new_thread", no_thread)
     return monkeypatch
 
 

@@ -133,7 +133,7 @@ null = os.open(os.devnull, os.O_RDONLY)
 kept, gone = os.dup2(null, 50), os.dup2(null, 60)
 closed, closerange = [], os.closerange
 os.closerange = lambda start, end: (closed.append(end - start), closerange(start, end))
-template.close_all_but((kept,))
+template.system.close_all_but((kept,))
 assert sum(closed) < 70 < soft, (closed, soft)
 assert os.listdir("/proc/self/fd") == ["0", "1", "2", "3", "50"], os.listdir("/proc/self/fd")  # 3 is of the listing
 """

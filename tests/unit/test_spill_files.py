@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from ftray import system
 from ftray.raylet import session, spill_files
 from ftray.raylet.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
@@ -63,7 +64,7 @@ def test_a_file_system_that_reserves_no_room_takes_files(
     def refused(fd: int, offset: int, size: int) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(os, "posix_fallocate", refused)
+    monkeypatch.setattr(system, "posix_fallocate", refused)
     back = bytearray(SIZE)
     read_file(str(tmp_path / "1"), write_file(str(tmp_path / "1"), [data], never), memoryview(back))
     assert back == data
@@ -111,7 +112,7 @@ def test_what_may_pass_is_not_called_damage(tmp_path: Path, data: memoryview, mo
     def no_descriptors(*args: Any) -> int:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(os, "open", no_descriptors)
+    monkeypatch.setattr(system, "open_fd", no_descriptors)
     with pytest.raises(OSError, match="Too many"):
         read_file(str(tmp_path / "1"), checksum, memoryview(bytearray(SIZE)))
 

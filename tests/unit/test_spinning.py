@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from ftray.wire.spinning import LOOKS, PAUSE_MAX, Spinner
+from ftray import system
+from ftray.wire.spinning import PAUSE_MAX, Spinner
 
 
 class Epoll:
@@ -24,7 +25,7 @@ def test_what_comes_soon_is_found() -> None:
     epoll = Epoll()
     spinner = Spinner(epoll.poll)
     for _ in range(5):
-        epoll.looks, epoll.at = 0, LOOKS
+        epoll.looks, epoll.at = 0, system.busy_polls
         assert spinner.look() == [(7, 1)]
 
 
@@ -36,7 +37,7 @@ def test_looks_in_vain_become_rare_until_one_is_not() -> None:
         before = epoll.looks
         assert spinner.look() == []
         if epoll.looks > before:
-            assert epoll.looks == before + LOOKS
+            assert epoll.looks == before + system.busy_polls
             looked.append(number)
     pauses = [later - earlier - 1 for earlier, later in pairwise(looked)]
     assert pauses[:4] == [1, 3, 7, 15] and pauses[-1] == PAUSE_MAX

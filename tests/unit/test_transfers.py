@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from xxhash import xxh3_64_intdigest
 
+from ftray import system
 from ftray.config import Config
 from ftray.raylet import transfers
 from ftray.raylet.pieces import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
@@ -119,7 +120,7 @@ def test_a_system_without_sendfile_reads_and_sends(here: Node, there: Node, monk
     def refused(*_: object) -> int:
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    monkeypatch.setattr(os, "sendfile", refused)
+    monkeypatch.setattr(system, "sendfile", refused)
     there.arena.write_view(0, SIZE)[:] = os.urandom(SIZE)
     here.fetch(there)
     there.transfers.send(there.next().number, Source(SIZE))

@@ -1,0 +1,252 @@
+"""The operating system as raylets, workers and drivers use it: clocks, threads, sockets, files, processes and signals.
+
+Role: shell, and the seam for the simulator. In production each name is the standard library's own object, so a call
+through this module costs the same as a direct call. The simulator replaces all of them with `bind`, and then runs many
+processes in one interpreter.
+
+Rules: write `system.monotonic()`, never `from ftray.system import monotonic`. Constants and exceptions still come from
+the standard library. State that belongs to one process is declared with `process_local`. Changes to the interpreter as
+a whole (import hooks, log handlers, the garbage collector) are made only if `owns_interpreter` is true.
+`tests/unit/test_system_seam.py` enforces the first two rules.
+
+Rejected: a host object passed to every constructor (an extra attribute lookup on each hot path, and finalizers and
+unpicklers have no constructor); simulating the reactor (it would replace the thread handoff that most needs testing).
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import gc
+import os
+import queue
+import resource
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any, NoReturn, TypeVar
+
+T = TypeVar("T")
+
+owns_interpreter = True
+"""False if this process shares its interpreter with other simulated processes."""
+busy_polls = 150
+"""How often a waiting thread polls before it blocks: about 60 us, enough for a worker to answer a small task."""
+
+# --- clocks and randomness --------------------------------------------------------------------------------------------
+
+monotonic = time.monotonic
+perf_counter = time.perf_counter
+wall_time = time.time
+sleep = time.sleep
+urandom = os.urandom
+
+# --- threads ----------------------------------------------------------------------------------------------------------
+
+Thread = threading.Thread
+Timer = threading.Timer
+Lock = threading.Lock
+RLock = threading.RLock
+Event = threading.Event
+SimpleQueue = queue.SimpleQueue
+get_ident = threading.get_ident
+current_thread = threading.current_thread
+main_thread = threading.main_thread
+start_new_thread = _thread.start_new_thread
+
+# --- sockets and descriptors ------------------------------------------------------------------------------------------
+
+Socket = socket.socket
+socketpair = socket.socketpair
+send_fds = socket.send_fds
+epoll = select.epoll
+poll = select.poll
+pipe2 = os.pipe2
+eventfd_read: Any = getattr(os, "eventfd_read", None)
+eventfd_write: Any = getattr(os, "eventfd_write", None)
+read = os.read
+write = os.write
+close = os.close
+dup2 = os.dup2
+set_blocking = os.set_blocking
+sendfile = os.sendfile
+
+
+def eventfd() -> int:
+    """A non-blocking event counter. Raises OSError, or AttributeError if this Python has none."""
+    return os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+
+def descriptor_limit() -> int:
+    """How many descriptors this process may have; negative if there is no limit."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def close_all_but(fds: tuple[int, ...]) -> None:
+    """Closes every descriptor above 2 that is not one of these."""
+    # Up to the last one that is open: the limit may be a billion, and some builds of Python close one by one.
+    end = max(map(int, os.listdir("/proc/self/fd"))) + 1
+    start = 3
+    for fd in sorted(fds):
+        os.closerange(start, fd)
+        start = max(start, fd + 1)
+    os.closerange(start, end)
+
+
+def raw_output(fd: int) -> Any:
+    """An unbuffered binary file that writes to a descriptor and does not close it."""
+    return open(fd, "wb", buffering=0, closefd=False)
+
+
+def interface_addresses() -> list[str]:
+    """The addresses of all network interfaces, IPv4 first."""
+    import psutil
+
+    found = [each for addresses in psutil.net_if_addrs().values() for each in addresses]
+    return [each.address for family in (socket.AF_INET, socket.AF_INET6) for each in found if each.family == family]
+
+
+def hostname() -> str:
+    return os.uname().nodename
+
+
+# --- files ------------------------------------------------------------------------------------------------------------
+
+open_fd = os.open
+pread = os.pread
+preadv = os.preadv
+pwrite = os.pwrite
+posix_fallocate = os.posix_fallocate
+makedirs = os.makedirs
+replace = os.replace
+unlink = os.unlink
+exists = os.path.exists
+realpath = os.path.realpath
+getcwd = os.getcwd
+chdir = os.chdir
+
+
+def file_size(fd: int) -> int:
+    return os.fstat(fd).st_size
+
+
+def import_path() -> list[str]:
+    """`sys.path` of this process."""
+    return sys.path
+
+
+# --- processes and signals --------------------------------------------------------------------------------------------
+
+getpid = os.getpid
+getppid = os.getppid
+exit_now = os._exit
+kill = os.kill
+killpg = os.killpg
+setpgid = os.setpgid
+waitpid = os.waitpid
+register_at_fork = os.register_at_fork
+pthread_kill = signal.pthread_kill
+pthread_sigmask = signal.pthread_sigmask
+set_wakeup_fd = signal.set_wakeup_fd
+at_exit = atexit.register
+cancel_at_exit = atexit.unregister
+run_exit_functions = atexit._run_exitfuncs
+collect_garbage = gc.collect
+
+_PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
+
+
+def set_signal_handler(signum: int, handler: Any) -> Any:
+    """`signal.signal`, looked up on each call because a session wraps it (`worker/interrupts.py`)."""
+    return signal.signal(signum, handler)
+
+
+def get_signal_handler(signum: int) -> Any:
+    return signal.getsignal(signum)
+
+
+def fork(child: Callable[[], NoReturn]) -> int:
+    """Runs `child` in a forked process, and returns its pid. Raises OSError."""
+    pid = os.fork()
+    if pid == 0:
+        child()
+    return pid
+
+
+def exited_child() -> int:
+    """The pid of a child that has exited, or 0. It is not reaped, so its pid and process group stay reserved."""
+    try:
+        found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return 0
+    return 0 if found is None else found.si_pid
+
+
+@cache
+def _prctl() -> Any:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True).prctl
+
+
+def set_parent_death_signal(signum: int) -> None:
+    _prctl()(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
+
+
+def adopt_orphans() -> None:
+    """Makes this process the parent of descendants whose own parent exits."""
+    _prctl()(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def set_process_name(name: str) -> None:
+    """Sets the name in `ps` and `top` (15 characters). Call it in the main thread."""
+    _prctl()(_PR_SET_NAME, name.encode(), 0, 0, 0)
+
+
+def process_name(pid: int) -> str:
+    """The name of a process; empty if it is gone."""
+    try:
+        with open(f"/proc/{pid}/comm") as file:
+            return file.read().strip()
+    except OSError:
+        return ""
+
+
+# --- for the simulator ------------------------------------------------------------------------------------------------
+
+PROCESS_LOCALS: list[Any] = []
+THREAD_LOCALS: list[threading.local] = []
+
+
+def process_local(kind: type[T]) -> T:
+    """Creates the one instance of a class that holds per-process state. The simulator gives it other attributes in each
+    simulated process, starting from a new `kind()`."""
+    state = kind()
+    PROCESS_LOCALS.append(state)
+    return state
+
+
+def thread_local(state: Any) -> None:
+    """Declares a module-level `threading.local`, so that each simulated thread gets its own attributes."""
+    THREAD_LOCALS.append(state)
+
+
+def replaceable() -> set[str]:
+    """The names that `bind` must be given."""
+    own = ("process_local", "thread_local", "replaceable", "bind", "annotations", "cache")
+    skipped = (*own, "T", "PROCESS_LOCALS", "THREAD_LOCALS", "Any", "Callable", "Mapping", "NoReturn", "TypeVar")
+    public = (name for name, value in globals().items() if name[0] != "_" and type(value) is not type(os))
+    return {name for name in public if name not in skipped}
+
+
+def bind(calls: Mapping[str, object]) -> None:
+    """Replaces the whole interface for the rest of this interpreter's life. Raises ValueError if a name is missing or
+    unknown, so that no call can reach the real system by omission."""
+    if difference := replaceable() ^ calls.keys():
+        raise ValueError(f"these system calls are missing or unknown: {', '.join(sorted(difference))}")
+    globals().update(calls)
