@@ -33,6 +33,7 @@ from ftray.worker import import_paths, inheritance, interrupts
 from ftray.worker.assembly import assemble
 from ftray.worker.class_environments import prepare
 from ftray.worker.core import Core, TaskContext
+from ftray.worker.flushing import flush_before_exit
 from ftray.worker.serialization import set_default_ref_loader
 from ftray.worker.waiting import block
 
@@ -178,6 +179,8 @@ def leave(core: Core, node_ends: bool = True) -> None:
         if goodbye:
             core.raylet.send(Unregister("shutdown"))
             core.settle()
+    if goodbye:
+        flush_before_exit(core)
     if goodbye and (core.log_sink is not None or core.trace_sink is not None):
         block(core.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.lock:

@@ -504,6 +504,7 @@ class Node:
             self.hosting.resign(self.reactor, self._pump)
         if (self.several or not self.info.head) and self.membership.registered and self.exit_code == 0:
             self._leave()
+        raylet.stop_reading()
         raylet.processes.forker.close()
         with self.reactor.lock:
             for process in raylet.processes.by_id.values():

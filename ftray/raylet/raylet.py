@@ -456,6 +456,12 @@ class Raylet:
             if client.driver:
                 client.link.send(m.ExitWorker(reason))
 
+    def stop_reading(self) -> None:
+        """The node is about to wait for its workers to exit: they must not wait for it to read their last messages."""
+        for client in self.clients.by_id.values():
+            if not client.link.closed:
+                client.link.stop_reading()
+
     def tell_workers_to_exit(self, reason: str) -> None:
         """The node stops: workers may finish what they run, for a moment."""
         self.heirs.over = True

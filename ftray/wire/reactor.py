@@ -155,6 +155,9 @@ class Link:
             sent = self.sock.send(out)
         except BlockingIOError:
             sent = 0
+        except (BrokenPipeError, ConnectionResetError):
+            out.clear()  # The peer's last messages may be unread: the link closes when reading reaches their end.
+            return
         except OSError as error:
             self.reactor.drop(self, f"write failed: {error}")
             return
@@ -182,6 +185,16 @@ class Link:
         poller = system.poll()
         poller.register(self.fd, select.POLLRDHUP)
         return bool(poller.poll(0))
+
+    def stop_reading(self) -> None:
+        """Discards all that the peer has sent or will send, so that it never blocks on this link. For a unix socket
+        whose reactor is not driven any more; the peer does not see the link close."""
+        try:
+            self.sock.shutdown(socket.SHUT_RD)
+            while self.sock.recv(RECEIVE_BYTES):
+                pass
+        except OSError:
+            pass  # the peer is gone
 
     def close(self, reason: str) -> None:
         """Flushes what can be written at once, then closes. The handler's `on_closed` is not called."""

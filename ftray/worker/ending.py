@@ -31,13 +31,14 @@ from ftray.wire.messages import Unregister
 from ftray.wire.places import place_of
 from ftray.wire.termination import termination_flags
 from ftray.worker import interrupts
+from ftray.worker.flushing import flush_before_exit
 from ftray.worker.waiting import block, wait_events, wait_lock
 
 if TYPE_CHECKING:
     from ftray.worker.execution import Executor
 
 END_S = 10.0
-"""After this time the process ends whatever its `atexit` functions do."""
+"""After this time the process sends its last messages and ends, whatever its main thread does."""
 RETRY_S = 0.001
 LOOK_S = 0.02
 IMPORT_S = 0.5
@@ -61,6 +62,11 @@ class Ending:
         self.hands_over = False
         """Another process goes on in place of this one if others need that, though a signal ends it."""
         self._put_off = 0
+        self._forced = False
+        """`leave_now` was called: there is no time to wait for submitted tasks."""
+        self._finishing = system.Lock()
+        self._finished = False
+        """The last messages have been written."""
 
     def install(self) -> None:
         """The first of the user's code is about to run. In the main thread."""
@@ -91,10 +97,12 @@ class Ending:
         executor = self.executor
         core = executor.core
         executor.replies.finish()
+        executor.write_out()
         if executor.moves and executor.actor is not None:
             executor.moving.finish()
         self.hands_over = True
-        while executor.actor is None and executor.replies.lent and executor.replies.owning.unfinished():
+        replies = executor.replies
+        while executor.actor is None and not self._forced and replies.lent and replies.owning.unfinished():
             executor.reactor.poll(LOOK_S)
         with core.lock:
             core.raylet.say_events()
@@ -105,6 +113,7 @@ class Ending:
 
     def leave_now(self) -> None:
         """Has the main thread do so, wherever it is. From any thread."""
+        self._forced = self.hands_over = True
         self._limit()
         system.pthread_kill(self.executor.main_thread, LEAVE_SIGNAL)
 
@@ -145,7 +154,7 @@ class Ending:
             system.run_exit_functions()
         except BaseException:
             pass  # what went wrong has been printed
-        self._hand_over()
+        self._send_last_messages()
         self.executor.flush_prints()
         for stream in (sys.stdout, sys.stderr, *self.executor.prints.streams):
             try:
@@ -153,6 +162,14 @@ class Ending:
             except (AttributeError, OSError, RuntimeError, ValueError):
                 pass  # closed, or in the middle of a write
         self.executor.core.closed = True
+
+    def _send_last_messages(self) -> None:
+        """Transfers ownership and writes all queued output, once. `END_S` does not cut this short."""
+        with self._finishing:
+            if not self._finished:
+                self._finished = True
+                self._hand_over()
+                flush_before_exit(self.executor.core)
 
     def _hand_over(self) -> None:
         """If others hold what this process owns, another one goes on in its place."""
@@ -175,7 +192,10 @@ class Ending:
 
     def _cut_short(self) -> None:
         system.sleep(END_S)
-        system.exit_now(self._code or self.executor.exit_code)
+        try:
+            self._send_last_messages()
+        finally:
+            system.exit_now(self._code or self.executor.exit_code)
 
 
 def _waits_in(frame: FrameType | None) -> CodeType | None:

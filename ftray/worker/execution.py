@@ -47,6 +47,7 @@ from ftray.worker.ending import Ending
 from ftray.worker.environment import apply_environment, enter_job
 from ftray.worker.exports import fetch
 from ftray.worker.failures import load_task_error
+from ftray.worker.flushing import CALLER_STALL_MS, flush_links
 from ftray.worker.inheritance import end_child
 from ftray.worker.interrupts import TaskInterrupts
 from ftray.worker.moving import Moving
@@ -66,7 +67,6 @@ FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001
 TICK_MS = 5
 WAKE_AGAIN_MS = 1
-WRITE_OUT_S = 2.0
 IDLE_EXIT = "idle"
 """The reason in `ExitWorker` that a worker may refuse."""
 
@@ -276,11 +276,7 @@ class Executor:
     def write_out(self) -> None:
         """The process is about to end: what has been answered is written, as long as its readers go on reading."""
         reactor = self.reactor
-        with reactor.lock:
-            reactor.flush_dirty()
-        deadline = system.monotonic() + WRITE_OUT_S
-        while any(link.writing for link in tuple(reactor.links.values())) and system.monotonic() < deadline:
-            reactor.poll(0.05)
+        flush_links(reactor, reactor.links.values, lambda: reactor.poll(0.05), CALLER_STALL_MS)
 
     def _bury_callers(self) -> None:
         core = self.core

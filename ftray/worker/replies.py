@@ -35,7 +35,10 @@ from ftray.worker.serialization import Serialized, serialize
 from ftray.worker.task_events import bare
 from ftray.worker.waiting import Waiter, block
 
-DEFERRED_WAIT_S = 1.0
+DEFERRED_WAIT_MS = 10_000.0
+"""How long an exiting worker waits for the registrations that hold back a reply, which is lost otherwise."""
+HANDOFF_WAIT_MS = 1_000.0
+"""The same for the acknowledgement of returned references. Without it a successor takes them over."""
 WAITING_BYTES_MAX = 16 << 20
 """When so much waits for a caller that does not read, what is over `SMALL_BYTES` goes into the store."""
 SMALL_BYTES = 1024
@@ -210,12 +213,14 @@ class Replies:
 
     def finish(self) -> None:
         """The worker is about to end: replies that still wait for registrations go out first, and what they refer to is
-        acknowledged, within a second. One that ends of its own will stays for as long as others need what it owns."""
+        acknowledged, in bounded time. One that ends of its own will stays for as long as others need what it owns."""
         core = self.core
         if self.stays and self.executor.actor is None:
             self.owning.stay()
-        deadline = system.monotonic() + DEFERRED_WAIT_S
-        while (self.deferred or core.table._handoffs) and system.monotonic() < deadline:
+        began_ms = core.reactor.now_ms()
+        while self.deferred or core.table._handoffs:
+            if core.reactor.now_ms() - began_ms >= (DEFERRED_WAIT_MS if self.deferred else HANDOFF_WAIT_MS):
+                break
             block(core.reactor, Waiter(1), 0.005)
         with core.lock:
             core.submitter.leave()

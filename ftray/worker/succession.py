@@ -21,7 +21,6 @@ import pickle
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ftray import system
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
 from ftray.ownership.succession import Estate, estate_of, inherit, let_go
@@ -29,16 +28,12 @@ from ftray.wire.messages import Bequeath, ExitWorker, Inherited, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.failures import error_payload
 from ftray.worker.peers import Line
-from ftray.worker.waiting import Waiter, block
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 log = logging.getLogger("ftray.worker")
 
-WRITE_S = 5.0
-"""How long the node may take to read all of it."""
-LOOK_S = 0.005
 OVER = "nobody holds any more what its former process owned"
 
 
@@ -58,7 +53,7 @@ class Will(NamedTuple):
 
 def hand_over(core: Core) -> None:
     """Has another process go on in place of this one, if others need that. Then this one hears nobody any more but its
-    node, and must end. Not under the lock."""
+    node, and must end after `flush_before_exit`. Not under the lock."""
     with core.lock:
         link = core.raylet.link
         if link is None:
@@ -66,9 +61,6 @@ def hand_over(core: Core) -> None:
         core.drain()
         _bequeath(core, link)
         core.settle()
-    deadline = system.monotonic() + WRITE_S
-    while link.out and not link.closed and system.monotonic() < deadline:
-        block(core.reactor, Waiter(1), LOOK_S)
 
 
 def _bequeath(core: Core, link: Link) -> None:

@@ -31,6 +31,7 @@ from integration.harness import (
 import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
+from ftray.wire.messages import ClientAnswer
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.usefixtures("session")
@@ -431,3 +432,21 @@ def test_restarted_actor_creates_its_named_placement_group_again():
     second = ftray.get(manager.placed.remote())
     assert first is not None and second not in (None, first)
     ftray.util.remove_placement_group(second)
+
+
+def test_exit_actor_is_no_crash_when_output_for_the_raylet_is_queued():
+    @ftray.remote(max_restarts=1)
+    class Server:
+        def close(self):
+            core = get_core()
+            with core.lock:  # far more than a socket takes, like the task events of thousands of calls
+                core.raylet.link.send(ClientAnswer(1 << 40), bytes(20 << 20))
+            ftray.exit_actor()
+
+        def ping(self):
+            return "restarted"
+
+    server = Server.remote()
+    ftray.wait([server.close.remote()])
+    with pytest.raises(exceptions.ActorDiedError, match="exit_actor"):
+        patiently(server.ping.remote)

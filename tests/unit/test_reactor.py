@@ -19,6 +19,7 @@ from ftray.wire.frames import PREFIX, encode_frame
 from ftray.wire.handshake import CHALLENGE, HELLO, MAGIC, ROLE_CLIENT, ROLE_GCS, ROLE_PEER, ROLE_TASK
 from ftray.wire.messages import JobEnded, Message, WorkerBlocked, encode
 from ftray.wire.reactor import ACCEPT_PAUSE_MS, Link, Reactor, parse_endpoint
+from ftray.worker.flushing import flush_links
 
 
 class World:
@@ -563,3 +564,46 @@ def test_what_a_timer_sends_goes_out_with_it(world: World) -> None:
     world.clock.advance_ms(6)
     world.settle()
     assert world.service.messages == [JobEnded(b"from a timer")]
+
+
+def test_last_messages_are_read_after_a_write_to_their_sender_fails(world):
+    service = Recorder()
+    links = []
+    endpoint = world.server.listen(f"unix:{world.path}/last", lambda link: links.append(link) or service)
+    leaving = world.client.connect(endpoint, ROLE_CLIENT, Recorder())
+    world.settle()
+    leaving.send(JobEnded(b"last"))
+    leaving.close("it exits")
+    links[0].send(WorkerBlocked())
+    world.server.flush_dirty()
+    world.settle()
+    assert service.messages == [JobEnded(b"last")]
+    assert len(service.closed) == 1
+
+
+def test_a_writer_is_released_when_its_peer_stops_reading(world):
+    links = []
+    endpoint = world.server.listen(f"unix:{world.path}/deaf", lambda link: links.append(link) or Recorder())
+    writer = world.client.connect(endpoint, ROLE_CLIENT, Recorder())
+    world.settle()
+    writer.send(JobEnded(b"large"), bytes(4 << 20))
+    world.client.flush_dirty()
+    assert writer.out
+    links[0].stop_reading()
+    settle(world.client)
+    assert not writer.out and not writer.closed
+
+
+@pytest.mark.parametrize("reads", [True, False])
+def test_flushing_waits_for_a_slow_reader_but_not_for_a_stalled_one(world, reads):
+    def poll():
+        world.clock.advance_ms(400)
+        for _ in range(4 if reads else 0):
+            world.server.poll(0)
+        world.client.poll(0)
+
+    world.link.send(JobEnded(b"large"), bytes(4 << 20))
+    began_ms = world.client.now_ms()
+    flush_links(world.client, lambda: [world.link], poll, 1_000)
+    assert world.client.now_ms() - began_ms > 1_000
+    assert bool(world.link.out) is not reads
