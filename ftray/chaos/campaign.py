@@ -16,6 +16,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.kinds import HITS
 from ftray.chaos.making import Made
 from ftray.chaos.nemeses import NEMESES
@@ -52,6 +53,7 @@ class Campaign:
         tell: Callable[[str, int], None],
     ) -> None:
         self._scene = scene
+        self._log = FaultLog(scene.folder)
         self._zero_ms = zero_ms
         self._tell = tell
         self._due = [begin_ms + each.at_ms for each in schedule]
@@ -115,7 +117,10 @@ class Campaign:
 
     def _make(self, number: int) -> None:
         fault = self.faults[number]
-        made = NEMESES[fault.kind, fault.target](self._scene)
+        with self._log.locked():
+            made = NEMESES[fault.kind, fault.target](self._scene)
+            if not isinstance(made, str):
+                self._log.append(LoggedFault(number, fault.kind, fault.target, len(made.pids), made.at_ms))
         if isinstance(made, str):
             fault.why_not = made
             self._again_ms[fault.line] = clock_ms() + AGAIN_MS
@@ -144,6 +149,8 @@ class Campaign:
                     fault.until_ms = clock_ms() - self._zero_ms
                 elif made.end is None and (made.comes_back is None or not made.comes_back.is_alive()):
                     fault.until_ms = now - self._zero_ms
+                if fault.until_ms is not None:
+                    self._log.append(LoggedFault(number, fault.kind, fault.target, len(made.pids), made.at_ms, now))
             if fault.recovery_ms is None and made.recovered is not None:
                 found = made.recovered()
                 if found is not None:

@@ -37,7 +37,6 @@ from ftray.chaos.record import OVER, Check, Death, Event, Kind, Phase, Run, Samp
 from ftray.chaos.scene import Scene
 from ftray.chaos.suite import Suite, plan
 from ftray.chaos.trace import History, TraceReader, clock_ms
-from ftray.chaos.workloads import SCRIPT
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
 from ftray.raylet import claims, scratch
@@ -97,7 +96,7 @@ class Engine:
             workload=suite.workload.described(),
             cluster=f"one that ran already, at {against}" if against else suite.cluster.described(),
             duration_s=suite.duration_s,
-            counted="rounds" if suite.workload.script else "tasks",
+            counted="tasks" if suite.workload.traced else "rounds",
         )
         self._more_s = suite.workload.size_mb * S_PER_MB
         self._converge_s = CONVERGE_S
@@ -153,8 +152,7 @@ class Engine:
         with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
             beat = Beat(cluster.endpoints, cluster.token)
             trace = TraceReader(path, self._history)
-            traced = self.suite.workload.name != SCRIPT
-            scene = Scene(cluster, trace, beat, self._drivers, self._rng, cluster.nodes[0], traced)
+            scene = Scene(cluster, trace, beat, self._drivers, self._rng, cluster.nodes[0], self.suite.workload.traced)
             try:
                 beat.start()
                 for number in range(self.suite.workload.drivers):
@@ -173,7 +171,7 @@ class Engine:
     def _cluster(self, trace: str) -> Cluster:
         if self._against:
             self._note("the cluster is in use by others: what they leave there is not looked for")
-            if self.suite.workload.script:
+            if not self.suite.workload.traced:
                 self._note("its workers do not tell when tasks begin again: their recoveries are not timed")
             return Target(self._against, self.suite)
         for kind in sorted(PRETENDED.keys() & {fault.kind for fault in self.suite.fault}):
@@ -183,7 +181,7 @@ class Engine:
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }  # fmt: skip
-        hooks = [*self._hooks, (marks.HOOK, trace)] if self.suite.workload.script else self._hooks
+        hooks = self._hooks if self.suite.workload.traced else [*self._hooks, (marks.HOOK, trace)]
         if any(HITS[fault.kind, fault.target].layered for fault in self.suite.fault):
             return LayeredCluster(spec.heads, spec.nodes, hooks=hooks, machines=self._machines(), **more)
         return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)

@@ -74,6 +74,11 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     round_s: float = 300
     """How long the first round, without faults, may take."""
 
+    @property
+    def traced(self) -> bool:
+        """Whether its tasks write to the trace."""
+        return self.name in WORKLOADS and WORKLOADS[self.name].traced
+
     def described(self) -> str:
         """For people."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
@@ -248,12 +253,17 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
 def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
     here: Path = ("fault", line)
     kind = _known((*here, "kind"), "kind", spec.kind, KINDS)
+    offered = WORKLOADS.get(suite.workload.name)
+    if offered is not None and offered.kinds is not None and kind not in offered.kinds:
+        reason = (
+            f"the workload {suite.workload.name!r} can only be judged under these kinds: {', '.join(offered.kinds)}"
+        )
+        raise ImpossibleError((*here, "kind"), reason)
     targets = targets_of(kind)
     if not spec.target and len(targets) > 1:
         raise ImpossibleError(here, f"a fault of the kind {kind!r} needs a target: {', '.join(targets)}")
     target = _known((*here, "target"), f"target for {kind!r}", spec.target or targets[0], targets)
     at_target = (*here, "target")
-    offered = WORKLOADS.get(suite.workload.name)
     if target in ("follower", "journal") and suite.cluster.heads == 1:
         raise ImpossibleError(at_target, "a single head has no followers: ask for 3 in [cluster]")
     if target in ("node", "nodes") and suite.cluster.nodes < 2:

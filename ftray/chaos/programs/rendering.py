@@ -102,9 +102,8 @@ class _Renderer:
         if "affinity" in features:
             start.append("    here = ftray.get_runtime_context().get_node_id()")
         if "nodes" in features:
-            start.append(
-                '    nodes = [n["NodeID"] for n in ftray.nodes() if n["Alive"] and n["NodeID"] != here] or [here]'
-            )
+            start.append('    nodes = [n["NodeID"] for n in ftray.nodes() if n["Alive"] and n["Resources"].get("CPU")]')
+            start.append("    nodes = [node for node in nodes if node != here] or [here]")
         head = "\n\n\n".join([*(library.select(block, features) for block in blocks), "\n".join(start)])
         first = head.count("\n") + 2
         text = "\n".join([head, *(f"    {line}" for _, line in body)]) + "\n"

@@ -17,7 +17,7 @@ from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
     """All that the documentation forbids in a run that has ended. `runs` are in the order in which they began."""
     case = _Case(program, outcomes, runs, faults)
-    return [*case.check_outcomes(), *case.check_run_counts(), *case.check_actors()]
+    return [*case.check_outcomes(), *case.check_run_counts(), *case.check_retries(), *case.check_actors()]
 
 
 class _Case:
@@ -99,6 +99,15 @@ class _Case:
                 if limit is not None and self._counts[step_id] > limit:
                     when = "with these faults" if faults.total else "without faults"
                     yield Violation("runs", step_id, f"ran {self._counts[step_id]} times; the limit {when} is {limit}")
+
+    def check_retries(self) -> Iterator[Violation]:
+        """Without faults, a call whose exception reaches the driver has had all its retries."""
+        texts = "".join(outcome.text for outcome in self._outcomes)
+        for call in self._calls if not self._faults.total else ():
+            if call.fails and f"step {call.id} fails" in texts and not self._restarts(call.actor):
+                runs, expected = self._counts[call.id], 1 + self._expectations.planned_retries(call)
+                if runs < expected:
+                    yield Violation("runs", call.id, f"failed after {runs} runs, but its retries allow {expected}")
 
     def _restarts(self, actor: str) -> int:
         return sum(isinstance(step, Kill) and step.target == actor and step.restart for step in self._program.steps)

@@ -21,6 +21,10 @@ class Offered(NamedTuple):
     """Whether it can be told how much data a round is about."""
     recovers: bool = True
     """Whether it survives the death of its workers and nodes."""
+    traced: bool = True
+    """Whether its tasks write to the trace. If not, workers tell which task they are in (`marks.py`)."""
+    kinds: tuple[str, ...] | None = None
+    """The kinds of faults under which it knows what must come out; None is all."""
 
 
 SCRIPT = "script"
@@ -56,6 +60,10 @@ WORKLOADS: dict[str, Offered] = {
     ),
     "groups": Offered("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
     "mixed": Offered("ftray.chaos.workloads.mixed", "all of the above, one after the other", actors=True, sized=True),
+    "random": Offered(
+        "ftray.chaos.workloads.random_programs", "random programs, judged by the faults that hit each", actors=True,
+        traced=False, kinds=("kill", "freeze", "drain", "restart", "power"),
+    ),
     "fragile": Offered(
         "ftray.chaos.workloads.fragile", "actors, tasks and objects that cannot be recovered; any loss fails it",
         actors=True, recovers=False,

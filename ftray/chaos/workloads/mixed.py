@@ -20,7 +20,8 @@ class Mixed:
     def __init__(self, place: Place) -> None:
         self._rng = place.rng
         sized = replace(place, size_mb=place.size_mb or SIZE_MB)
-        modules = [offered.module for offered in WORKLOADS.values() if offered.recovers and offered.module != __name__]
+        able = [offered for offered in WORKLOADS.values() if offered.recovers and offered.kinds is None]
+        modules = [offered.module for offered in able if offered.module != __name__]
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
 
     def round(self, number: int) -> None:

@@ -1,0 +1,56 @@
+"""A file of the faults that were made, for workloads whose verdict depends on them.
+
+Role: shell. The engine holds the file's lock while it makes a fault, so a reader that has felt a fault also finds it.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import msgspec
+
+
+class LoggedFault(msgspec.Struct, frozen=True):
+    """Logged when the fault is made, and again when it is over. Times are those of `trace.clock_ms`."""
+
+    number: int
+    kind: str
+    target: str
+    victims: int
+    at_ms: float
+    until_ms: float | None = None
+
+
+class FaultLog:
+    def __init__(self, folder: str) -> None:
+        self._path = os.path.join(folder, "faults")
+        self._offset = 0
+        self._faults: dict[int, LoggedFault] = {}
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        with open(self._path, "ab") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            try:
+                yield
+            finally:
+                fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough while a forked child shares the file
+
+    def append(self, fault: LoggedFault) -> None:
+        with open(self._path, "ab") as file:
+            file.write(msgspec.json.encode(fault) + b"\n")
+
+    def since(self, at_ms: float) -> list[LoggedFault]:
+        """The faults that were not over at that time. Earlier ones are forgotten."""
+        with self.locked(), open(self._path, "rb") as file:
+            file.seek(self._offset)
+            lines = file.read().split(b"\n")[:-1]
+        for line in lines:
+            self._offset += len(line) + 1
+            fault = msgspec.json.decode(line, type=LoggedFault)
+            self._faults[fault.number] = fault
+        self._faults = {n: each for n, each in self._faults.items() if each.until_ms is None or each.until_ms >= at_ms}
+        return list(self._faults.values())

@@ -1,0 +1,166 @@
+"""Random programs on a cluster of real processes, each with faults of its own at its pauses.
+
+Role: shell. A suite makes one fault at a time, by the clock. Here the seed ties each fault to a pause of the program,
+and faults overlap, so the second one often hits the recovery from the first.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from ftray.chaos import leftovers
+from ftray.chaos.control import Beat
+from ftray.chaos.holding import held
+from ftray.chaos.nemeses import DRAIN_S, DRAINED_S
+from ftray.chaos.programs.probe import Probe
+from ftray.chaos.programs.records import FaultSummary
+from ftray.chaos.programs.steps import Program, Shape
+from ftray.chaos.programs.verdict import judge
+from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
+from ftray.chaos.scene import Scene
+from ftray.chaos.trace import History, TraceReader
+from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
+
+FaultKind = Literal["kill node", "kill worker", "drain node", "freeze node"]
+WEIGHTS: dict[FaultKind, float] = {"kill node": 4, "kill worker": 3, "drain node": 2, "freeze node": 1}
+DELAYS_MS = (0, 0, 0, 0, 1, 3, 10, 30)
+FREEZE_S = 1.4
+"""Long enough for a node to become suspect."""
+LEFT_S = 15.0
+
+
+class Fault(NamedTuple):
+    kind: FaultKind
+    pause: int
+    delay_ms: int
+    """After the pause; with 0 the program waits until the fault is made."""
+    victim: int
+    """Modulo the number of those that can be hit."""
+
+
+def draw_faults(rng: random.Random, program: Program, most: int) -> list[Fault]:
+    kinds = rng.choices(list(WEIGHTS), list(WEIGHTS.values()), k=rng.randint(min(most, 2), most))
+    pauses = program.pauses
+    return [Fault(kind, rng.choice(pauses), rng.choice(DELAYS_MS), rng.randrange(60)) for kind in kinds if pauses]
+
+
+class Trials:
+    """A cluster of this shape, to which this process is connected. After a failure it is of no further use."""
+
+    def __init__(self, shape: Shape) -> None:
+        self._shape = shape
+        config = {"inline_bytes_max": shape.inline_bytes}
+        self._cluster = cluster = Cluster(heads=1, object_store_bytes=shape.store_bytes, config=config, fsync=False)
+        try:
+            home = cluster.add_node(shape.driver_cpus)
+            cluster.connect()
+            self._nodes = {slot: self._start(slot) for slot in range(shape.nodes)}
+            """Those that can be hit; a node that a fault has hit is missing until it is over."""
+            for node in self._nodes.values():
+                node.wait_ready()
+        except BaseException:
+            cluster.shutdown()
+            raise
+        trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
+        beat = Beat(cluster.endpoints, cluster.token)
+        self._scene = Scene(cluster, trace, beat, [], random.Random(0), home, traced=False)
+        self._suspicions = Suspicions(home.session_dir)
+        self._lock = threading.Lock()
+        self._threads: list[threading.Thread] = []
+        self._made: Counter[FaultKind] = Counter()
+        self._dead: list[str] = []
+        self._count = 0
+
+    def close(self) -> None:
+        self._scene.let_all_go_on()
+        self._scene.beat.close()
+        self._cluster.shutdown()
+
+    def run(self, program: Program, faults: Sequence[Fault], hang_s: float = HANG_S) -> tuple[FaultSummary, list[str]]:
+        """The faults that were made, and what went wrong: violations, a hang, leaks, or exceptions in nodes."""
+        self._made, self._dead = Counter(), []
+        self._count += 1
+        timers: list[threading.Timer] = []
+
+        def on_pause(pause: int) -> None:
+            for fault in faults:
+                if fault.pause == pause and fault.delay_ms:
+                    timers.append(threading.Timer(fault.delay_ms / 1000, self._make, (fault,)))
+                    timers[-1].start()
+                elif fault.pause == pause:
+                    self._make(fault)
+
+        probe = Probe(on_pause, path=os.path.join(self._scene.folder, f"runs-{self._count}"))
+        finished = finishes(program, probe, hang_s)
+        for timer in timers:
+            timer.cancel()
+            timer.join()
+        while self._threads:
+            self._threads.pop().join()
+        if finished:
+            problems = leftovers.waited(lambda: held() or leftovers.in_nodes(self._scene), LEFT_S)
+            problems = [f"left at the end: {line}" for line in problems]
+        else:
+            problems = [f"no end after {hang_s:g} s, {probe.where()}"]
+        summary = FaultSummary(
+            worker_kills=self._made["kill worker"],
+            node_deaths=self._made["kill node"],
+            drains=self._made["drain node"],
+            silences=max(self._made["freeze node"], self._suspicions.take()),
+            drain_deadline_s=DRAIN_S,
+            dead_nodes=tuple(self._dead),
+        )
+        violations = judge(program, probe.outcomes, probe.runs, summary) if finished else []
+        return summary, [*map(str, violations), *problems, *self._scene.failed, *self._scene.logs.exceptions()]
+
+    def _start(self, slot: int) -> NodeProcess:
+        return self._cluster.add_node(self._shape.cpus, wait=False, resources=self._shape.resources_of(slot))
+
+    def _make(self, fault: Fault) -> None:
+        """Makes the fault if there is somebody to hit, and has a thread see to its end."""
+        scene = self._scene
+        with self._lock:
+            if fault.kind == "kill worker":
+                said = [scene.ask(node) for node in (scene.home, *self._nodes.values())]
+                rows = [row for each in said if each is not None for row in each["workers"] if row["pid"]]
+                pids = sorted(row["pid"] for row in rows if row["actor_id"] or row["lease_id"])
+                pids = pids or sorted(row["pid"] for row in rows)  # idle ones may own objects
+                self._made[fault.kind] += bool(pids) and scene.kill(pids[fault.victim % len(pids)])
+            elif self._nodes:
+                slot = sorted(self._nodes)[fault.victim % len(self._nodes)]
+                node = self._nodes.pop(slot)
+                self._made[fault.kind] += 1
+                if fault.kind == "kill node":
+                    self._dead.append(node.node_id)
+                    scene.kill(node.pid)
+                elif fault.kind == "freeze node":
+                    scene.stop(node.pid)
+                self._threads.append(scene.again(lambda: self._restore(fault.kind, slot, node)))
+
+    def _restore(self, kind: FaultKind, slot: int, node: NodeProcess) -> None:
+        if kind == "freeze node":
+            time.sleep(FREEZE_S)
+            self._scene.go_on(node.pid)
+        else:
+            node = self._replace(kind, slot, node)
+        with self._lock:
+            self._nodes[slot] = node
+
+    def _replace(self, kind: FaultKind, slot: int, node: NodeProcess) -> NodeProcess:
+        with self._lock:
+            successor = self._start(slot)
+        if kind == "drain node":
+            self._scene.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
+            node.wait(DRAINED_S)
+            if node.process.returncode:
+                raise ClusterError(f"drained node {node.node_id[:6]} did not end gracefully within {DRAINED_S:g} s")
+        self._cluster.remove_node(node, signal.SIGKILL)
+        successor.wait_ready()
+        return successor

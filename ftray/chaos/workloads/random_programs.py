@@ -1,0 +1,89 @@
+"""Random programs, one in each round, judged by the faults that overlapped it.
+
+Role: shell around `chaos/programs`.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+import ftray
+from ftray.chaos.fault_log import FaultLog, LoggedFault
+from ftray.chaos.nemeses import DRAIN_S
+from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render
+from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
+from ftray.chaos.trace import clock_ms, traced
+from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.config import Config
+from ftray.worker.core import get_core
+
+AFTERMATH_MS = 500.0
+"""For so long after a fault is over, a driver may still hold a lease on what it killed."""
+PAUSE_S = 0.05
+"""A program stays at each of its pauses for so long, which makes faults likelier there."""
+CALLS = 30
+
+
+def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, suspicions: int) -> FaultSummary:
+    counts: Counter[str] = Counter()
+    for fault in faults:
+        if fault.target in ("worker", "actor", "process", "owner"):
+            counts["worker_kills"] += fault.kind == "kill"
+        elif fault.target != "driver":  # heads are nodes too, which run what needs no CPU
+            counts["head_faults"] += fault.target not in ("node", "nodes")
+            silent_ms = (fault.until_ms or now_ms) - fault.at_ms + AFTERMATH_MS
+            if fault.kind == "freeze" and silent_ms < config.heartbeat_timeout_ms:
+                counts["silences"] += 1
+            elif fault.kind == "drain" or (fault.kind, fault.target) == ("restart", "nodes"):
+                counts["drains"] += fault.victims
+            else:
+                counts["node_deaths"] += fault.victims
+    return FaultSummary(
+        worker_kills=counts["worker_kills"],
+        node_deaths=counts["node_deaths"],
+        drains=counts["drains"],
+        silences=max(counts["silences"], suspicions),
+        head_faults=counts["head_faults"],
+        drain_deadline_s=min(DRAIN_S, config.stop_drain_ms / 2000),
+    )
+
+
+class RandomPrograms:
+    def __init__(self, place: Place) -> None:
+        self._place = place
+        self._config = get_core().config
+        self._faults = FaultLog(place.folder)
+        self._suspicions = Suspicions(os.environ["FTRAY_ADDRESS"])
+        cpus = [int(count) for node in ftray.nodes() if node["Alive"] and (count := node["Resources"].get("CPU"))]
+        self._shape = Shape(
+            nodes=max(1, len(cpus) - 1), cpus=min(cpus), driver_cpus=min(cpus), remote="", scarce="",
+            inline_bytes=self._config.inline_bytes_max, calls=CALLS,
+        )  # fmt: skip
+
+    def round(self, number: int) -> None:
+        name, seed = f"random/{self._place.driver}/{number}", self._place.rng.getrandbits(32)
+        program = draw_program(random.Random(seed), self._shape)
+        runs = Path(self._place.file_of(name))
+        probe = Probe(lambda pause: time.sleep(PAUSE_S), path=runs)
+        begun_ms = clock_ms()
+        with traced(self._place.trace, name):
+            finished = finishes(program, probe)
+        logged = self._faults.since(begun_ms - AFTERMATH_MS)
+        faults = summarize(logged, clock_ms(), self._config, self._suspicions.take())
+        if finished:
+            problems = [str(each) for each in judge(program, probe.outcomes, probe.runs, faults)]
+        else:
+            problems = [f"no end after {HANG_S:g} s, {probe.where()}"]
+        if problems:
+            details = [*"\n".join(problems).splitlines(), str(faults), str(self._shape), *render(program).splitlines()]
+            raise WrongError(f"the random program of seed {seed} failed", *details)
+        runs.unlink(missing_ok=True)
+
+
+def make(place: Place) -> Workload:
+    return RandomPrograms(place)

@@ -1,0 +1,34 @@
+"""The rendered source of random programs agrees with the oracle on real processes, and leaves nothing behind."""
+
+from __future__ import annotations
+
+from ftray.chaos.programs import Program, Shape
+from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Open, Pause, Put, Read, Take, Wait, Where
+from ftray.chaos.programs.trials import Fault, Trials
+
+
+def test_a_program_is_judged_by_the_faults_at_its_pauses():
+    shape = Shape(nodes=1, driver_cpus=1)
+    steps = (
+        Put(1),
+        Call(2, args=(Arg("r1", nested=True),), sizes=(200_000, 20), where=Where("remote")),
+        Wait(3, ("r2_0",)),
+        Pause(4),
+        Actor(5, "async", (Arg("r2_0"),), where=Where("driver")),
+        Call(6, "stream", actor="a5", count=3),
+        Take(7, "g6"),
+        Call(8, "caller", (Arg("r7"),), handle="a5", count=1),
+        Call(10, "task_box", (Arg("r8"),), where=Where("driver")),
+        Open(12, "r10"),
+        Drop(13, "r10"),
+        Call(14, fails=1),
+        Call(15, "history", actor="a5"),
+        *(Read(16 + n, (name,)) for n, name in enumerate(("r12", "g6", "r2_0", "r14", "r15"))),
+    )
+    trials = Trials(shape)
+    try:
+        summary, problems = trials.run(Program(shape, steps), [Fault("kill node", 4, 0, 0)])
+    finally:
+        trials.close()
+    assert problems == []
+    assert summary.node_deaths == 1
