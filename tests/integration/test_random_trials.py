@@ -24,6 +24,13 @@ def test_a_program_is_judged_by_the_faults_at_its_pauses():
         Call(14, fails=1),
         Call(15, "history", actor="a5"),
         *(Read(16 + n, (name,)) for n, name in enumerate(("r12", "g6", "r2_0", "r14", "r15"))),
+        Call(21, "stream", count=1),
+        Take(22, "g21"),
+        Read(23, ("g21",)),
+        Call(24, "stream", (Arg("r14"),), count=2),
+        Take(25, "g24"),
+        Take(26, "g24", rest=True),
+        Read(27, ("r26",)),
     )
     trials = Trials(shape)
     try:

@@ -178,8 +178,7 @@ class Expectations:
             parts.append(_may(PLANNED, NOT_REBUILT, EXHAUSTED))
         if call.recut and (self._faults.total or self.planned_retries(call) or self._restarts(call.actor)):
             parts.append(_may(NOT_REBUILT))
-        expected = _all_of(parts)
-        return expected if items else Expected(True, expected.errors)  # an earlier step may have taken the error
+        return _all_of(parts)
 
     def _planned(self, call: Call) -> Expected:
         """The exception that the call raises on purpose."""

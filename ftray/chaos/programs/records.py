@@ -82,6 +82,8 @@ class Violation(msgspec.Struct, frozen=True):
 def digest(value: object) -> str:
     """The length and checksum of bytes, or of the concatenation of a list of them."""
     pieces: Sequence[object] = value if isinstance(value, list) else [value]
+    if value == [None]:  # the end of a generator that had no items left
+        pieces = ()
     size = checksum = 0
     for piece in pieces:
         if not isinstance(piece, bytes):

@@ -10,7 +10,7 @@ from typing import NamedTuple, assert_never
 
 from ftray.chaos.programs import library
 from ftray.chaos.programs.expectations import Expectations
-from ftray.chaos.programs.oracle import expected_values
+from ftray.chaos.programs.oracle import expected_values, item_ranges
 from ftray.chaos.programs.records import FaultSummary
 from ftray.chaos.programs.steps import (
     ENDLESS,
@@ -85,6 +85,7 @@ class _Renderer:
     def __init__(self, program: Program) -> None:
         self._program = program
         self._makers = program.makers()
+        self._ranges = item_ranges(program)
         self._features = {"mix"}
         self._methods: dict[bool, set[str]] = {}  # whether the class is async -> the methods that are called
         self._holds_cpus = any(isinstance(s, Group) or (isinstance(s, Actor) and s.cpus) for s in program.steps)
@@ -131,7 +132,7 @@ class _Renderer:
                 if step.wait:
                     yield f"ftray.get({names}.ready())"
             case Take(rest=True):
-                yield f"{names} = list({step.target})"
+                yield f"{names} = list({step.target}){self._or_end(step, f'[{step.target}.completed()]')}"
             case Take():
                 self._features.add("take")
                 yield f"{names} = take({step.target})"
@@ -167,10 +168,15 @@ class _Renderer:
             return True
         return False
 
+    def _or_end(self, step: Take | Read, end: str) -> str:
+        """If an earlier step has taken the reference with a generator's error, only its end still tells of that."""
+        return f" or {end}" if self._ranges[step.id].start else ""
+
     def _read(self, step: Read) -> str:
         first = self._makers[step.refs[0]]
         if isinstance(first, Call) and first.kind == "stream":
-            return f"[ftray.get(ref) for ref in {step.refs[0]}]"
+            end = self._or_end(step, f"[ftray.get({step.refs[0]}.completed())]")
+            return f"[ftray.get(ref) for ref in {step.refs[0]}]{end}"
         boxes = any(map(self._may_be_box, step.refs))
         if len(step.refs) == 1:
             return f"unbox(ftray.get({step.refs[0]}))" if boxes else f"ftray.get({step.refs[0]})"
