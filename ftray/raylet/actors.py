@@ -19,7 +19,6 @@ from __future__ import annotations
 import enum
 import logging
 from collections.abc import Hashable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -46,10 +45,6 @@ CAUSE_WAIT_MS = 100
 GONE_WAIT_MS = 2_000
 """The same for one that is not, whose callers are told the cause, or that was to be stopped, where the GCS waits for
 certainty, not for speed."""
-
-
-MOVE_WAIT_MS = 2_000.0
-"""An actor that is to leave its node at once is killed if it has not after this time."""
 
 
 class Stage(enum.IntEnum):
@@ -179,22 +174,18 @@ class Actors:
             self._unplaced(actor, reason)
             return
         actor.moving = reason
-        if self.raylet.setups.is_under_way(client):
-            self.raylet.processes.kill(actor.worker_id, reason)
-            return
-        client.link.send(ExitWorker(reason, moves=True, now=now))
-        if now:
-            self.raylet.reactor.call_later(MOVE_WAIT_MS, partial(self._late, actor.worker_id, reason))
-
-    def _late(self, worker_id: bytes, reason: str) -> None:
-        self.raylet.processes.kill(worker_id, reason)  # if it is there still
+        if now or self.raylet.setups.is_under_way(client):
+            self.raylet.draining.interrupt(client, reason, moves=True)
+        else:
+            client.link.send(ExitWorker(reason, moves=True))
 
     def end(self, token: Hashable, reason: str) -> None:
         """The same of one that may not begin again: that is the end of it."""
         actor = self._of_token(token)
-        if actor is not None:
+        client = self.raylet.clients.by_id.get(actor.worker_id) if actor is not None else None
+        if actor is not None and client is not None:
             actor.moving = reason
-            self.raylet.processes.kill(actor.worker_id, reason)
+            self.raylet.draining.interrupt(client, reason)
 
     def _kill(self, actor: Hosted, reason: str) -> None:
         actor.stopping = reason

@@ -464,9 +464,10 @@ class Cluster:
 
     # --- questions to all others -------------------------------------------------------------------------------------
 
-    def ask_loads(self, done: Callable[[], object]) -> None:
-        """Calls `done` when all others have said what is free there, after all that was told them before."""
-        self._ask_all(self._load_questions, lambda other: other.link.send(AskLoad()), done, ANSWER_MS)
+    def ask_loads(self, done: Callable[[], object], limit_ms: float = ANSWER_MS) -> None:
+        """Calls `done` when all others have said what is free there, after all that was told them before; or after
+        `limit_ms`."""
+        self._ask_all(self._load_questions, lambda other: other.link.send(AskLoad()), done, limit_ms)
 
     def last_output(self, driver: Client, done: Callable[[], object]) -> None:
         """Calls `done` when the workers of a driver have printed all, on all nodes."""
@@ -487,7 +488,9 @@ class Cluster:
 
         def late() -> None:
             if question in questions:
-                questions.remove(question)
+                question.done = lambda: None
+                if questions is not self._load_questions:  # those are all answered, and late answers must find theirs
+                    questions.remove(question)
                 done()
 
         self.raylet.reactor.call_later(limit_ms, late)

@@ -11,6 +11,7 @@ Rules
 - What is asked of owners goes to them by way of their nodes, and may be said twice.
 - An object has left when its owner knows where it is. So nobody has to look for it when this node is gone.
 - Programs and what belongs to their jobs end with their node: if it is told to stop, nobody waits for them.
+- At the deadline workers are interrupted, not killed, so that those that own objects leave successors.
 - Who watches is told the end before the connection closes.
 
 Rejected: events for each thing that ends (there are a dozen, and the last one to be missed would keep the node).
@@ -47,6 +48,10 @@ LOOK_US_EACH = 5.0
 """With so many objects a look takes longer, and the next one comes later."""
 DOOMED_WAIT_MS = 1_000.0
 """How long the owner of a task may take to know that its worker is about to be ended."""
+EXIT_MS = 2_000.0
+"""An interrupted worker is killed after this time."""
+OWNER_EXIT_MS = 30_000.0
+"""One that owns what others hold gets this much more. It exits sooner by itself, unless native code holds the GIL."""
 TELL_AGAIN_MS = 1_000.0
 """An owner that has not answered is told again where its objects are."""
 WATCH_MS = 1_000.0
@@ -79,6 +84,8 @@ class Draining:
         self._programs = True
         """Programs that are connected here are waited for."""
         self._doomed: set[bytes] = set()
+        self._exiting: dict[bytes, Client] = {}
+        """Workers that were told to exit. A successor has the same id, and is another client."""
         self._told: dict[bytes, tuple[bytes, float]] = {}
         """Objects that have left, and whose owners have not said that they know: where to, and when it was told."""
         self._watchers: dict[Link, int | None] = {}
@@ -181,15 +188,23 @@ class Draining:
         objects = {
             object_id: d.Primary(size, raylet.pulls.asked_for(object_id))
             for object_id, size, owner in raylet.store.primaries()
-            if owner not in clients.by_id
+            if owner not in clients.by_id and not raylet.heirs.is_coming(owner)  # its new node is not known yet
         }
         owners = {
             worker.worker_id for worker in raylet.leases.pool.workers.values()
             if (worker.owns or worker.state is State.KEEPING)
             and worker.state is not State.BUSY and worker.job_id not in ending
         } | raylet.heirs.coming()  # fmt: skip
+        owners |= {
+            client.worker_id for client in clients.by_id.values()
+            if not client.driver and client.job_id not in ending and self._is_exiting(client)
+        }  # fmt: skip
         homeless = {actor.token for actor in raylet.actors.hosted.values() if self._is_homeless(actor)}
-        return d.Here(tasks, actors, bundles, objects, owners, len(drivers) if programs else 0, homeless)
+        return d.Here(tasks, actors, bundles, objects, sorted(owners), len(drivers) if programs else 0, homeless)
+
+    def _is_exiting(self, client: Client) -> bool:
+        """Whether it needs a successor is known only from a worker's very last message."""
+        return client.goodbye is not None or self._exiting.get(client.worker_id) is client
 
     def _is_homeless(self, actor: Hosted) -> bool:
         """One in a placement group waits for that, however long it takes."""
@@ -222,8 +237,28 @@ class Draining:
     def hand_over(self, worker_id: bytes) -> None:
         """A worker is to leave what it owns to an heir elsewhere."""
         client = self.raylet.clients.by_id.get(worker_id)
-        if client is not None:
+        if client is not None and not self._is_exiting(client):
+            self._exiting[worker_id] = client
             client.link.send(ExitWorker(f"its node is drained ({self.reason})", moves=True))
+
+    def interrupt(self, client: Client, why: str, moves: bool = False) -> None:
+        """Makes a worker abandon what it runs, transfer ownership and exit. It is killed if that takes too long.
+        `moves`: it is an actor that restarts on another node."""
+        if self.raylet.setups.is_under_way(client):
+            self.raylet.processes.kill(client.worker_id, why)
+            return
+        self._exiting[client.worker_id] = client
+        client.link.send(ExitWorker(why, moves=moves, now=True))
+        self.raylet.reactor.call_later(EXIT_MS, partial(self._kill_if_late, client, why, spare_owner=True))
+
+    def _kill_if_late(self, client: Client, why: str, spare_owner: bool = False) -> None:
+        if client.gone:
+            return
+        worker = self.raylet.leases.pool.workers.get(client.worker_id)
+        if spare_owner and worker is not None and worker.owns:
+            self.raylet.reactor.call_later(OWNER_EXIT_MS, partial(self._kill_if_late, client, why))
+        else:
+            self.raylet.processes.kill(client.worker_id, why)
 
     def _ask_back(self, lease_id: int, why: str) -> None:
         lease = self.raylet.leases.given[lease_id]
@@ -253,7 +288,10 @@ class Draining:
             return False
         self._doomed.discard(worker_id)
         self.raylet.leases.pool.retire(worker_id)
-        self.raylet.processes.kill(worker_id, f"its node is drained ({self.reason})")
+        why = f"its node is drained ({self.reason})"
+        client = self.raylet.clients.by_id.get(worker_id)
+        if client is not None:
+            self.interrupt(client, why)
         return True
 
     # --- objects -----------------------------------------------------------------------------------------------------

@@ -10,6 +10,9 @@ Rules
 - Until the heir is there the process counts as one that lives: who has lost its connection tries again.
 - Most who hold something of a program, or of its workers, end with it. So the heirs of these wait for `WAIT_MS`, or
   until that is known, and are not started if nobody is left who needs them.
+- A draining node keeps asking for a successor while any other node lives, also if all are suspect or their links break.
+  It never asks a second node while the first one lives: there would be two owners.
+- The draining node is answered when all nodes know of the successor. Otherwise they would bury the owner with its node.
 
 Rejected: keeping the process itself (a program wants to end, and so does a node).
 """
@@ -26,12 +29,14 @@ from ftray.gcs.state.tables import Result
 from ftray.ids import short
 from ftray.ownership.succession import Need, is_needed
 from ftray.raylet.clients import Client
+from ftray.scheduling.draining import OWNERS_STUCK_MS
 from ftray.wire.messages import Bequeath, Inherit
 from ftray.wire.node_messages import ClientGone, HostOwner, OwnerHere, OwnerHosted
 from ftray.wire.places import place_of
 
 if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
+    from ftray.wire.reactor import Link
 
 log = logging.getLogger("ftray.raylet")
 
@@ -66,6 +71,8 @@ class Heirs:
         self._away: dict[bytes, bytes] = {}
         """Those that another node was asked to start, and which."""
         self._here: set[bytes] = set()
+        self._hosted: dict[tuple[bytes, bytes], None] = {}
+        """Successors that were started here for nodes that are still alive, each with that node."""
         self.endpoints: dict[bytes, str] = {}
         """Where heirs are, on this node or others: references name the place of their former process."""
         self.over = False
@@ -140,12 +147,22 @@ class Heirs:
             self._start(worker_id)
             return
         nodes = raylet.cluster.dividing.view.staying()
-        other = raylet.cluster.others.get(min(nodes, key=lambda x: (nodes[x], x))) if nodes else None
-        if other is None or other.link is None:
+        if nodes:
+            self._away[worker_id] = node_id = min(nodes, key=lambda x: (nodes[x], x))
+            self._ask_to_host(worker_id, node_id, None)
+        elif raylet.draining.others():
+            raylet.reactor.call_later(WAIT_MS, partial(self._begin, worker_id))
+        else:
             self._drop(worker_id)
+
+    def _ask_to_host(self, worker_id: bytes, node_id: bytes, asked_on: Link | None) -> None:
+        """Sends the request once on each link to that node, until it is answered or the node is dead."""
+        will, other = self._wills.get(worker_id), self.raylet.cluster.others.get(node_id)
+        if will is None or other is None or self._away.get(worker_id) != node_id:
             return
-        self._away[worker_id] = other.node_id
-        other.link.send(HostOwner(worker_id, will.job_id), will.payload)
+        if other.link is not None and other.link is not asked_on:
+            other.link.send(HostOwner(worker_id, will.job_id), will.payload)
+        self.raylet.reactor.call_later(WAIT_MS, partial(self._ask_to_host, worker_id, node_id, other.link))
 
     def _fate(self, worker_id: bytes) -> Need:
         raylet = self.raylet
@@ -206,25 +223,32 @@ class Heirs:
             if other.link is not None:
                 other.link.send(OwnerHere(worker_id, client.endpoint))
         if will.asker:
-            raylet.gcs.command(OwnerMoved(worker_id, raylet.node_id), partial(self._moved, worker_id, will.asker))
+            raylet.gcs.command(OwnerMoved(worker_id, raylet.node_id), lambda _: self._confirm(worker_id, will.asker))
         if raylet.draining.on:  # since it was asked for
             raylet.draining.hand_over(worker_id)
 
-    def _moved(self, worker_id: bytes, asker: bytes, result: Result) -> None:
+    def _confirm(self, worker_id: bytes, asker: bytes) -> None:
         def known() -> None:
             link = self.raylet.visitors.links.get(asker)
             if link is not None:
                 link.send(OwnerHosted(worker_id))
 
-        self.raylet.cluster.ask_loads(known)  # who has answered has heard what was said before
+        self.raylet.cluster.ask_loads(known, OWNERS_STUCK_MS)  # who has answered has heard what was said before
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
     def host(self, node_id: bytes, message: HostOwner, payload: bytes) -> None:
-        """A node that is to end wants the heir of one of its processes here."""
-        if message.worker_id not in self._wills and message.worker_id not in self._here:
-            self._wills[message.worker_id] = _Will(message.job_id, payload, (), asker=node_id)
-            self._start(message.worker_id)
+        """A node that is to end wants the heir of one of its processes here. It may ask more than once."""
+        worker_id = message.worker_id
+        if (worker_id, node_id) in self._hosted:
+            if not self.is_coming(worker_id):
+                self._confirm(worker_id, node_id)
+            return
+        if worker_id in self._wills or worker_id in self._here:
+            return
+        self._hosted[worker_id, node_id] = None
+        self._wills[worker_id] = _Will(message.job_id, payload, (), asker=node_id)
+        self._start(worker_id)
 
     def hosted(self, message: OwnerHosted) -> None:
         """The heir of a process of this node is in place elsewhere, and all nodes know."""
@@ -245,6 +269,7 @@ class Heirs:
 
     def node_died(self, node_id: bytes, why: str) -> None:
         """With it are the heirs that were there; those that it was to start are started elsewhere."""
+        self._hosted = {key: None for key in self._hosted if key[1] != node_id}
         for worker_id in [x for x, endpoint in self.endpoints.items() if place_of(endpoint).node_id == node_id]:
             del self.endpoints[worker_id]
         for worker_id in [x for x, at in self._away.items() if at == node_id]:

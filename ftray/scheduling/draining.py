@@ -14,7 +14,7 @@ Role: pure. `raylet/draining.py` tells what is here (`Here`) again and again, an
 Rules
 - Each thing is asked once, and once more with force when its time is up.
 - The node goes when nothing is left. What is left after `limit_ms`, or when for `STUCK_MS` after `tasks_ms` nothing has
-  got on, is given up, and named.
+  got on, is given up, and named. Owners get `OWNERS_STUCK_MS`: no retry brings back what is lost with them.
 - A node that does not answer for what it was given is asked again, or another one in its place.
 
 Rejected: steps one after the other (the last task would hold up the first object); the heads as those who conduct it (a
@@ -30,6 +30,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 STUCK_MS = 10_000.0
+OWNERS_STUCK_MS = 60_000.0
 PROGRAMS = "programs"
 STORE_FULL = 0.8
 """The share of an object store above which a node is given something last."""
@@ -61,7 +62,7 @@ class Here(NamedTuple):
     """And whether anything runs in them."""
     objects: Mapping[bytes, Primary] = {}
     owners: Collection[bytes] = ()
-    """Workers that run nothing, and own what others hold."""
+    """Workers that run nothing and own what others hold, those that are exiting, and successors that are starting."""
     drivers: int = 0
     homeless: Collection[Hashable] = ()
     """Actors that may begin again, and that no other node could host: one may join."""
@@ -156,7 +157,7 @@ class Drain:
             self._seen, self._moved_ms = here, now_ms
         late = now_ms >= self.tasks_ms
         lost = here.left()
-        if not lost or (late and lost.keys() == {PROGRAMS}) or now_ms >= self.limit_ms or self._is_stuck(now_ms):
+        if not lost or (late and lost.keys() == {PROGRAMS}) or now_ms >= self.limit_ms or self._is_stuck(here, now_ms):
             self.finished = True
             return [Finish(lost)]
         effects: list[Effect] = [EndTask(each) if late else AskBack(each) for each in here.tasks]
@@ -171,8 +172,8 @@ class Drain:
         self._asked.update(effects)
         return effects + self._send(here.objects, nodes)
 
-    def _is_stuck(self, now_ms: float) -> bool:
-        return now_ms - max(self._moved_ms, self.tasks_ms) >= STUCK_MS
+    def _is_stuck(self, here: Here, now_ms: float) -> bool:
+        return now_ms - max(self._moved_ms, self.tasks_ms) >= (OWNERS_STUCK_MS if here.owners else STUCK_MS)
 
     def _send(self, objects: Mapping[bytes, Primary], nodes: Mapping[bytes, float]) -> list[Effect]:
         self._sent = {x: node_id for x, node_id in self._sent.items() if x in objects and node_id in nodes}

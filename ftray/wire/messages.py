@@ -240,7 +240,7 @@ class ExitWorker(Message, tag=50):
     moves: bool = False
     """To an actor, which begins again on another node: finish what has begun, and hand the other calls back."""
     now: bool = False
-    """The same without finishing anything."""
+    """Interrupt what runs, and exit without finishing anything. With or without `moves`."""
 
 
 class AskClient(Message, tag=54):

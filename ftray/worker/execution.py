@@ -184,7 +184,7 @@ class Executor:
         """From the loop, under the core's lock."""
         if isinstance(message, WorkerAssigned):
             enter_job(self, message)
-        elif isinstance(message, ExitWorker) and message.moves:
+        elif isinstance(message, ExitWorker) and (message.moves or message.now):
             self.moving.asked(message)
         else:
             self.pending.append((None, message, payload))

@@ -35,14 +35,17 @@ class Moving:
         """What every caller is told from now on."""
 
     def asked(self, message: ExitWorker) -> None:
-        """The node wants the actor to go. From the loop, under the core's lock."""
+        """The node wants this actor or worker to go. From the loop, under the core's lock."""
         executor = self.executor
         if not message.now:
             with executor.reactor.lock:
                 executor.pending.appendleft((None, message, b""))
             executor.wake()
             return
-        executor.exiting, executor.moves = message.reason, True
+        owning = executor.replies.owning
+        if not owning.said and owning.owns():
+            owning.say()  # what runs has lent something: the node must allow time for the transfer
+        executor.exiting, executor.moves = message.reason, message.moves
         begun: set[bytes] = set()
         with executor.reactor.lock:
             executor.pending.clear()
@@ -50,7 +53,8 @@ class Moving:
                 executor.actor.drop_queued()
                 begun.update(executor.actor.running())
             begun.add(executor.taken)
-        self._tell(CallsReturned(begun=tuple(begun)))
+        if message.moves:
+            self._tell(CallsReturned(begun=tuple(begun)))
         executor.ending.leave_now()
 
     def finish(self) -> None:

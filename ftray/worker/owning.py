@@ -59,10 +59,10 @@ class Owning:
         self.said = True
         executor, core = self.executor, self.core
         self._owned_ms = core.reactor.now_ms()
-        if executor.actor is not None:
-            return  # it serves its callers alone, and for good
         core.raylet.send(WorkerOwns(True))
         core.settle()
+        if executor.actor is not None:
+            return  # it serves its callers alone, and for good
         core.tick_soon()
         running = executor.running
         function_id = running.function_id if isinstance(running, PushTask) else b""

@@ -296,3 +296,36 @@ def test_a_task_finishes_with_children_that_only_its_node_can_run(
     (tmp_path / "drained").touch()
     assert ftray.get(result, timeout=LIMIT_S) == [1.0, 2.0]
     assert node.process.wait(LIMIT_S) == 0
+
+
+def test_owners_that_are_busy_at_the_deadline_have_heirs(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
+    @ftray.remote(max_retries=1)
+    def lend_then_wait(keeper: Any) -> str:
+        if here() == node_id:
+            ftray.get(keeper.store.remote([ftray.put("task")]))
+            (tmp_path / "lent").touch()
+            wait_for_file(tmp_path / "never", LIMIT_S)
+        return here()
+
+    @ftray.remote(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(cluster.nodes[0].node_id, soft=False))
+    class Keeper:
+        def store(self, refs: list[Any]) -> None:
+            self.refs = refs
+
+        def read(self) -> Any:
+            return ftray.get(self.refs[0])
+
+    node_id = node.node_id
+    keeper = Keeper.remote()
+    task = lend_then_wait.options(**first_on(node)).remote(keeper)
+    actors = [Counter.options(max_restarts=restarts, **first_on(node)).remote() for restarts in (0, 1)]
+    kept = [ftray.get(actor.keep.remote(np.full(LARGE, 7.0)), timeout=LIMIT_S)[0] for actor in actors]
+    calls = [actor.until.remote(f"{tmp_path}.{number}") for number, actor in enumerate(actors)]
+    for path in (tmp_path / "lent", f"{tmp_path}.0.begun", f"{tmp_path}.1.begun"):
+        wait_for_file(path)
+    drain(cluster, node_id, "--deadline", "0")
+    assert [float(value[0]) for value in ftray.get(kept, timeout=LIMIT_S)] == [7.0, 7.0]
+    assert ftray.get(keeper.read.remote(), timeout=LIMIT_S) == "task"
+    assert ftray.get(task, timeout=LIMIT_S) != node_id
+    with pytest.raises(ActorDiedError, match="drained.*may not be restarted"):
+        ftray.get(calls[0], timeout=LIMIT_S)

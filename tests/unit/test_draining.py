@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from ftray.scheduling.draining import (
+    OWNERS_STUCK_MS,
     STUCK_MS,
     AskBack,
     Bundles,
@@ -108,3 +109,10 @@ def test_without_a_deadline_tasks_are_waited_for() -> None:
     assert drain.plan(Here(tasks=[1]), NODES, 1e12) == []
     drain.tasks_ms = 1e12  # somebody has lost patience
     assert drain.plan(Here(tasks=[1]), NODES, 1e12 + 1) == [EndTask(1)]
+
+
+def test_a_slow_owner_is_waited_for_longer_than_anything_else():
+    drain, here = Drain(0, 0), Here(owners=[b"w"])
+    assert drain.plan(here, NODES, 0) == [HandOver(b"w")]
+    assert drain.plan(here, NODES, 2 * STUCK_MS) == []
+    assert drain.plan(here, NODES, OWNERS_STUCK_MS) == [Finish({"owners": 1})]
