@@ -25,8 +25,8 @@ from ftray.exceptions import FtrayError, TaskError
 FILE_NAME = "<random program>"
 TEXT_CHARS_MAX = 2_000
 
-_memory: dict[str, list[Run]] = {}
-"""Runs by the name of their probe, where the driver and the workers share one process."""
+_probes: dict[str, Probe] = {}
+"""Probes by name, where the driver and the workers share one process."""
 
 
 class Reporter:
@@ -48,7 +48,7 @@ class Reporter:
             finally:
                 os.close(descriptor)
         else:
-            _memory.setdefault(self.name, []).append(run)
+            _probes[self.name].record(run)
         return attempt
 
 
@@ -65,12 +65,18 @@ class Probe:
         self.outcomes: list[Outcome] = []
         self.finished = False
         self.reporter = Reporter(name, str(path))
+        self.on_run: Callable[[Run], object] = lambda run: None
         self._on_pause = on_pause
         self._runs: list[Run] = []
         self._frame: FrameType | None = None
         self._source = Source("", {})
         if not path:
-            _memory[name] = self._runs
+            _probes[name] = self
+
+    def record(self, run: Run) -> None:
+        """Called in the worker, if runs are collected in memory."""
+        self._runs.append(run)
+        self.on_run(run)
 
     @property
     def runs(self) -> list[Run]:
