@@ -85,9 +85,17 @@ def test_allowed_outcomes(steps, faults, allowed):
     assert {*["value"] * expected.value, *expected.errors} == allowed
 
 
-def test_a_result_that_may_not_be_rebuilt_is_lost_only_with_its_own_node():
-    steps = (Call(1, sizes=BIG, retries=0), USE, Read(9, ("r5",)))
-    outcomes, runs = [Outcome(9, error=NOT_REBUILT)], [Run(1, node="a"), Run(5, node="b")]
+@pytest.mark.parametrize(
+    ("steps", "error"),
+    [
+        ([Call(1, sizes=BIG, retries=0), USE], NOT_REBUILT),
+        ([Call(1, "put_box"), USE], OWNER_DIED),
+        ([Actor(1), Call(5, actor="a1")], ACTOR_DIED),
+    ],
+)
+def test_what_cannot_be_recovered_is_lost_only_with_its_own_node(steps, error):
+    steps = (*steps, Read(9, ("r5",)))
+    outcomes, runs = [Outcome(9, error=error)], [Run(1, node="a"), Run(5, node="b", sequence=0)]
     assert kinds(steps, outcomes, runs, FaultSummary(node_deaths=1, dead_nodes=("a",))) == []
     assert kinds(steps, outcomes, runs, FaultSummary(node_deaths=1, dead_nodes=("b",))) == [("error", 9)]
 

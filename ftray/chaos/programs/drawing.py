@@ -90,6 +90,8 @@ class _Ref:
     box: bool = False
     from_actor: bool = False
     """An actor contributes to it."""
+    doomed: bool = False
+    """It is likely to be an error even without faults, and so is all that is made of it."""
 
 
 @dataclass(slots=True)
@@ -119,7 +121,7 @@ class _Drawer:
         moves: dict[Callable[[], object], float] = {
             self._task: 4, self._read: 1.5, self._drop: 2.5, self._pause: 0.8, self._put: 1, self._wait: 1,
             self._chain: 0.7, self._diamond: 0.7, self._fan_out: 0.7, self._several: 1.5, self._stream: 1.5,
-            self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 0.4,
+            self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
         }  # fmt: skip
         self._move = _Swarm(rng, moves, self._task, self._pause)
@@ -128,9 +130,12 @@ class _Drawer:
             "default": 2, "remote": 4 * bool(shape.remote), "spread": 2, "node": 3, "driver": 0.7,
         }  # fmt: skip
         self._place = _Swarm(rng, places)
-        self._retries = _Swarm[int | None](rng, {None: 4, -1: 3, 0: 0.7, 1: 1.5, 2: 0.5, 4: 0.5})
-        self._restarts = _Swarm(rng, {-1: 4, 0: 1, 1: 1.5, 3: 1})
-        self._method_retries = _Swarm(rng, {-1: 4, 0: 1.5, 1: 1, 3: 1})
+        limits = self._chance(0.55)  # where all may be retried without limit, the verdict accepts the fewest errors
+        self._retries = _Swarm[int | None](
+            rng, {None: 4, -1: 3, 0: 0.7, 1: 1.5, 2: 0.5, 4: 0.5} if limits else {None: 1, -1: 1}
+        )
+        self._restarts = _Swarm(rng, {-1: 2, 0: 1, 1: 1.5, 3: 1} if limits else {-1: 1})
+        self._method_retries = _Swarm(rng, {-1: 2, 0: 1.5, 1: 1, 3: 1} if limits else {-1: 1})
         self._style = _Swarm[Literal["plain", "threaded", "async"]](rng, {"plain": 2, "threaded": 1, "async": 1})
         self._sleep_ms = _Swarm(rng, {0: 5, 1: 1, 5: 1, 30: 1, 80: 0.3}, 0)
         self._arg_count = _Swarm(rng, {1: 4, 0: 1, 2: 3, 4: 0.7}, 1)
@@ -224,10 +229,14 @@ class _Drawer:
         return Where(place, self._rng.randrange(self._shape.nodes) if place == "node" else 0)
 
     def _pick(self, refs: list[_Ref]) -> _Ref:
+        if self._chance(0.9):
+            refs = [ref for ref in refs if not ref.doomed] or refs
         return self._rng.choice(refs[-3:] if self._has("recent") else refs)
 
     def _inputs(self) -> list[_Ref]:
-        return [self._pick(self._refs) for _ in range(self._arg_count())] if self._refs else []
+        if not self._refs or (all(ref.doomed for ref in self._refs) and self._chance(0.7)):
+            return []
+        return [self._pick(self._refs) for _ in range(self._arg_count())]
 
     def _args(self, inputs: list[_Ref], *, in_actor: bool) -> tuple[Arg, ...]:
         args = []
@@ -286,7 +295,9 @@ class _Drawer:
         if call.kind == "stream":
             self._streams.append(_Stream(call, from_actor))
             return []
-        made = [_Ref(name, "method" if call.actor else "task", call.kind in BOXES, from_actor) for name in call.defines]
+        doomed = any(ref.doomed for ref in inputs) or call.fails > (0 if call.retry_exceptions == "no" else 2)
+        origin: Literal["method", "task"] = "method" if call.actor else "task"
+        made = [_Ref(name, origin, call.kind in BOXES, from_actor, doomed) for name in call.defines]
         self._refs += made
         return made
 
@@ -497,6 +508,8 @@ class _Drawer:
         targets += [(each.call.defines[0], not each.call.actor) for each in self._streams[-1:]]
         if targets:
             name, may_force = self._rng.choice(targets)
+            for ref in self._refs:
+                ref.doomed |= ref.name == name
             self._add(Cancel(self._next_id, name, force=may_force and self._chance(0.35), recursive=self._chance(0.7)))
 
     def _drop(self) -> None:

@@ -217,8 +217,9 @@ class Expectations:
 
     def _of_task(self, call: Call, lost: bool) -> Expected:
         faults = self._faults
-        at_home = call.where.place == "driver"
-        crashes = faults.worker_kills + (0 if at_home or call.retries is None else faults.node_deaths)
+        # With retries, an attempt that has not been reported may have been sent to a node that died.
+        spared = call.where.place == "driver" or (call.retries == 0 and self._is_spared(call))
+        crashes = faults.worker_kills + (0 if spared or call.retries is None else faults.node_deaths)
         spent = self.planned_retries(call) + faults.worker_kills
         if call.retries is not None:
             spent += self._node_retries()
@@ -226,25 +227,22 @@ class Expectations:
         if _exceeds(spent, self.retries_of(call)):
             errors += [CRASHED] * bool(crashes) + [NODE_DIED] * (crashes > faults.worker_kills)
             if lost and call.retries == 0:
-                errors += [NOT_REBUILT] * self._may_have_lost(call) + [LOST] * bool(faults.corruptions)
+                errors += [NOT_REBUILT, LOST] if faults.corruptions else [NOT_REBUILT] * (not spared)
             elif lost and call.retries is not None:
                 errors += [EXHAUSTED] + [LOST] * bool(faults.corruptions)
-        if call.retries == 0 and not at_home and self._cut_by_drain(call):
+        if call.retries == 0 and not spared and self._cut_by_drain(call):
             errors += [CRASHED, NODE_DIED]
         if self._is_removed(call.where.group):
             errors += ["TaskPlacementGroupRemoved", *[NOT_REBUILT] * lost]
         return _may(*errors)
 
-    def _may_have_lost(self, call: Call) -> bool:
-        """Whether the results of a task that runs only once may have been on a node that died."""
-        faults = self._faults
-        if faults.corruptions:
+    def _is_spared(self, step: Call | Actor) -> bool:
+        """Whether it is known that its runs, results and owned objects were on no node that died."""
+        dead = self._faults.dead_nodes
+        if step.where.place == "driver":
             return True
-        if call.where.place == "driver":
-            return False
-        if faults.dead_nodes is None or faults.drains:
-            return True
-        return any(run.step == call.id and run.node in faults.dead_nodes for run in self._runs)
+        nodes = [run.node for run in self._runs if run.step == step.id]
+        return dead is not None and not self._faults.drains and bool(nodes) and not any(x in dead for x in nodes)
 
     def _of_children(self, call: Call) -> Expected:
         """What a worker has put or submitted, and owns."""
@@ -262,10 +260,10 @@ class Expectations:
         if faults.disk_full:
             parts.append(_may(*NO_ROOM))
         if call.kind in BOXES:
-            where = self.actor(call.actor).where if call.actor else call.where
-            killed = faults.worker_kills or (faults.node_deaths and where.place != "driver")
+            owner = self.actor(call.actor) if call.actor else call
+            killed = faults.worker_kills or (faults.node_deaths and not self._is_spared(owner))
             if call.actor:
-                killed = killed or self._is_removed(where.group) or any(self._ends(Kill, call.actor))
+                killed = killed or self._is_removed(owner.where.group) or any(self._ends(Kill, call.actor))
             if killed or (not call.actor and self._workers_killed()):
                 parts.append(_may(OWNER_DIED))
             if self._losses and (faults.drains or call.actor):  # a successor of the owner has no lineage
@@ -278,7 +276,8 @@ class Expectations:
         faults, name = self._faults, call.actor
         actor, budget = self.actor(name), self.retries_of(call)
         deaths = faults.worker_kills + self._restarts(name)
-        if actor.where.place != "driver":
+        spared = actor.where.place == "driver" or (not deaths and not actor.restarts and self._is_spared(actor))
+        if not spared:
             deaths += faults.node_deaths
         if actor.where.group and faults.node_deaths and sum(isinstance(s, Group) for s in self._program.steps) > 1:
             deaths += 1  # its bundle may be given up to repair another group
@@ -296,7 +295,7 @@ class Expectations:
         errors = [*constructor.errors, *["ActorPlacementGroupRemoved"] * removed]
         interruptions = deaths + (faults.drains if drained and self._cut_by_drain(call) else 0)
         spent = interruptions + self.planned_retries(call) + faults.corruptions
-        spent += faults.node_deaths if actor.where.place == "driver" else 0
+        spent += faults.node_deaths if spared else 0  # it may run again for a lost result that was made from its own
         spent += ALWAYS if faults.disk_full else 0
         if may_be_dead:
             errors.append(ACTOR_DIED)
