@@ -17,7 +17,7 @@ from ftray.raylet.store_service import StoreService
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
 from ftray.store.arena import Arena
 from ftray.store.spreading import SPREAD_BYTES
-from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, SealObject
+from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import Whereabouts
 
@@ -234,3 +234,19 @@ def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node):
     assert [size >> 20 for _, size in told[-1].places] == [10, 10]
     node.store.client_gone(second)
     assert not any(row["pins"] for row in node.store.rows())
+
+
+def test_a_copy_in_a_file_is_not_deleted_while_its_reader_waits_for_free_space(node):
+    holder, _ = node.client(b"holder")
+    fetch_all(node, holder, {OBJECT: 10 << 20})
+    reader, told = node.client(b"reader")
+    place = Whereabouts(THERE, 10 << 20, b"owner", THERE)
+    node.pulls.pin(reader, PinObjects(1, (b"p" * 20,), {0: place}))
+    while not node.moved.fetches:  # no space is freed, so it is fetched into a file
+        node.reactor.poll(0.02)
+    node.store.client_gone(holder)
+    node.store.create(holder, CreateObject(2, b"q" * 20, 10 << 20, b"holder"))
+    node.store.seal(holder, SealObject(b"q" * 20))
+    node.store.release(holder, ReleaseObjects((b"q" * 20,)))  # this one can be spilled, which takes time
+    node.hear(Fetched(node.moved.fetches[0].number))
+    assert list(told[-1].files) == [0]
