@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import io
 import threading
 from collections.abc import Iterator
@@ -107,3 +108,8 @@ def test_depth_and_name(capsys: pytest.CaptureFixture[str]) -> None:
     for wrong in (-1, 1.5):
         with pytest.raises((ValueError, TypeError)):
             inspect_serializability(1, depth=wrong)  # type: ignore[arg-type]
+
+
+def test_the_callable_placement_group_module_can_be_serialized():
+    module = importlib.import_module("ftray.util.placement_group")
+    assert deserialize(serialize(lambda: module).to_bytes())() is module
