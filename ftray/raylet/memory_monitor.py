@@ -55,9 +55,11 @@ class MemoryMonitor:
             raylet.reactor.call_later(config.memory_monitor_period_ms, self._tick)
 
     def _tick(self) -> None:
-        if self._raylet.stopping:
+        # A node adopts the cluster's settings when it joins, which is after the first tick was scheduled.
+        config = self._raylet.config
+        period_ms, self._gauge.limit_bytes = float(config.memory_monitor_period_ms), config.memory_limit_bytes
+        if self._raylet.stopping or not period_ms:
             return
-        period_ms = float(self._raylet.config.memory_monitor_period_ms)
         try:
             period_ms *= self._look()
             self._blind = False
