@@ -167,7 +167,7 @@ class Lineage:
                 continue
             self._bytes -= found.size
             gone.append(found)
-            for task_id in found.needed_by:
+            for task_id in sorted(found.needed_by):
                 if task_id in self.tasks:
                     self._forgotten[task_id] = None
                     left.append(self.tasks[task_id])

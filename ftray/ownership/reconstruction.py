@@ -185,7 +185,7 @@ class Reconstruction:
 
     def _end_rerun(self, task: TaskRecord) -> None:
         found = self.lineage.tasks[task.task_id]
-        self._fail_pending(found.held, "its task ran again, and did not make it")
+        self._fail_pending(sorted(found.held), "its task ran again, and did not make it")
         found.held -= {x for x in found.held if x not in self._entries}
         self._rebuilds.forget(self.lineage.ran(task.task_id))
 

@@ -300,7 +300,7 @@ class ReferenceTable:
         if outer is None or outer is entry:
             self._register(inner_id, entry)
         elif outer.guards:
-            self._guard(next(iter(outer.guards)), inner_id, entry)
+            self._guard(min(outer.guards, key=repr), inner_id, entry)
         else:
             outer.covering += 1
             self._register(inner_id, entry, outer_id)
@@ -316,7 +316,7 @@ class ReferenceTable:
         """The owner's answer to `AddBorrower`; it does not have those of `missing_ids`."""
         missing = set(missing_ids)
         settled: list[tuple[bytes, Entry]] = []
-        for object_id in (*object_ids, *missing):
+        for object_id in (*object_ids, *sorted(missing)):
             entry = self.entries.get(object_id)
             if entry is None or entry.owner != owner or entry.registration != REGISTERING:
                 continue
@@ -334,7 +334,7 @@ class ReferenceTable:
     def registering(self, owner: bytes) -> list[bytes]:
         """Objects of an owner for which its answer to `AddBorrower` is still to come."""
         entries = self.entries
-        return [each for each in self._borrowed_from.get(owner, ()) if entries[each].registration == REGISTERING]
+        return sorted(each for each in self._borrowed_from.get(owner, ()) if entries[each].registration == REGISTERING)
 
     # The owner's side, and deaths
 
@@ -364,7 +364,7 @@ class ReferenceTable:
 
         Close its links first: nothing of it may be entered afterwards, it would stay for good.
         """
-        for object_id in self._borrowed_by.pop(worker_id, ()):
+        for object_id in sorted(self._borrowed_by.pop(worker_id, ())):
             self._drop_borrower(object_id, worker_id)
         for token in tuple(self._handoffs_to.get(worker_id, ())):
             self.handed_off(token)
@@ -376,7 +376,7 @@ class ReferenceTable:
         Registrations under way count as answered: what they kept waiting goes on.
         """
         lost: list[tuple[bytes, Entry]] = []
-        for object_id in self._borrowed_from.get(owner, ()):
+        for object_id in sorted(self._borrowed_from.get(owner, ())):
             entry = self.entries[object_id]
             if entry.registration != LOST:
                 entry.registration = LOST

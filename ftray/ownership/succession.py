@@ -102,7 +102,7 @@ def estate_of(table: ReferenceTable) -> Estate:
         left.append(
             Left(
                 object_id, entry.owner, entry.owner_endpoint, entry.registration, entry.submitted,
-                tuple(entry.borrowers or ()), entry.contains or (), acks, outer,
+                tuple(sorted(entry.borrowers or ())), entry.contains or (), acks, outer,
             )
         )  # fmt: skip
     handoffs = tuple((token, receiver, ids) for token, (receiver, ids) in table._handoffs.items())

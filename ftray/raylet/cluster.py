@@ -263,7 +263,7 @@ class Cluster:
             return
         other.link, other.tries = link, 0
         other.heard_ms = self.raylet.reactor.now_ms()
-        coming = dict.fromkeys(self.raylet.heirs.coming(), ())
+        coming = dict.fromkeys(sorted(self.raylet.heirs.coming()), ())
         link.send(NodeHello(self.node_id, {**coming, **self.dividing.leases_at(node_id)}, node_id))
         for worker_id, endpoint in self.raylet.heirs.here().items():
             link.send(OwnerHere(worker_id, endpoint))

@@ -265,7 +265,7 @@ class Heirs:
 
     def here(self) -> dict[bytes, str]:
         """The heirs on this node, and their endpoints."""
-        return {worker_id: self.endpoints[worker_id] for worker_id in self._here if worker_id in self.endpoints}
+        return {worker_id: self.endpoints[worker_id] for worker_id in sorted(self._here & self.endpoints.keys())}
 
     def node_died(self, node_id: bytes, why: str) -> None:
         """With it are the heirs that were there; those that it was to start are started elsewhere."""

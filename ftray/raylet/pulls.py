@@ -102,7 +102,7 @@ class _Request:
     def __init__(self, client: Client, done: Callable[[dict[bytes, PullFailure]], None]) -> None:
         self.client = client
         self.done = done
-        self.missing: set[bytes] = set()
+        self.missing: dict[bytes, None] = {}
         self.fetched: list[bytes] = []
         """Copies that are here, and are held until the others have arrived."""
         self.lost: dict[bytes, PullFailure] = {}
@@ -230,7 +230,7 @@ class Pulls:
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
         """Has fetched what is not here. False if all is."""
-        request.missing = {object_id for object_id in wanted if not self.store.has(object_id)}
+        request.missing = {object_id: None for object_id in wanted if not self.store.has(object_id)}
         if not request.missing:
             return False
         self._requests.setdefault(request.client.worker_id, []).append(request)
@@ -322,7 +322,7 @@ class Pulls:
         if self._takers:
             for object_id in object_ids:
                 takers = self._takers.pop(object_id, None)
-                for node_id in takers.everybody() if takers is not None else ():
+                for node_id in sorted(takers.everybody()) if takers is not None else ():
                     by_node.setdefault(node_id, []).append(object_id)
         for node_id, ids in by_node.items():
             self.raylet.cluster.tell(node_id, CopiesFreed(owner, tuple(ids)))
@@ -473,7 +473,7 @@ class Pulls:
             self._holds[object_id] = self._holds.get(object_id, 0) + 1
         for request in self._queue.done(object_id):
             assert isinstance(request, _Request)
-            request.missing.discard(object_id)
+            request.missing.pop(object_id, None)
             if failure is not None:
                 request.lost[object_id] = failure
             if not request.missing:

@@ -26,7 +26,7 @@ def settle(raylet: Raylet, asker: bytes, ends_wait_ms: float, done: Callable[[],
     """Calls `done` when that has happened. `asker` is the client who wants to know, if it is one: all that it has said
     before is handled first."""
     owners = {lease.client_id for lease in raylet.leases.given.values()} | {asker}
-    clients = [client for owner in owners if (client := raylet.clients.by_id.get(owner)) is not None]
+    clients = [client for owner in sorted(owners) if (client := raylet.clients.by_id.get(owner)) is not None]
     reactor: Reactor = raylet.reactor
     deadline_ms = reactor.now_ms() + OWNERS_WAIT_MS + ends_wait_ms
 

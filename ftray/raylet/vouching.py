@@ -63,7 +63,7 @@ class Vouching:
 
     def goes_on(self, worker_id: bytes, endpoint: str) -> None:
         """The heir of a process is in place: who has asked for that one finds it there."""
-        for asker in self._asked.get(worker_id, ()):
+        for asker in sorted(self._asked.get(worker_id, ())):
             link = self._raylet.clients.link_of(asker)
             if link is not None:
                 link.send(LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
@@ -80,7 +80,7 @@ class Vouching:
                 doing = f" while running {record.what}" if record.what else ""
                 why = f"its process, pid {record.pid}, {how(record)}{doing}"
                 why += f": {record.reason}" if record.reason else ""
-            for asker in askers:
+            for asker in sorted(askers):
                 link = self._raylet.clients.link_of(asker)
                 if link is not None:
                     link.send(LifeKnown(worker_id, Word.GONE, why))

@@ -262,7 +262,7 @@ class NodeResources:
 
     def set_total(self, total: ResourceSet) -> None:
         """Changes what the node has; what is held stays held, so `available` may become negative."""
-        for name in set(self._total) | set(total.units):
+        for name in sorted(self._total.keys() | total.units.keys()):
             change = total.units.get(name, 0) - self._total.get(name, 0)
             units = self._available.get(name, 0) + change
             if units or name in total.units:

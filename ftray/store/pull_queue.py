@@ -14,7 +14,7 @@ Rejected: all at once (each holds room that the others wait for); the smallest f
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from heapq import heappop, heappush
 
 GET, ARGUMENT, AHEAD = 0, 1, 2
@@ -30,7 +30,7 @@ class Pull:
         self.object_id = object_id
         self.size = size
         self.urgency = urgency
-        self.wanted_by: set[Hashable] = set()
+        self.wanted_by: dict[Hashable, None] = {}
         self.running = False
 
 
@@ -55,10 +55,10 @@ class PullQueue:
         if pull is None:
             pull = self.pulls[object_id] = Pull(object_id, size, urgency)
         elif pull.running or urgency >= pull.urgency:
-            pull.wanted_by.add(who)
+            pull.wanted_by[who] = None
             return
         pull.urgency = urgency
-        pull.wanted_by.add(who)
+        pull.wanted_by[who] = None
         self._number += 1
         heappush(self._heap, (urgency, self._number, pull))
 
@@ -67,7 +67,7 @@ class PullQueue:
         pull = self.pulls.get(object_id)
         if pull is None:
             return False
-        pull.wanted_by.discard(who)
+        pull.wanted_by.pop(who, None)
         if pull.wanted_by:
             return False
         if not pull.running:
@@ -91,9 +91,9 @@ class PullQueue:
             begun.append(pull)
         return begun
 
-    def done(self, object_id: bytes) -> set[Hashable]:
+    def done(self, object_id: bytes) -> Collection[Hashable]:
         """A running pull has ended, one way or the other. Returns who wanted it."""
         pull = self.pulls.pop(object_id)
         self._count -= 1
         self._bytes -= pull.size
-        return pull.wanted_by
+        return pull.wanted_by.keys()

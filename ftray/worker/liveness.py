@@ -166,7 +166,7 @@ class Liveness:
         self._heirs.update(heirs)
         at = {worker_id: place_of(endpoint).node_id for worker_id, endpoint in self._heirs.items()}
         there |= at.keys()
-        for worker_id in [x for x in there if at.get(x, node_id) == node_id]:
+        for worker_id in sorted(x for x in there if at.get(x, node_id) == node_id):
             self.lives.service_says(worker_id, why)
         for worker_id, endpoint in heirs.items():
             self.lives.moved(worker_id, endpoint)

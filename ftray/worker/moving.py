@@ -54,7 +54,7 @@ class Moving:
                 begun.update(executor.actor.running())
             begun.add(executor.taken)
         if message.moves:
-            self._tell(CallsReturned(begun=tuple(begun)))
+            self._tell(CallsReturned(begun=tuple(sorted(begun))))
         executor.ending.leave_now()
 
     def finish(self) -> None:

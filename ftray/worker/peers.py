@@ -84,7 +84,7 @@ class Line:
             self.ask(AddBorrowers(tuple(registering)))
         unanswered = core.objects.resolving.get(self.worker_id)
         if unanswered:
-            link.send(ResolveObjects(tuple(unanswered)))
+            link.send(ResolveObjects(tuple(sorted(unanswered))))
 
     def send(self, message: Message) -> None:
         """Tells or asks something. It arrives, maybe twice, unless the other process dies."""

@@ -84,7 +84,7 @@ class Prefetch:
                 self._look(object_id)
                 continue
             place = core.objects.whereabouts(entry)
-            for node_id in self._missing.get(object_id, ()):
+            for node_id in sorted(self._missing.get(object_id, ())):
                 by_node.setdefault(node_id, {})[object_id] = place
         for node_id, objects in by_node.items():
             core.raylet.request(partial(_question, objects, node_id), partial(self._answered, node_id, objects))

@@ -75,7 +75,7 @@ def _bequeath(core: Core, link: Link) -> None:
     let_go(core.table, Counter(x for _, _, holds in actors.values() for x in holds))
     core.run_effects()
     repeats = core.actors.creation.may_repeat()
-    holders = core.table.holders()
+    holders = sorted(core.table.holders())
     if not holders and not repeats:
         return
     core.reactor.flush_dirty()
@@ -131,7 +131,7 @@ def take_up(core: Core, payload: bytes) -> None:
             line = core.peers.outgoing[worker_id] = Line(core.peers, worker_id, endpoint)
             line.outbox.restore(deque(decode(message) for message in told))
             line.connect_anew()
-    for worker_id in core.table.holders():
+    for worker_id in sorted(core.table.holders()):
         endpoint, node_id = will.borrowers.get(worker_id, ("", b""))
         # It will find this process when it needs it. Should it die before, its node says so.
         core.liveness.lost(worker_id, endpoint, "its connection to the former process has ended", node_id)
