@@ -186,7 +186,8 @@ class Forker:
         if self._closed:
             return
         try:
-            self._process = spawn_template(self.spec)
+            # Only a real fork is unsafe in a process that has threads.
+            self._process = (spawn_template if system.owns_interpreter else fork_template)(self.spec)
         except OSError as error:
             log.error("cannot start a template process: %s", error)
             self._restarts += 1

@@ -66,6 +66,8 @@ class StoreService:
         self._node_id = node_id
         self._config = reactor.config
         self._store = SpillingStore(arena.size_bytes, limits_of(reactor.config, arena.size_bytes))
+        self.table = self._store.table
+        """For audits. Only the store changes it."""
         self.arena = arena
         self._files = SpillFiles(spill_directory, arena)
         self._spill_directory = spill_directory
@@ -129,7 +131,7 @@ class StoreService:
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
         """Frees those of these that are copies."""
         for object_id in object_ids:
-            owner = self._store.table.owner_of_copy(object_id)
+            owner = self.table.owner_of_copy(object_id)
             if owner is not None:
                 self._store.free(object_id, owner)
         self._settle()
@@ -182,7 +184,7 @@ class StoreService:
         """An owner is on this other node now; b'': on this one."""
         if not node_id:
             self._far_owners.pop(owner, None)
-        elif self._store.table.owned_by(owner):
+        elif self.table.owned_by(owner):
             self._far_owners[owner] = node_id
 
     def home_of(self, owner: bytes) -> bytes:
@@ -307,24 +309,24 @@ class StoreService:
 
     def damaged(self, object_id: bytes, why: str) -> None:
         """The file of a spilled object is of no use."""
-        self._store.table.damaged(object_id, why)
+        self.table.damaged(object_id, why)
         self._settle()
 
     # --- what there is ------------------------------------------------------------------------------------------------
 
     def promote(self, object_id: bytes) -> bool:
         """Makes a copy the primary one, if it is here. Returns whether it is."""
-        return self._store.table.promote(object_id)
+        return self.table.promote(object_id)
 
     def demote(self, object_ids: Iterable[bytes]) -> None:
         """Another node has the primary copies of these."""
         for object_id in object_ids:
-            self._store.table.demote(object_id)
+            self.table.demote(object_id)
         self._settle()
 
     def primaries(self) -> Iterable[tuple[bytes, int, bytes]]:
         """Id, size and owner of each object whose primary copy is here."""
-        return self._store.table.primaries()
+        return self.table.primaries()
 
     def has(self, object_id: bytes) -> bool:
         """Whether the object is here, whole."""
@@ -357,7 +359,7 @@ class StoreService:
                 "creator": row.creator.hex(),
                 "pins": {client_id.hex(): count for client_id, count in row.pins.items()},
             }
-            for row in self._store.table.rows()
+            for row in self.table.rows()
         ]
 
 

@@ -1,0 +1,405 @@
+"""Applies faults to a simulated cluster, ends them, and summarizes what happened for the verdict.
+
+Role: shell. A fault that finds no victim is skipped, and does not count. A node that is lost comes back after
+`duration_ms` with the same resources. The driver's node is never killed, nor silenced for long enough to die.
+
+| kind | victim | `flag` | `other` |
+| --- | --- | --- | --- |
+| kill_node, power_loss | a node | a new machine replaces it | |
+| kill_worker, freeze_worker | a worker | freeze_worker: the driver | |
+| kill_fork_server | that of a node, and so its workers | | |
+| kill_head | a head | its machine loses power | |
+| drain, sigterm | a node | sigterm: all its processes get it | drain: selects the deadline |
+| freeze_node, freeze_head | all processes of a machine | | |
+| outage | all traffic of a node | that of the driver's machine, or of all | selects which |
+| partition | traffic between a node and another machine | in one direction only | selects the machine |
+| overload, latency, slow_disk, disk_full | a node's machine | all machines; disk_full: all nodes | selects how much |
+| partial_writes | all sockets | | selects how often |
+| corrupt_spill | the spill files of a node | they are removed | |
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from signal import SIGKILL, SIGTERM
+
+from ftray.chaos.programs import FaultSummary
+from ftray.config import Config
+from ftray.sim.cluster.nodes import Host, SimCluster
+from ftray.sim.cluster.scenario import INVOLVED, Event, Fault
+from ftray.sim.kernel.network import Direction
+from ftray.sim.kernel.processes import WAKE_MS, Machine, Process
+from ftray.wire.handshake import ROLE_TOOL
+from ftray.wire.loop import serve
+from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.reactor import Link, Reactor
+
+SURVIVED_MS = 8_000.0
+"""A node that is silent for no longer than this must not be declared dead."""
+RECOVERY_MS = 3_000.0
+"""Silences that are closer together count as one."""
+HOME_SILENCE_MAX_MS = 6_000.0
+DRAIN_DEADLINES_S = (0.0, 0.05, 1.0, 1.0, 5.0, 5.0)
+OVERLOADED_WAKE_MS = (1.0, 3.0, 10.0, 20.0)
+LATENCIES_MS = (5.0, 20.0, 75.0)
+SLOW_SYNCS_MS = (10.0, 100.0, 500.0)
+PARTIAL_SHARES = (0.05, 0.3, 0.8)
+POLL_MS = 20.0
+
+
+class Injector:
+    """The faults of one run. Each waits for its event, which `on_event` reports."""
+
+    def __init__(self, cluster: SimCluster, faults: Sequence[Fault]) -> None:
+        self.active = 0
+        """Faults that are about to fire or have not ended."""
+        self.last_change_ms = 0.0
+        self._cluster = cluster
+        self._sim = cluster.sim
+        self._faults = faults
+        self._waiting = dict(enumerate(faults))
+        self._fired: set[int] = set()
+        self._counts: Counter[str] = Counter()
+        self._dead: dict[str, None] = {}
+        self._silent: dict[Machine, tuple[float, float]] = {}
+        """The start and the end of each machine's latest silence."""
+        self._may_die: set[Machine] = set()
+        self._draining: dict[Host, str] = {}
+        self._disturbed_until_ms = 0.0
+        self._drain_deadlines_s: list[float] = []
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def on_event(self, event: Event, step: int = 0, where: Process | None = None) -> None:
+        for number, fault in list(self._waiting.items()):
+            follows = fault.after in ("rerun", "fault") and number > 0
+            if fault.after == event and (number - 1 in self._fired if follows else fault.step == step):
+                del self._waiting[number]
+                self._later(fault.delay_ms, partial(self._fire, number, where))
+        if event == "start":
+            self.on_event("fault")  # A first fault has no predecessor to wait for.
+
+    def disarm(self) -> None:
+        """No further event makes a fault fire."""
+        self._waiting.clear()
+
+    def _fire(self, number: int, where: Process | None) -> None:
+        self.apply(self._faults[number], where)
+        self._fired.add(number)
+        self.on_event("fault")
+
+    def _later(self, delay_ms: float, action: Callable[[], object]) -> None:
+        def run() -> None:
+            self.active -= 1
+            self.last_change_ms = self._sim.now_ms
+            action()
+
+        self.active += 1
+        self._sim.later(delay_ms, run)
+
+    def apply(self, fault: Fault, where: Process | None = None) -> None:
+        """Starts a fault now. `where` is the process in which its event happened."""
+        node = self._node(fault, where)
+        action: Callable[[Fault, Host, Process | None], object] = getattr(self, f"_{fault.kind}")
+        victim = None if node is None else action(fault, node, where)
+        self._sim.note(f"FAULT {fault}: {victim or 'skipped, there is no victim'}")
+
+    def _node(self, fault: Fault, where: Process | None) -> Host | None:
+        nodes = self._cluster.nodes
+        if fault.target != INVOLVED:
+            named = nodes[fault.target % len(nodes)]
+            return named if named.running else None
+        stored = {each: len(list(node.raylet.store.table.primaries())) for each in nodes if (node := each.running)}
+        involved = [each for each in stored if where is not None and each.machine is where.machine]
+        return involved[0] if involved else max(stored, key=stored.__getitem__, default=None)
+
+    # --- what happened ------------------------------------------------------------------------------------------------
+
+    def _fenced(self) -> list[tuple[Host, str]]:
+        nodes = [(host, node) for host in self._cluster.hosts for node in host.history]
+        return [(host, node.info.node_id.hex()) for host, node in nodes for _ in range(1, node.membership.incarnation)]
+
+    def may_be_declared_dead(self, machine: Machine) -> bool:
+        return machine in self._may_die
+
+    def false_deaths(self) -> list[str]:
+        """Nodes that were declared dead although no fault justified it."""
+        excused = {machine.name.partition(".")[0] for machine in self._may_die}
+        fenced = [host.name for host, _ in self._fenced()]
+        return [f"{name} was declared dead while it was alive" for name in fenced if name not in excused]
+
+    def summary(self) -> FaultSummary:
+        fenced = [node_id for _, node_id in self._fenced()]
+        counts = self._counts
+        return FaultSummary(
+            worker_kills=counts["worker"], node_deaths=len(self._dead) + len(fenced), drains=counts["drain"],
+            silences=counts["silence"], disk_full=counts["disk"], corruptions=counts["corruption"],
+            head_faults=counts["head"], drain_deadline_s=min(self._drain_deadlines_s, default=0.0),
+            dead_nodes=(*self._dead, *fenced),
+        )  # fmt: skip
+
+    def _disturb(self, duration_ms: float) -> None:
+        """A drain that overlaps a fault of this kind may be unable to move everything, and counts as a death."""
+        self._disturbed_until_ms = max(self._disturbed_until_ms, self._sim.now_ms + duration_ms)
+        self._dead.update(dict.fromkeys(self._draining.values()))
+
+    def _silence(self, machines: Sequence[Machine], duration_ms: float) -> None:
+        now_ms = self._sim.now_ms
+        self._disturb(duration_ms + RECOVERY_MS)
+        for machine in machines:
+            self._counts["silence"] += 1
+            start_ms, end_ms = self._silent.get(machine, (now_ms, now_ms))
+            if now_ms > end_ms + RECOVERY_MS:
+                start_ms = now_ms
+            self._silent[machine] = start_ms, max(end_ms, now_ms + duration_ms)
+            if self._silent[machine][1] - start_ms > SURVIVED_MS and machine is not self._cluster.home.machine:
+                self._may_die.add(machine)
+
+    # --- crashes ------------------------------------------------------------------------------------------------------
+
+    def _crash(self, host: Host, fault: Fault, power: bool, replace_machine: bool) -> str:
+        assert host.process is not None and host.node is not None
+        self._dead[host.node.info.node_id.hex()] = None
+        self._disturb(fault.duration_ms + RECOVERY_MS)
+        self._draining.pop(host, None)
+        if power:
+            self._counts["silence"] += 1
+            host.machine.power_off()
+        else:
+            host.process.send_signal(SIGKILL)
+        self._restart(host, fault.duration_ms, replace_machine)
+        return host.machine.name
+
+    def _restart(self, host: Host, delay_ms: float, replace_machine: bool) -> None:
+        """Starts the node again, so long after its process has gone."""
+        process = host.process
+        assert process is not None
+        if host.machine.processes.get(process.pid) is process:
+            self._later(1.0, partial(self._restart, host, delay_ms, replace_machine))
+        else:
+            self._later(delay_ms, partial(host.start, replace_machine))
+
+    def _kill_node(self, fault: Fault, host: Host, where: Process | None) -> str:
+        return self._crash(host, fault, False, fault.flag)
+
+    def _power_loss(self, fault: Fault, host: Host, where: Process | None) -> str:
+        return self._crash(host, fault, True, fault.flag)
+
+    def _head(self, fault: Fault) -> Host | None:
+        heads = self._cluster.heads
+        head = self._cluster.leader() if fault.target == INVOLVED else heads[fault.target % len(heads)]
+        return head if head is not None and head.running else None
+
+    def _kill_head(self, fault: Fault, host: Host, where: Process | None) -> str:
+        head = self._head(fault)
+        if head is None or head is self._cluster.home:
+            return ""
+        self._counts["head"] += 1
+        return self._crash(head, fault, fault.flag, False)
+
+    def _worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
+        if fault.target == INVOLVED and where is not None and where.alive and where.parent is not None:
+            return where
+        used = {process for process, core in self._cluster.cores() if core.job_id}
+        workers = [each for each in host.workers() if each in used] or host.workers()
+        return workers[fault.other % len(workers)] if workers else None
+
+    def _kill_worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
+        worker = self._worker(fault, host, where)
+        if worker is not None:
+            self._counts["worker"] += 1
+            worker.send_signal(SIGKILL)
+        return worker
+
+    def _kill_fork_server(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
+        assert host.process is not None
+        server = next((each for each in host.process.children.values() if each.alive), None)
+        if server is not None:
+            self._counts["worker"] += len(server.children)
+            self._disturb(RECOVERY_MS)
+            server.send_signal(SIGKILL)
+        return server
+
+    # --- drains -------------------------------------------------------------------------------------------------------
+
+    def _begin_drain(self, host: Host, fault: Fault, deadline_s: float) -> bool:
+        assert host.node is not None
+        if host in self._draining:
+            return False
+        self._counts["drain"] += 1
+        self._drain_deadlines_s.append(deadline_s)
+        self._draining[host] = host.node.info.node_id.hex()
+        host.expects_exit = True
+        if self._sim.now_ms < self._disturbed_until_ms or len(self._draining) > 1:
+            self._disturb(0.0)
+        self._await_drain(host, host.process, fault)
+        return True
+
+    def _await_drain(self, host: Host, process: Process | None, fault: Fault) -> None:
+        if host not in self._draining or process is None or host.process is not process:
+            return  # It was killed meanwhile, or refused to drain.
+        if process.alive:
+            self._later(POLL_MS, partial(self._await_drain, host, process, fault))
+        else:
+            del self._draining[host]
+            self._disturbed_until_ms = max(self._disturbed_until_ms, self._sim.now_ms + fault.duration_ms)
+            self._restart(host, fault.duration_ms, False)
+
+    def _drain(self, fault: Fault, host: Host, where: Process | None) -> str:
+        deadline_s = DRAIN_DEADLINES_S[fault.other % len(DRAIN_DEADLINES_S)]
+        if not self._begin_drain(host, fault, deadline_s):
+            return ""
+        host.machine.spawn("cli", partial(self._request_drain, host, deadline_s))
+        return f"{host.machine.name}, with a deadline of {deadline_s:g} s"
+
+    def _request_drain(self, host: Host, deadline_s: float) -> None:
+        """What `ftray drain` does."""
+        node, answer = host.running, _Answer()
+        if node is None:
+            return
+        reactor = Reactor(Config(), node.info.token, node.info.cluster_id)
+        try:
+            link = reactor.connect(node.info.raylet_endpoint, ROLE_TOOL, answer)
+        except OSError:
+            return
+        link.send(ToolQuery(1, "drain", {"deadline_s": deadline_s}))
+        serve(reactor, lambda: answer.done)
+        if answer.error:
+            self._sim.note(f"{host.name} refused to drain: {answer.error}")
+            self._draining.pop(host, None)
+
+    def _sigterm(self, fault: Fault, host: Host, where: Process | None) -> str:
+        assert host.process is not None and host.node is not None
+        if not self._begin_drain(host, fault, host.node.reactor.config.stop_drain_ms / 2000.0):
+            return ""
+        others = [*host.process.children.values(), *host.workers()] if fault.flag else []
+        for process in (*others, host.process):
+            process.send_signal(SIGTERM)
+        return host.machine.name + (", all processes" if fault.flag else "")
+
+    # --- freezes ------------------------------------------------------------------------------------------------------
+
+    def _freeze(self, processes: Sequence[Process], duration_ms: float) -> None:
+        for process in processes:
+            process.freeze()
+            self._later(duration_ms, process.thaw)
+
+    def _freeze_node(self, fault: Fault, host: Host, where: Process | None) -> str:
+        self._silence([host.machine], fault.duration_ms)
+        self._freeze(host.machine.alive(), fault.duration_ms)
+        return host.machine.name
+
+    def _freeze_head(self, fault: Fault, host: Host, where: Process | None) -> str:
+        head = self._head(fault)
+        if head is None:
+            return ""
+        self._counts["head"] += 1
+        return self._freeze_node(fault, head, where)
+
+    def _freeze_worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
+        drivers = [process for process, core in self._cluster.cores() if core.is_driver]
+        process = drivers[0] if fault.flag and drivers else self._worker(fault, host, where)
+        if process is not None:
+            self._disturb(fault.duration_ms)
+            self._freeze([process], fault.duration_ms)
+        return process
+
+    def _machines(self, fault: Fault, host: Host) -> list[Machine]:
+        return [each.machine for each in self._cluster.hosts] if fault.flag else [host.machine]
+
+    def _overload(self, fault: Fault, host: Host, where: Process | None) -> str:
+        machines = self._machines(fault, host)
+        for machine in machines:
+            machine.wake_ms = OVERLOADED_WAKE_MS[fault.other % len(OVERLOADED_WAKE_MS)]
+            self._counts["silence"] += machine.wake_ms >= OVERLOADED_WAKE_MS[-1]
+            self._later(fault.duration_ms, partial(setattr, machine, "wake_ms", WAKE_MS))
+        return _names(machines)
+
+    # --- the network --------------------------------------------------------------------------------------------------
+
+    def _cut(self, directions: list[Direction], silent: Sequence[Machine], duration_ms: float) -> None:
+        self._silence(silent, duration_ms)
+        self._cluster.network.cut(directions)
+        self._later(duration_ms, partial(self._cluster.network.heal, directions))
+
+    def _outage(self, fault: Fault, host: Host, where: Process | None) -> str:
+        cluster = self._cluster
+        victims, duration_ms = [host.machine], fault.duration_ms
+        if fault.flag:
+            victims = [each.machine for each in cluster.hosts] if fault.other % 2 else [cluster.home.machine]
+            duration_ms = min(duration_ms, HOME_SILENCE_MAX_MS)
+        pairs = [(a, b) for a in cluster.machines for b in cluster.machines if a is not b]
+        self._cut([(a, b) for a, b in pairs if a in victims or b in victims], victims, duration_ms)
+        return _names(victims)
+
+    def _partition(self, fault: Fault, host: Host, where: Process | None) -> str:
+        others = [each.machine for each in self._cluster.hosts if each is not host]
+        one, other = host.machine, others[fault.other // 2 % len(others)]
+        if fault.other % 2:
+            one, other = other, one
+        self._cut([(one, other)] if fault.flag else [(one, other), (other, one)], [one, other], fault.duration_ms)
+        return f"{one.name} {'->' if fault.flag else '<->'} {other.name}"
+
+    def _latency(self, fault: Fault, host: Host, where: Process | None) -> str:
+        machines, delays = self._machines(fault, host), self._cluster.network.delays
+        for machine in machines:
+            delays.append((machine, LATENCIES_MS[fault.other % len(LATENCIES_MS)]))
+            self._later(fault.duration_ms, partial(delays.remove, delays[-1]))
+        return _names(machines)
+
+    def _partial_writes(self, fault: Fault, host: Host, where: Process | None) -> str:
+        network = self._cluster.network
+        network.fragmentation = PARTIAL_SHARES[fault.other % len(PARTIAL_SHARES)]
+        self._later(fault.duration_ms, partial(setattr, network, "fragmentation", 0.0))
+        return f"{network.fragmentation:.0%} of all writes"
+
+    # --- disks --------------------------------------------------------------------------------------------------------
+
+    def _disk_full(self, fault: Fault, host: Host, where: Process | None) -> str:
+        machines = [each.machine for each in self._cluster.nodes] if fault.flag else [host.machine]
+        self._disturb(fault.duration_ms)
+        for machine in machines:
+            self._counts["disk"] += 1
+            machine.disk.full = True
+            self._later(fault.duration_ms, partial(setattr, machine.disk, "full", False))
+        return _names(machines)
+
+    def _slow_disk(self, fault: Fault, host: Host, where: Process | None) -> str:
+        machines, sync_ms = self._machines(fault, host), SLOW_SYNCS_MS[fault.other % len(SLOW_SYNCS_MS)]
+        self._disturb(fault.duration_ms)
+        for machine in machines:
+            machine.disk.throttles_ms.append(sync_ms)
+            self._later(fault.duration_ms, partial(machine.disk.throttles_ms.remove, sync_ms))
+        return _names(machines)
+
+    def _corrupt_spill(self, fault: Fault, host: Host, where: Process | None) -> str:
+        files = host.machine.files
+        paths = [path for path, data in files.items() if "/spill/" in path and data]
+        self._counts["corruption"] += len(paths)
+        for path in paths:
+            if fault.flag:
+                del files[path]
+            else:
+                files[path][len(files[path]) // 2] ^= 1
+        return f"{len(paths)} files on {host.machine.name}" if paths else ""
+
+
+class _Answer:
+    """Waits for the reply to one query."""
+
+    def __init__(self) -> None:
+        self.done = False
+        self.error = ""
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, ToolReply):
+            self.done, self.error = True, message.error
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        self.done = True
+
+
+def _names(machines: Sequence[Machine]) -> str:
+    return ", ".join(machine.name for machine in machines)

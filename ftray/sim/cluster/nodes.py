@@ -1,0 +1,178 @@
+"""The machines of a simulated cluster, each running the production node process.
+
+Role: shell. It starts nodes as `raylet/main.py` does, and restarts one that fails to join, as an init system would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ftray import system
+from ftray.chaos.programs import Shape
+from ftray.exceptions import FtrayError
+from ftray.gcs.files import Files
+from ftray.raylet.main import note_stop_signals, serve_until_stopped
+from ftray.raylet.node import Node
+from ftray.raylet.spec import NodeSpec
+from ftray.sim.cluster.scenario import Layout
+from ftray.sim.disk import SimFiles
+from ftray.sim.engine import Simulation
+from ftray.sim.kernel.network import Network
+from ftray.sim.kernel.processes import Machine, Process
+from ftray.sim.kernel.scheduler import Scheduler
+from ftray.worker import core as core_module
+from ftray.worker.core import Core
+
+TOKEN = "5e" * 32
+PORT = 6380
+RESTART_MS = 500.0
+MEMORY_BYTES = 8e9
+
+
+class SimStorage:
+    """`NodeStorage` on a simulated machine, which has no directories to make or to clean."""
+
+    def __init__(self, machine: Machine) -> None:
+        sim = machine.scheduler.sim
+        self.files: Files = SimFiles(machine.disk, lambda ms: system.sleep(ms / 1000.0), lambda: sim.now_ms)
+        self.description: dict[str, Any] = {}
+
+    def open_session(self, root: str | None, token: bytes) -> str:
+        return f"/sessions/{system.urandom(4).hex()}"
+
+    def announce(self, description: dict[str, Any]) -> None:
+        self.description = description
+
+    def keep(self, directory: str) -> None:
+        pass
+
+    def touch(self) -> None:
+        pass
+
+    def close_session(self) -> None:
+        pass
+
+
+class Host:
+    """One place in the cluster. Its node process may be restarted, on the same machine or on a replacement."""
+
+    def __init__(self, name: str, spec: NodeSpec, new_machine: Callable[[str], Machine]) -> None:
+        self.name = name
+        self.spec = spec
+        self.machine = new_machine(name)
+        self.process: Process | None = None
+        self.node: Node | None = None
+        """Set once the process has joined the cluster."""
+        self.expects_exit = False
+        self.history: list[Node] = []
+        """All of its nodes that have joined."""
+        self.on_unexpected_exit: Callable[[str], None] = lambda message: None
+        self._new_machine = new_machine
+
+    @property
+    def running(self) -> Node | None:
+        """The node, if it has joined and its process is alive."""
+        return self.node if self.process is not None and self.process.alive else None
+
+    def start(self, replace_machine: bool = False) -> None:
+        if replace_machine:
+            self.machine = self._new_machine(self.name)
+        if not self.machine.powered:
+            self.machine.power_on()
+        self.node, self.expects_exit = None, False
+        self.process = self.machine.spawn("node", self._main)
+
+    def _main(self) -> None:
+        machine, sim = self.machine, self.machine.scheduler.sim
+        self.spec.host = machine.address
+        node = None
+        try:
+            node = Node(self.spec, {}, SimStorage(machine))
+            node.join()
+        except (FtrayError, OSError) as error:
+            sim.note(f"{machine.name} could not join, and will be restarted: {error}")
+            if node is not None:
+                node.exit_code = 1
+                node.close()
+            process = self.process
+            sim.later(RESTART_MS, lambda: self.start() if self.process is process and machine.powered else None)
+            system.exit_now(1)
+        signals = note_stop_signals()
+        self.node = node
+        self.history.append(node)
+        sim.note(f"{machine.name} has joined as node {node.info.node_id.hex()[:12]}")
+        code = serve_until_stopped(node, signals)
+        if not self.expects_exit:
+            self.on_unexpected_exit(f"the node on {machine.name} stopped by itself: {node.stopping}")
+        system.exit_now(code)
+
+    def workers(self) -> list[Process]:
+        """The live workers of the current node, oldest first."""
+        servers = self.process.children.values() if self.process is not None else ()
+        return [worker for server in servers for worker in server.children.values() if worker.alive]
+
+
+class SimCluster:
+    """Heads, nodes and the driver's host. `nodes` are those that run the program's tasks, and that faults aim at."""
+
+    def __init__(self, sim: Simulation, scheduler: Scheduler, network: Network, layout: Layout, shape: Shape) -> None:
+        self.sim = sim
+        self.network = network
+        self.machines: list[Machine] = []
+        self.on_machine: Callable[[Machine], None] = lambda machine: None
+        self._scheduler = scheduler
+        # The memory monitor reads /proc, which is not simulated.
+        settings = {"memory_monitor_period_ms": 0, "inline_bytes_max": shape.inline_bytes, **layout.settings}
+        self._common: dict[str, Any] = {
+            "num_gpus": 0, "memory": MEMORY_BYTES, "object_store_bytes": shape.store_bytes, "token": TOKEN,
+            "port": PORT,
+        }  # fmt: skip
+        endpoints = [f"tcp:{_address(number)}:{PORT}" for number in range(layout.heads)]
+        self._address = ",".join(each.removeprefix("tcp:") for each in endpoints)
+        self.heads = []
+        for number, endpoint in enumerate(endpoints):
+            spec = NodeSpec(num_cpus=0, gcs_dir="/gcs", config=settings, **self._common)
+            if layout.heads > 1:
+                spec.heads, spec.head_endpoint = endpoints, endpoint
+            self.heads.append(Host(f"head{number}", spec, self._new_machine))
+        self.nodes = [
+            self.new_host(f"node{number}", shape.cpus, shape.resources_of(number)) for number in range(shape.nodes)
+        ]
+        self.home = self.heads[0] if layout.driver_on_head else self.new_host("home", 0, {})
+        """Where the driver runs. It is never killed."""
+        self.home.spec.num_cpus = shape.driver_cpus
+
+    def new_host(self, name: str, cpus: float, resources: dict[str, float]) -> Host:
+        spec = NodeSpec(head=False, address=self._address, num_cpus=cpus, resources=resources, **self._common)
+        return Host(name, spec, self._new_machine)
+
+    @property
+    def hosts(self) -> list[Host]:
+        return [*self.heads, *self.nodes, *([] if self.home in self.heads else [self.home])]
+
+    def _new_machine(self, name: str) -> Machine:
+        taken = sum(each.name.partition(".")[0] == name for each in self.machines)
+        unique = f"{name}.{taken}" if taken else name
+        machine = Machine(self._scheduler, self.network, unique, _address(len(self.machines)))
+        self.machines.append(machine)
+        self.on_machine(machine)
+        return machine
+
+    def leader(self) -> Host | None:
+        for head in self.heads:
+            hosting = node.hosting if (node := head.running) is not None else None
+            if hosting is not None and (hosting.host is None or hosting.host.replica.is_leader):
+                return head
+        return None
+
+    def cores(self) -> list[tuple[Process, Core]]:
+        """The live drivers and workers."""
+        index = system.PROCESS_LOCALS.index(core_module.process)
+        found = [(each, each.locals[index]["core"]) for machine in self.machines for each in machine.alive()]
+        return [(process, core) for process, core in found if core is not None]
+
+
+def _address(number: int) -> str:
+    """From the range that is reserved for benchmarks. No packet ever leaves the simulator."""
+    return f"198.18.{number // 250}.{number % 250 + 1}"

@@ -1,0 +1,292 @@
+"""One run of a simulated cluster: start it, run a driver under faults, wait until all is released, and judge it.
+
+Role: shell. Each run happens in a forked process (`isolation.py`).
+
+A run fails with one of these kinds:
+- *safety*: a wrong value, an error that the faults do not justify, too many runs, or a reachable object was freed
+- *liveness*: the driver hangs, or something is never released
+- *crash*: the runtime logged an internal error, or a process ended on its own
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import re
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from ftray import system
+from ftray.api import joining
+from ftray.chaos.programs import Probe, Run, Shape, judge, run_program
+from ftray.sim.cluster import invariants
+from ftray.sim.cluster.injector import Injector
+from ftray.sim.cluster.isolation import RunAbortedError, isolated
+from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
+from ftray.sim.cluster.scenario import Fault, Layout, Scenario
+from ftray.sim.engine import Simulation
+from ftray.sim.kernel.network import Network
+from ftray.sim.kernel.processes import Machine, Process
+from ftray.sim.kernel.scheduler import KernelThread, Scheduler, running
+from ftray.sim.kernel.syscalls import install
+from ftray.worker.printing import MARKER
+
+SAFETY, LIVENESS, CRASH = "safety", "liveness", "crash"
+START_MS = 30_000.0
+HANG_MS = 90_000.0
+"""Longer than any timeout of the runtime. It starts again with each fault and each task."""
+CHECK_MS = (2.0, 1_000.0)
+"""Invariants are checked this often while things happen, and less often while the cluster waits."""
+INTERNAL_ERROR_EXIT = 70
+EXPECTED_ERRORS = re.compile(r"cannot restore an object|the template process \d+ was killed|cannot start a worker")
+"""What the runtime rightly logs as an error when a fault destroys a spill file or a fork server."""
+_VARYING = re.compile(r"b'.*?'|\b[0-9a-f]{8,}\b|[\w.]+/\w+\[\d+\]|\d+(\.\d+)?")
+
+
+@dataclass
+class Report:
+    """The result of a run. `kind` is empty if it passed."""
+
+    kind: str = ""
+    message: str = ""
+    signature: str = ""
+    """Equal for failures that are alike."""
+    trace: str = ""
+    virtual_ms: float = 0.0
+    cpu_s: float = 0.0
+    log: list[str] = field(default_factory=list, repr=False)
+    value: Any = None
+    """What a hand-written driver returned."""
+
+    @property
+    def ok(self) -> bool:
+        return not self.kind
+
+
+class World:
+    """A cluster on a simulated kernel, with its faults. Making one takes over the interpreter."""
+
+    def __init__(self, seed: int, layout: Layout, shape: Shape, faults: tuple[Fault, ...], log_level: int) -> None:
+        self.report = Report()
+        self.sim = sim = Simulation(seed)
+        self.where: Callable[[], str] = str
+        self._began_s = time.process_time()
+        self._progress_ms = 0.0
+        self._check_ms = CHECK_MS[0]
+        self._scheduler = scheduler = Scheduler(sim, layout.preemption)
+        network = Network(sim, (layout.latency_ms / 4, layout.latency_ms), layout.socket_bytes)
+        install(scheduler, network)
+        scheduler.on_exception = self._on_exception
+        logging.root.handlers[:] = [_LogHandler(self._on_log)]
+        logger = logging.getLogger("ftray")
+        logger.handlers.clear()
+        logger.propagate = True
+        logger.setLevel(log_level)
+        self.cluster = cluster = SimCluster(sim, scheduler, network, layout, shape)
+        self.injector = Injector(cluster, faults)
+        cluster.on_machine = self._watch
+        for machine in cluster.machines:
+            self._watch(machine)
+
+    def inject(self, fault: Fault) -> None:
+        """Starts a fault now, whatever its event. For hand-written drivers."""
+        self.sim.later(0.0, partial(self.injector.apply, fault))
+        system.sleep(0.0)
+
+    def fail(self, kind: str, message: str, signature: str = "") -> None:
+        """Records a failure. The first one counts, and ends the run."""
+        self.sim.note(f"FAILURE {message.splitlines()[0][:200]}")
+        if self.report.ok:
+            words = _VARYING.sub("#", message.partition("\n")[0]).split()
+            self.report.kind, self.report.message = kind, message
+            self.report.signature = signature or " ".join(words[:8])
+
+    def note_progress(self) -> None:
+        self._progress_ms, self._check_ms = self.sim.now_ms, CHECK_MS[0]
+
+    # --- the phases of a run ------------------------------------------------------------------------------------------
+
+    def run(self, driver: Callable[[], object], after_driver: Callable[[], None] = lambda: None) -> Report:
+        """`driver` runs in a connected driver. `after_driver` judges what it saw, once the cluster is idle again."""
+        hosts = self.cluster.hosts
+        for group in (self.cluster.heads, hosts[len(self.cluster.heads) :]):
+            for host in group:
+                host.on_unexpected_exit = partial(self.fail, CRASH)
+                host.start()
+            self._run_until(partial(_have_joined, group), lambda: "the cluster does not form")
+        finished, may_leave = system.Event(), system.Event()
+        process = self.cluster.home.machine.spawn("driver", partial(self._drive, driver, finished, may_leave))
+        self._run_until(finished.is_set, lambda: f"the driver hangs {self.where()}\n{_stack(process)}", "hang")
+        self.injector.disarm()
+        if self.report.ok:
+            self._await_release()
+        if finished.is_set() and self.report.kind != CRASH:
+            after_driver()
+        for message in self.injector.false_deaths():
+            self.fail(SAFETY, message)
+        may_leave.set()
+        self._run_until(lambda: not process.alive, lambda: f"shutdown hangs\n{_stack(process)}")
+        report, sim = self.report, self.sim
+        report.trace, report.virtual_ms, report.log = sim.trace, sim.now_ms, list(sim.log)
+        report.cpu_s = time.process_time() - self._began_s
+        return report
+
+    def _drive(self, driver: Callable[[], object], finished: Any, may_leave: Any) -> None:
+        node = self.cluster.home.node
+        assert node is not None
+        core, _ = joining.join({**node.ready(), "token": TOKEN}, "simulated", True, START_MS / 1000.0)
+        self.injector.on_event("start")
+        self.report.value = driver()
+        self.sim.note("the driver's program has ended")
+        finished.set()
+        may_leave.wait()
+        joining.leave(core, node_ends=False)
+
+    def _await_release(self) -> None:
+        self.note_progress()
+        self._run_until(lambda: not self.injector.active, lambda: "a drain or another fault never ends")
+        collect_at_ms = self.sim.now_ms + 1_000.0
+
+        def is_clean() -> bool:
+            nonlocal collect_at_ms
+            if self.sim.now_ms >= collect_at_ms:  # Exceptions form cycles, which may hold references.
+                collect_at_ms += 10_000.0
+                gc.collect()
+            return next(invariants.leaks(self.cluster), None) is None
+
+        self._run_until(is_clean, lambda: "never released: " + "\n".join(invariants.leaks(self.cluster)))
+
+    def _run_until(self, done: Callable[[], bool], stuck: Callable[[], str], signature: str = "") -> None:
+        sim, injector = self.sim, self.injector
+        self.note_progress()
+        while self.report.ok and not done():
+            if sim.now_ms > max(self._progress_ms, injector.last_change_ms * (injector.active == 0)) + HANG_MS:
+                self.fail(LIVENESS, stuck(), signature)
+                return
+            self._check_ms = min(self._check_ms * 1.2, CHECK_MS[1])
+            sim.run(sim.now_ms + self._check_ms)
+            for message in invariants.broken_references(self.cluster, injector.may_be_declared_dead):
+                self.fail(SAFETY, message)
+
+    # --- what processes say -------------------------------------------------------------------------------------------
+
+    def _watch(self, machine: Machine) -> None:
+        machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
+
+    def _on_exit(self, process: Process) -> None:
+        self.sim.note(f"{process} has ended with status {process.status}")
+        if process.status == INTERNAL_ERROR_EXIT:
+            self.fail(CRASH, f"an internal error ended {process}")
+
+    def _on_stderr(self, process: Process, data: bytes) -> None:
+        for line in data.decode("utf-8", "replace").splitlines():
+            if not line.startswith(MARKER):
+                self.sim.note(f"{process} stderr: {line[:300]}")
+
+    def _on_exception(self, thread: KernelThread, error: BaseException) -> None:
+        where = f"thread {thread.handle.name} of {thread.process}"
+        self.fail(CRASH, f"{type(error).__name__} ended {where}\n{''.join(traceback.format_exception(error))}")
+
+    def _on_log(self, record: logging.LogRecord) -> None:
+        text, process = record.getMessage(), running.thread.process
+        self.sim.note(f"{process} {record.levelname.lower()}: {text[:400]}")
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None:
+            place = traceback.extract_tb(error.__traceback__)[-1].name
+            lines = "".join(traceback.format_exception(error))
+            self.fail(CRASH, f"{process} logged: {text}\n{lines}", f"{type(error).__name__} in {place}")
+        elif record.levelno >= logging.ERROR and not EXPECTED_ERRORS.match(text):
+            self.fail(CRASH, f"{process} logged: {text}")
+
+
+class _LogHandler(logging.Handler):
+    def __init__(self, on_record: Callable[[logging.LogRecord], None]) -> None:
+        super().__init__()
+        self._on_record = on_record
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        self._on_record(record)
+        return True
+
+
+def _have_joined(hosts: list[Host]) -> bool:
+    return all(host.running for host in hosts)
+
+
+def _stack(process: Process) -> str:
+    frames = traceback.extract_stack(process.main_thread.greenlet.gr_frame)
+    return "".join(traceback.format_list([each for each in frames if "/sim/" not in each.filename][-6:]))
+
+
+# --- entry points -----------------------------------------------------------------------------------------------------
+
+
+def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_level: int = logging.INFO) -> Report:
+    """Runs a random program under its faults. `prepare` is called first in the forked process: tests plant defects."""
+    return _isolated(partial(_run_scenario, scenario, log_level), prepare)
+
+
+def simulate(
+    driver: Callable[[World], object], *, seed: int = 0, layout: Layout | None = None, shape: Shape | None = None,
+    prepare: Callable[[], object] = bool, log_level: int = logging.INFO,
+) -> Report:  # fmt: skip
+    """Runs `driver(world)` in a driver that is connected to a simulated cluster. It calls `world.inject` for faults.
+
+    An exception in it fails the run. So does whatever it leaves behind: references, actors, placement groups.
+    """
+
+    def run() -> Report:
+        world = World(seed, layout or Layout(), shape or Shape(), (), log_level)
+        return world.run(partial(driver, world))
+
+    return _isolated(run, prepare)
+
+
+def _isolated(run: Callable[[], Report], prepare: Callable[[], object]) -> Report:
+    def child() -> Report:
+        prepare()
+        return run()
+
+    try:
+        return isolated(child)
+    except RunAbortedError as error:
+        return Report(CRASH, str(error), "aborted")
+
+
+def _run_scenario(scenario: Scenario, log_level: int) -> Report:
+    program = scenario.program
+    world = World(scenario.seed, scenario.layout, program.shape, scenario.faults, log_level)
+    started: set[int] = set()
+
+    def on_pause(step: int) -> None:
+        world.sim.note(f"the driver reaches pause {step}")
+        world.note_progress()
+        world.injector.on_event("pause", step)
+        system.sleep(scenario.layout.pause_ms / 1000.0)
+
+    def on_run(run: Run) -> None:
+        process = running.thread.process
+        world.sim.note(f"{process} starts step {run.step}, attempt {run.attempt}")
+        if run.step in started:
+            world.injector.on_event("rerun", where=process)
+        else:
+            world.note_progress()
+            started.add(run.step)
+            world.injector.on_event("run", run.step, process)
+
+    def judge_outcomes() -> None:
+        summary = world.injector.summary()
+        violations = judge(program, probe.outcomes, probe.runs, summary)
+        if violations:
+            world.report.kind = ""  # A wrong result explains more than a leak that follows from it.
+            lines = [*map(str, violations[:5]), f"The faults were: {summary}"]
+            world.fail(SAFETY, "\n".join(lines), " ".join(violations[0].signature))
+
+    probe = Probe(on_pause)
+    probe.on_run = on_run
+    world.where = probe.where
+    return world.run(partial(run_program, program, probe), judge_outcomes)

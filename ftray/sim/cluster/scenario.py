@@ -1,0 +1,172 @@
+"""A scenario: the cluster, the program and the faults of one run, drawn from a seed or read from a file.
+
+Role: plain data, and the random choices that make it.
+
+A fault fires some time after an *event*, not at a fixed time. Recovery takes milliseconds, so faults at random times
+would almost never hit it. Events name steps of the program, so they keep their meaning while a scenario is shrunk.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from ftray.chaos.programs import Program, Shape, draw_program
+from ftray.chaos.programs.steps import Actor, Call
+
+VERSION = 1
+INVOLVED = -1
+"""As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
+
+Kind = Literal[
+    "kill_node", "power_loss", "kill_worker", "kill_fork_server", "kill_head", "drain", "sigterm", "freeze_node",
+    "freeze_worker", "freeze_head", "overload", "outage", "partition", "latency", "partial_writes", "disk_full",
+    "slow_disk", "corrupt_spill",
+]  # fmt: skip
+Event = Literal["start", "pause", "run", "rerun", "fault"]
+"""The program starts; it reaches the pause `step`; the call `step` starts to run; any call starts to run again, after
+the previous fault; the previous fault fires."""
+
+GROUPS: dict[str, dict[Kind, float]] = {
+    "crash": {"kill_node": 9, "power_loss": 2, "kill_worker": 6, "kill_fork_server": 0.3, "kill_head": 1.5},
+    "drain": {"drain": 2.5, "sigterm": 1.5},
+    "freeze": {"freeze_node": 1.2, "freeze_worker": 1, "freeze_head": 0.5, "overload": 1},
+    "cut": {"outage": 1.2, "partition": 1.5},
+    "lag": {"latency": 0.7, "partial_writes": 1.2},
+    "disk": {"disk_full": 0.8, "slow_disk": 0.5, "corrupt_spill": 0.3},
+}
+"""The groups that `--faults` selects, with the weight of each kind."""
+
+_Milliseconds = Annotated[float, Meta(ge=0.0, le=600_000.0)]
+
+
+class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """One fault. `injector.py` says what `target`, `other` and `flag` mean for each kind."""
+
+    kind: Kind
+    after: Event = "start"
+    step: int = 0
+    delay_ms: _Milliseconds = 0.0
+    target: Annotated[int, Meta(ge=INVOLVED)] = INVOLVED
+    other: Annotated[int, Meta(ge=0)] = 0
+    duration_ms: _Milliseconds = 0.0
+    flag: bool = False
+
+    def __str__(self) -> str:
+        events = {
+            "start": "the start", "pause": f"pause {self.step}", "run": f"step {self.step} starts to run",
+            "rerun": "a call starts to run again", "fault": "the previous fault",
+        }  # fmt: skip
+        target = "" if self.target == INVOLVED else f" of number {self.target}"
+        return f"{self.kind}{target}, {self.delay_ms:g} ms after {events[self.after]}, for {self.duration_ms:g} ms"
+
+    def simpler(self) -> Iterator[Fault]:
+        """Variants to try while shrinking, the simplest first."""
+        for delay_ms in (0.0, float(round(self.delay_ms))):
+            if delay_ms != self.delay_ms:
+                yield replace(self, delay_ms=delay_ms)
+        if self.duration_ms:
+            yield replace(self, duration_ms=0.0)
+        if self.flag:
+            yield replace(self, flag=False)
+
+
+class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The parts of a cluster, and of its timing, that a program's `Shape` does not describe."""
+
+    heads: Annotated[int, Meta(ge=1, le=9)] = 1
+    driver_on_head: bool = True
+    """Else the driver has a node of its own, and every head may be killed."""
+    latency_ms: Annotated[float, Meta(gt=0.0, le=1_000.0)] = 0.3
+    """The longest delay of a packet on a healthy network."""
+    socket_bytes: Annotated[int, Meta(ge=4096)] = 1 << 20
+    preemption: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.02
+    pause_ms: _Milliseconds = 1.0
+    """How long the driver waits at each pause of its program."""
+    settings: dict[str, int | float] = {}
+    """Those of the cluster that differ from the defaults."""
+
+
+class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Everything that decides a run. The seed still decides all delays and the order of threads."""
+
+    version: int = VERSION
+    seed: int
+    layout: Layout
+    faults: tuple[Fault, ...]
+    program: Program
+
+
+class Choices(msgspec.Struct, frozen=True, kw_only=True):
+    """What is not left to the seed."""
+
+    heads: int | None = None
+    nodes: int | None = None
+    calls: int | None = None
+    groups: tuple[str, ...] = tuple(GROUPS)
+
+
+def draw_scenario(seed: int, choices: Choices) -> Scenario:
+    rng = random.Random(f"{seed}/cluster")
+    heads, nodes = rng.choice((1, 1, 1, 1, 3)), rng.choice((2, 2, 3, 3, 4))
+    calls = rng.choice((6, 10, 10, 15, 15, 25, 25, 40, 40, 100))
+    shape = Shape(
+        nodes=choices.nodes or nodes, cpus=rng.choice((1, 2, 2)), driver_cpus=rng.choice((0, 0, 1)),
+        store_bytes=rng.choice((1 << 20, 2 << 20, 64 << 20, 64 << 20)), calls=choices.calls or calls,
+    )  # fmt: skip
+    layout = Layout(
+        heads=choices.heads or heads, driver_on_head=rng.random() < 0.7, latency_ms=rng.choice((0.1, 0.3, 1.0, 5.0)),
+        socket_bytes=rng.choice((64 << 10, 1 << 20, 4 << 20)), preemption=rng.choice((0.0, 0.02, 0.2)),
+        pause_ms=rng.choice((0.0, 1.0, 20.0, 150.0)),
+    )  # fmt: skip
+    program = draw_program(random.Random(f"{seed}/program"), shape)
+    faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
+    return Scenario(seed=seed, layout=layout, faults=faults, program=program)
+
+
+def _draw_faults(rng: random.Random, program: Program, groups: Sequence[str]) -> tuple[Fault, ...]:
+    weights = {kind: weight for group in groups for kind, weight in GROUPS[group].items()}
+    if not weights:
+        return ()
+    calls = [step.id for step in program.steps if isinstance(step, Call | Actor)]
+    faults: list[Fault] = []
+    for kind in rng.choices(list(weights), list(weights.values()), k=rng.choice((1, 1, 2, 2, 2, 3, 3, 4))):
+        after, step, delay_ms = _draw_event(rng, program.pauses, calls, chained=bool(faults))
+        if kind in ("partial_writes", "overload", "latency", "disk_full", "slow_disk") and rng.random() < 0.6:
+            after, step, delay_ms = "start", 0, 0.0  # These are conditions under which the other faults happen.
+        target = INVOLVED if rng.random() < 0.6 else rng.randrange(8)
+        duration_ms = _draw_duration(rng, kind)
+        faults.append(Fault(kind, after, step, delay_ms, target, rng.randrange(8), duration_ms, rng.random() < 0.4))
+    return tuple(faults)
+
+
+def _draw_event(
+    rng: random.Random, pauses: Sequence[int], calls: Sequence[int], chained: bool
+) -> tuple[Event, int, float]:
+    if chained and rng.random() < 0.7:
+        if rng.random() < 0.5:
+            return "rerun", 0, _log_uniform(rng, 0.01, 20.0)
+        return "fault", 0, _log_uniform(rng, 0.05, 1_500.0 if rng.random() < 0.3 else 40.0)
+    if pauses and rng.random() < 0.6:
+        return "pause", rng.choice(pauses), rng.choice((0.0, _log_uniform(rng, 0.01, 10.0)))
+    if calls and rng.random() < 0.9:
+        return "run", rng.choice(calls), _log_uniform(rng, 0.01, 50.0)
+    return "start", 0, _log_uniform(rng, 0.1, 200.0)
+
+
+def _draw_duration(rng: random.Random, kind: Kind) -> float:
+    if kind in ("drain", "sigterm", "kill_node", "kill_head", "power_loss"):
+        return rng.choice((0.0, _log_uniform(rng, 1.0, 1_500.0)))
+    if kind in ("freeze_node", "outage", "partition") and rng.random() < 0.15:
+        return float(rng.randrange(9_000, 14_000))  # Around the timeout after which a node is declared dead.
+    return _log_uniform(rng, 200.0, 6_000.0)
+
+
+def _log_uniform(rng: random.Random, low: float, high: float) -> float:
+    return round(math.exp(rng.uniform(math.log(low), math.log(high))), 2)

@@ -1,0 +1,85 @@
+"""Points the standard library and our dependencies at the simulated kernel.
+
+Role: part of the simulated kernel. ftray's own code goes through `ftray.system` and is not patched. Users' functions,
+asyncio, trio and cloudpickle know no such seam, so their clocks, threads, signals and pollers are replaced here. They
+then run unchanged. Users' files, sockets and subprocesses stay real, and imported modules are shared by all processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import random
+import select
+import selectors
+import signal
+import socket
+import threading
+import time
+import uuid
+import weakref
+from typing import TYPE_CHECKING, Any
+
+import sniffio
+import trio
+from cloudpickle import cloudpickle
+
+from ftray import system
+from ftray.sim.kernel.threads import Local
+
+if TYPE_CHECKING:
+    from ftray.sim.kernel.processes import Process
+    from ftray.sim.kernel.scheduler import Scheduler
+
+
+def redirect_libraries(scheduler: Scheduler) -> None:
+    """Call it once, after `system.bind`."""
+    clock = system.monotonic
+    _replace(time, monotonic=clock, perf_counter=clock, time=system.wall_time, sleep=system.sleep)
+    _replace(
+        threading, Thread=system.Thread, Timer=system.Timer, Lock=system.Lock, RLock=system.RLock, local=Local,
+        get_ident=system.get_ident, current_thread=system.current_thread, main_thread=system.main_thread,
+        _allocate_lock=system.Lock, _time=clock,
+    )  # fmt: skip
+    for name in {"_start_new_thread", "_start_joinable_thread"} & vars(threading).keys():
+        setattr(threading, name, _refuse_real_thread)
+    _replace(queue, SimpleQueue=system.SimpleQueue, time=clock)
+    _replace(
+        signal, signal=system.set_signal_handler, getsignal=system.get_signal_handler,
+        set_wakeup_fd=system.set_wakeup_fd,
+    )  # fmt: skip
+    _replace(select, epoll=system.epoll)
+    _replace(selectors.EpollSelector, _selector_cls=system.epoll)
+    _replace(socket, socketpair=system.socketpair)
+    _replace(uuid, uuid4=lambda: uuid.UUID(bytes=system.urandom(16), version=4))
+    random.seed(system.urandom(16))
+
+    # trio shuffles each batch of tasks with `_r`. The flag, which is meant for test tools, sorts the batch first.
+    trio_run: Any = trio._core._run
+    trio_run._r.seed(system.urandom(16))
+    _replace(trio_run, perf_counter=clock, _ALLOW_DETERMINISTIC_SCHEDULING=True)
+    trio_threads: Any = trio._core._thread_cache
+    _replace(trio_threads, Thread=system.Thread, Lock=system.Lock, set_os_thread_name=None)
+    policy: Any = asyncio.get_event_loop_policy()
+    thread_locals = trio_run.GLOBAL_RUN_CONTEXT, trio._threads.PARENT_TASK_DATA, sniffio.thread_local, policy._local
+    scheduler.thread_locals += map(vars, thread_locals)
+    scheduler.on_load = _load_state
+
+
+def _replace(owner: object, **values: object) -> None:
+    for name, value in values.items():
+        getattr(owner, name)  # A name that a new version has dropped must not go unnoticed.
+        setattr(owner, name, value)
+
+
+def _refuse_real_thread(*args: object, **kwargs: object) -> None:
+    raise SystemError("a real thread cannot run in the simulator: look up threading.Thread when the thread is made")
+
+
+def _load_state(process: Process) -> None:
+    """Each process has its own copies of classes that are pickled by value, and its own idle threads of trio."""
+    if not process.library_state:
+        process.library_state = weakref.WeakKeyDictionary(), weakref.WeakValueDictionary(), {}
+    by_class, by_id, idle_threads = process.library_state
+    cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS, cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = by_class, by_id
+    trio._core._thread_cache.THREAD_CACHE._idle_workers = idle_threads

@@ -1,0 +1,274 @@
+"""The simulated implementation of `ftray.system`, and `install`, which binds it.
+
+Role: the top of the simulated kernel. Each call acts on the running process. There are no directories: a path is just
+a name on its machine.
+"""
+
+from __future__ import annotations
+
+import errno
+import gc
+import os
+import queue
+import select
+import signal
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from ftray import system
+from ftray.sim.kernel import sockets, threads
+from ftray.sim.kernel.descriptors import (
+    Epoll,
+    EventCounter,
+    File,
+    NullDevice,
+    PipeReader,
+    PipeWriter,
+    Poll,
+    RawOutput,
+    os_error,
+)
+from ftray.sim.kernel.network import Network
+from ftray.sim.kernel.processes import Machine, Process, is_real
+from ftray.sim.kernel.redirect import redirect_libraries
+from ftray.sim.kernel.scheduler import KernelThread, Scheduler, running, sleep, wait
+
+EPOCH_S = 1_800_000_000.0
+DESCRIPTOR_LIMIT = 1 << 20
+
+
+def install(scheduler: Scheduler, network: Network) -> None:
+    """Makes this interpreter run on the simulated kernel, for good. All modules with `process_local` state must have
+    been imported."""
+    own = Process(Machine(scheduler, network, "simulator", ""), "simulator")
+    own.locals = [vars(state) for state in system.PROCESS_LOCALS]
+    running.thread = scheduler.idle = own.main_thread = KernelThread(own, bool, threads.Thread(name="simulator"))
+    scheduler.loaded = own
+    scheduler.thread_locals += map(vars, system.THREAD_LOCALS)
+    system.bind(_calls(scheduler))
+    redirect_libraries(scheduler)
+    for values in scheduler.thread_locals:
+        values.clear()
+
+
+def _process() -> Process:
+    return running.thread.process
+
+
+def _ignore(*args: object, **kwargs: object) -> None:
+    pass
+
+
+def _calls(scheduler: Scheduler) -> dict[str, object]:
+    sim = scheduler.sim
+
+    def monotonic() -> float:
+        return (sim.now_ms + running.thread.process.machine.clock_offset_ms) / 1000.0
+
+    return {
+        "owns_interpreter": False,
+        "busy_polls": 0,
+        "monotonic": monotonic,
+        "perf_counter": monotonic,
+        "wall_time": lambda: EPOCH_S + sim.now_ms / 1000.0,
+        "sleep": sleep,
+        "urandom": sim.stream("urandom").randbytes,
+        "Thread": threads.Thread,
+        "Timer": threads.Timer,
+        "Lock": threads.Lock,
+        "RLock": threads.RLock,
+        "Event": threading.Event,
+        "SimpleQueue": queue._PySimpleQueue,  # type: ignore[attr-defined]
+        "get_ident": lambda: running.thread.ident,
+        "current_thread": lambda: running.thread.handle,
+        "main_thread": lambda: _process().main_thread.handle,
+        "start_new_thread": threads.start_new_thread,
+        "Socket": sockets.Socket,
+        "socketpair": sockets.socketpair,
+        "send_fds": sockets.send_fds,
+        "epoll": Epoll,
+        "poll": Poll,
+        "pipe2": _pipe,
+        "eventfd": lambda: _process().install(EventCounter()),
+        "eventfd_read": lambda fd: _opened(fd, EventCounter).take(),
+        "eventfd_write": lambda fd, value: _opened(fd, EventCounter).add(value),
+        "read": lambda fd, count: _process().lookup(fd).read(count),
+        "write": lambda fd, data: _process().lookup(fd).write(bytes(data)),
+        "close": lambda fd: _process().close(fd),
+        "dup2": lambda fd, target: _process().install(_process().lookup(fd), target),
+        "set_blocking": lambda fd, blocking: setattr(_process().lookup(fd), "blocking", blocking),
+        "sendfile": _sendfile,
+        "descriptor_limit": lambda: DESCRIPTOR_LIMIT,
+        "close_all_but": _close_all_but,
+        "raw_output": RawOutput,
+        "interface_addresses": lambda: [_process().machine.address],
+        "hostname": lambda: _process().machine.name,
+        "open_fd": _open,
+        "pread": _pread,
+        "preadv": _preadv,
+        "pwrite": lambda fd, data, offset: _opened(fd, File).write_at(bytes(data), offset),
+        "posix_fallocate": lambda fd, offset, size: _opened(fd, File).reserve(offset + size),
+        "file_size": lambda fd: len(_opened(fd, File).data),
+        "makedirs": _ignore,
+        "replace": _replace,
+        "unlink": _unlink,
+        "exists": lambda path: path in _process().machine.files or path in _process().machine.bound,
+        "realpath": str,
+        "getcwd": lambda: _process().cwd,
+        "chdir": lambda path: setattr(_process(), "cwd", path),
+        "import_path": lambda: _process().import_path,
+        "getpid": lambda: _process().pid,
+        "getppid": lambda: 1 if (parent := _process().parent) is None else parent.pid,
+        "exit_now": lambda code: _process().terminate(code),
+        "fork": lambda child: _process().fork(child),
+        "kill": lambda pid, signum: _find(pid).send_signal(signum),
+        "killpg": _kill_group,
+        "setpgid": lambda pid, group: setattr(_find(pid), "group", group or _find(pid).pid),
+        "exited_child": lambda: next((pid for pid, each in _process().children.items() if each.status is not None), 0),
+        "waitpid": _waitpid,
+        "register_at_fork": _ignore,
+        "adopt_orphans": _ignore,
+        "set_parent_death_signal": lambda signum: setattr(_process(), "parent_death_signal", signum),
+        "set_process_name": lambda name: setattr(_process(), "name", name),
+        "process_name": lambda pid: each.name if (each := _process().machine.processes.get(pid)) else "",
+        "pthread_kill": lambda ident, signum: _process().send_signal(signum),
+        "pthread_sigmask": _sigmask,
+        "set_wakeup_fd": _set_wakeup_fd,
+        "set_signal_handler": _set_handler,
+        "get_signal_handler": lambda signum: _process().handlers.get(signum, signal.SIG_DFL),
+        "at_exit": lambda function: _process().exit_functions.append(function),
+        "cancel_at_exit": _cancel_at_exit,
+        "run_exit_functions": _run_exit_functions,
+        "collect_garbage": gc.collect,
+    }
+
+
+# --- descriptors and files --------------------------------------------------------------------------------------------
+
+
+def _opened(fd: int, kind: type[system.T]) -> system.T:
+    description = _process().lookup(fd)
+    if not isinstance(description, kind):
+        raise os_error(errno.EINVAL)
+    return description
+
+
+def _pipe(flags: int) -> tuple[int, int]:
+    reader = PipeReader()
+    reader.blocking = not flags & os.O_NONBLOCK
+    return _process().install(reader), _process().install(PipeWriter(reader))
+
+
+def _close_all_but(kept: tuple[int, ...]) -> None:
+    process = _process()
+    for fd in [fd for fd in process.fds if fd > 2 and fd not in kept]:
+        process.close(fd)
+
+
+def _open(path: str, flags: int, mode: int = 0) -> int:
+    process = _process()
+    files = process.machine.files
+    if path == os.devnull:
+        return process.install(NullDevice())
+    if path in files and flags & os.O_EXCL:
+        raise os_error(errno.EEXIST)
+    if path not in files and not flags & os.O_CREAT:
+        raise os_error(errno.ENOENT)
+    return process.install(File(files.setdefault(path, bytearray()), process.machine.disk))
+
+
+def _pread(fd: int, count: int, offset: int) -> bytes:
+    return os.pread(fd, count, offset) if is_real(fd) else _opened(fd, File).read_at(count, offset)
+
+
+def _preadv(fd: int, views: Sequence[memoryview], offset: int) -> int:
+    data = _pread(fd, len(views[0]), offset)
+    views[0][: len(data)] = data
+    return len(data)
+
+
+def _sendfile(socket_fd: int, fd: int, offset: int, count: int) -> int:
+    end = _opened(socket_fd, sockets.Endpoint)
+    end.await_events(select.POLLOUT)
+    return end.send(_pread(fd, min(count, end.buffer_bytes), offset))
+
+
+def _replace(source: str, target: str) -> None:
+    files = _process().machine.files
+    if source not in files:
+        raise os_error(errno.ENOENT)
+    files[target] = files.pop(source)
+
+
+def _unlink(path: str) -> None:
+    machine = _process().machine
+    if machine.files.pop(path, None) is None and machine.bound.pop(path, None) is None:
+        raise os_error(errno.ENOENT)
+
+
+# --- processes and signals --------------------------------------------------------------------------------------------
+
+
+def _find(pid: int) -> Process:
+    found = _process().machine.processes.get(pid or _process().pid)
+    if found is None:
+        raise os_error(errno.ESRCH)
+    return found
+
+
+def _kill_group(group: int, signum: int) -> None:
+    members = [each for each in _process().machine.processes.values() if each.group == group]
+    if not members:
+        raise os_error(errno.ESRCH)
+    for member in members:
+        member.send_signal(signum)
+
+
+def _waitpid(pid: int, options: int) -> tuple[int, int]:
+    parent = _process()
+    child = parent.children.get(pid)
+    if child is None:
+        raise os_error(errno.ECHILD)
+    wait(lambda: child.status is not None, (parent.child_waiters,), None)
+    del parent.children[pid], parent.machine.processes[pid]
+    assert child.status is not None
+    return pid, -child.status if child.status < 0 else child.status << 8
+
+
+def _main_process(what: str) -> Process:
+    process = _process()
+    if running.thread is not process.main_thread:
+        raise ValueError(f"{what} only works in main thread of the main interpreter")
+    return process
+
+
+def _set_handler(signum: int, handler: Any) -> Any:
+    handlers = _main_process("signal").handlers
+    before, handlers[signum] = handlers.get(signum, signal.SIG_DFL), handler
+    return before
+
+
+def _set_wakeup_fd(fd: int, warn_on_full_buffer: bool = True) -> int:
+    process = _main_process("set_wakeup_fd")
+    before, process.wakeup_fd = process.wakeup_fd, fd
+    return before
+
+
+def _sigmask(how: int, signals: Iterable[int]) -> set[int]:
+    process, given = _process(), set(signals)
+    before = process.blocked_signals
+    masks: dict[int, set[int]] = {signal.SIG_BLOCK: before | given, signal.SIG_UNBLOCK: before - given}
+    process.set_blocked_signals(masks.get(how, given))
+    return before
+
+
+def _cancel_at_exit(function: Callable[[], object]) -> None:
+    process = _process()
+    process.exit_functions = [each for each in process.exit_functions if each != function]
+
+
+def _run_exit_functions() -> None:
+    functions = _process().exit_functions
+    while functions:
+        functions.pop()()
