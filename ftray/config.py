@@ -124,6 +124,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return min(max(self.heartbeat_late_ms, 3 * self.heartbeat_period_ms), self.heartbeat_timeout_ms)
 
 
+_FIELDS = msgspec.structs.fields(Config)
+
+
 def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     """The settings that a cluster keeps for nodes that join, as this release understands them.
 
@@ -131,7 +134,7 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     former default of `heartbeat_timeout_ms`, which was short because one limit served for both. Releases without
     `heartbeat_timeout_protected_ms` stored the default timeout too, which must not be taken for the user's choice.
     """
-    known = {field.name for field in msgspec.structs.fields(Config)}
+    known = {field.name for field in _FIELDS}
     settings = {name: value for name, value in stored.items() if name in known}
     if "heartbeat_late_ms" not in stored and settings.get("heartbeat_timeout_ms") == 1_000:
         del settings["heartbeat_timeout_ms"]
@@ -146,14 +149,14 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
     Raises ValueError naming the variable or option whose value is not a number of the right kind.
     """
     values: dict[str, object] = {}
-    for field in msgspec.structs.fields(Config):
+    for field in _FIELDS:
         raw = environ.get("FTRAY_" + field.name.upper())
         if raw is not None:
             try:
                 values[field.name] = float(raw) if field.type is float else int(raw)
             except ValueError:
                 raise ValueError(f"FTRAY_{field.name.upper()}={raw!r} is not a number") from None
-    known = {field.name for field in msgspec.structs.fields(Config)}
+    known = {field.name for field in _FIELDS}
     for name, value in (overrides or {}).items():
         if name not in known:
             raise ValueError(f"unknown setting {name!r} in _system_config; known are: {', '.join(sorted(known))}")
@@ -164,7 +167,7 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         config = msgspec.convert(values, Config)
     except msgspec.ValidationError as error:
         raise ValueError(f"a setting has the wrong type: {error}") from None
-    for field in msgspec.structs.fields(Config):
+    for field in _FIELDS:
         value = getattr(config, field.name)
         lowest = -1 if field.name in _WITHOUT_END else 0
         if not value >= lowest:  # not a number is none, either

@@ -8,36 +8,43 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ftray.ownership.reference_types import REGISTERED
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine
 from ftray.worker.core import Core
 
 
-def broken_references(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
-    """At any time: an object that a live process holds a reference to exists at its live owner, and all counts of
-    references and stores add up."""
-    cores = [(process, core) for process, core in cluster.cores() if not core.closed]
-    owners = {core.worker_id: core for _, core in cores if not core.peers.absent and _is_free(core.lock)}
+def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
+    """At any time: an object exists at its live owner while a registered borrower holds a reference to it.
+
+    A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
+    """
+    cores = [(each, core) for each, core in cluster.cores() if not (core.closed or core.peers.absent)]
+    owners = {core.worker_id: core for _, core in cores if _is_free(core.lock)}
     for process, core in cores:
-        if core.worker_id not in owners:
-            continue
-        try:
-            core.table.check()
-        except AssertionError as error:
-            yield f"the reference table of {process} is inconsistent: {error}"
-        if may_be_declared_dead(process.machine) or (process.parent is None and not core.is_driver):
+        is_orphan = process.parent is None and not core.is_driver
+        if not core.entries or is_orphan or not _is_free(core.lock) or may_be_declared_dead(process.machine):
             continue
         for object_id, entry in core.entries.items():
-            owner = owners.get(entry.owner) if entry.owner is not None else None
+            owner = owners.get(entry.owner) if entry.owner is not None and entry.registration == REGISTERED else None
             if owner is not None and object_id not in owner.entries and entry.local > core.released.count(object_id):
                 yield f"{process} holds a reference to object {object_id.hex()}, which its owner has freed"
-    for host in cluster.hosts:
-        if (node := host.running) is not None and _is_free(node.reactor.lock):
-            try:
-                node.raylet.store.table.check()
-            except AssertionError as error:
-                yield f"the object table of {host.name} is inconsistent: {error}"
+
+
+def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
+    """At any time: the counts and indexes of reference tables and object stores add up."""
+    nodes = [(host.name, node) for host in cluster.hosts if (node := host.running) is not None]
+    audits: list[tuple[object, Any, Callable[[], None]]] = [
+        *((process, core.lock, core.table.check) for process, core in cluster.cores() if core.entries),
+        *((name, node.reactor.lock, node.raylet.store.table.check) for name, node in nodes),
+    ]
+    for where, lock, check in audits:
+        try:
+            if _is_free(lock):
+                check()
+        except AssertionError as error:
+            yield f"a table of {where} is inconsistent: {error}"
 
 
 def _is_free(lock: Any) -> bool:

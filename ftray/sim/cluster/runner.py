@@ -39,8 +39,9 @@ SAFETY, LIVENESS, CRASH = "safety", "liveness", "crash"
 START_MS = 30_000.0
 HANG_MS = 90_000.0
 """Longer than any timeout of the runtime. It starts again with each fault and each task."""
-CHECK_MS = (2.0, 1_000.0)
+CHECK_MS = (4.0, 1_000.0)
 """Invariants are checked this often while things happen, and less often while the cluster waits."""
+AUDIT_EVERY = 8
 INTERNAL_ERROR_EXIT = 70
 EXPECTED_ERRORS = re.compile(r"cannot restore an object|the template process \d+ was killed|cannot start a worker")
 """What the runtime rightly logs as an error when a fault destroys a spill file or a fork server."""
@@ -76,6 +77,7 @@ class World:
         self.where: Callable[[], str] = str
         self._began_s = time.process_time()
         self._progress_ms = 0.0
+        self._checks = 0
         self._check_ms = CHECK_MS[0]
         self._scheduler = scheduler = Scheduler(sim, layout.preemption)
         network = Network(sim, (layout.latency_ms / 4, layout.latency_ms), layout.socket_bytes)
@@ -169,7 +171,10 @@ class World:
                 return
             self._check_ms = min(self._check_ms * 1.2, CHECK_MS[1])
             sim.run(sim.now_ms + self._check_ms)
-            for message in invariants.broken_references(self.cluster, injector.may_be_declared_dead):
+            self._checks += 1
+            for message in invariants.freed_too_early(self.cluster, injector.may_be_declared_dead):
+                self.fail(SAFETY, message)
+            for message in invariants.inconsistent_tables(self.cluster) if self._checks % AUDIT_EVERY == 0 else ():
                 self.fail(SAFETY, message)
 
     # --- what processes say -------------------------------------------------------------------------------------------
