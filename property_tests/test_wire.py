@@ -92,6 +92,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return st.none()
     if kind is Any:
         return st.one_of(st.none(), st.booleans(), st.integers(-(2**63), 2**63), st.text(max_size=5))
+    if isinstance(kind, typing.NewType):
+        return values(kind.__supertype__)
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         fields = typing.get_type_hints(kind)
         return st.builds(kind, **{name: values(hint) for name, hint in fields.items()})
