@@ -5,6 +5,7 @@ Each of these has been seen to leave something behind: an object that nobody fre
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import select
@@ -237,12 +238,26 @@ def test_a_cancellation_that_overtakes_its_call(options: dict[str, Any]) -> None
     assert ftray.get(actor.looked.remote(), timeout=GET_S) == (0, False)
 
 
+class Unwritable:
+    """A socket whose writes time out. Unlike a broken pipe, that closes its link at once."""
+
+    def __init__(self, sock: Any) -> None:
+        self.sock = sock
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.sock, name)
+
+    def send(self, data: bytes) -> int:
+        raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
+
+
 def kill_unseen(lease: Any) -> None:
     """Kills a worker such that its owner, who holds its lock, learns of it when it writes the next time."""
     os.kill(lease.pid, signal.SIGKILL)
     hung_up = select.poll()
     hung_up.register(lease.link.fd, 0)
     wait_until(lambda: hung_up.poll(0), what="the socket's other end is closed")
+    lease.link.sock = Unwritable(lease.link.sock)
     lease.link.send(RecallTasks(()))
 
 
