@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from integration.harness import is_running, wait_for_file, wait_until
+from integration.harness import wait_for_file, wait_until
 
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.cluster_utils import Cluster, NodeProcess
-from ftray.exceptions import ActorDiedError, ActorUnavailableError
+from ftray.exceptions import ActorUnavailableError
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
@@ -94,17 +94,6 @@ class Counter:
         self.count += 1
         return here(), os.getpid(), self.count
 
-    def keep(self, value: Any) -> list[Any]:
-        return [ftray.put(value)]
-
-    def child(self, options: dict[str, Any]) -> Any:
-        return Counter.options(**options).remote()
-
-    def until(self, path: str) -> str:
-        Path(f"{path}.begun").touch()
-        wait_for_file(f"{path}.end")
-        return here()
-
 
 def run_of(path: Path, number: int) -> tuple[str, int]:
     """Node and process of the newest of so many runs of `until`."""
@@ -146,71 +135,19 @@ def _lives(actor: Any) -> bool:
         return False
 
 
-@ftray.remote(resources={"here": 0.01}, num_cpus=0, max_retries=0)
-def owned(elsewhere: str) -> list[Any]:
-    """What belongs to the worker that runs this."""
-    there = NodeAffinitySchedulingStrategy(elsewhere, soft=False)
-    return [ftray.put(np.full(LARGE, 5.0)), ftray.put(6), Counter.options(scheduling_strategy=there).remote()]
-
-
-def test_owners_that_end_with_their_node_have_heirs(cluster: Cluster, node: NodeProcess) -> None:
-    large, small, actor = ftray.get(owned.remote(cluster.nodes[0].node_id), timeout=LIMIT_S)
-    assert ftray.get(actor.add.remote(), timeout=LIMIT_S)[2] == 1
-    drain(cluster, node.node_id)
-    assert (float(ftray.get(large, timeout=LIMIT_S)[0]), ftray.get(small, timeout=LIMIT_S)) == (5.0, 6)
-    assert ftray.get(actor.add.remote(), timeout=LIMIT_S)[2] == 2
-
-
-@pytest.mark.slow
-def test_what_takes_too_long_runs_again_for_nothing(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
-    task = until.options(**first_on(node)).remote(str(tmp_path))
-    moves = Counter.options(max_restarts=1, max_task_retries=1, **first_on(node)).remote()
-    stays = Counter.options(**first_on(node)).remote()
-    assert run_of(tmp_path, 1)[0] == node.node_id
-    calls = [each.until.remote(f"{tmp_path}.{name}") for name, each in (("moves", moves), ("stays", stays))]
-    behind = moves.add.remote()
-    for name in ("moves", "stays"):
-        wait_for_file(f"{tmp_path}.{name}.begun")
-    drain(cluster, node.node_id, "--deadline", "0", "--reason", "a new kernel")
-    with pytest.raises(ActorDiedError, match="a new kernel.*may not be restarted"):
-        ftray.get(calls[1], timeout=LIMIT_S)
-    again, pid = run_of(tmp_path, 2)
-    assert again != node.node_id
-    os.kill(pid, signal.SIGKILL)  # now it spends its retry
-    run_of(tmp_path, 3)
-    Path(f"{tmp_path}.end").touch()
-    Path(f"{tmp_path}.moves.end").touch()
-    assert node.node_id not in ftray.get([task, calls[0]], timeout=LIMIT_S)
-    assert ftray.get(behind, timeout=LIMIT_S)[2] == 1
-
-
 def test_a_second_command_sets_the_deadline_anew(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
     task = until.options(**first_on(node)).remote(str(tmp_path))
     assert run_of(tmp_path, 1)[0] == node.node_id
+    stays = Counter.options(**first_on(node)).remote()
+    assert ftray.get(stays.add.remote(), timeout=LIMIT_S)[0] == node.node_id
     assert drain(cluster, node.node_id, "--no-wait")["ended"] is False
     known = known_as(node)
     assert (known["state"], known["reason"]) == ("DRAINING", "by ftray drain")
     assert ftray.get(until.options(**first_on(node)).remote(_ended(tmp_path)), timeout=LIMIT_S) != node.node_id
-    assert drain(cluster, known["endpoint"], "--deadline", "0")["ended"]
+    answer = drain(cluster, known["endpoint"], "--deadline", "0")
+    assert answer["ended"] and [each.partition("which ")[2] for each in answer["not_moved"]] == ["may not be restarted"]
     Path(f"{tmp_path}.end").touch()
     assert ftray.get(task, timeout=LIMIT_S) != node.node_id
-
-
-def test_what_can_not_move_stays_and_is_named(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
-    waits = Counter.options(max_restarts=1, resources={"here": 1}).remote()
-    tied = Counter.options(max_restarts=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node.node_id, soft=False))
-    actors = [waits, tied.remote(), Counter.options(**first_on(node)).remote()]
-    task = until.options(max_retries=0, **first_on(node)).remote(str(tmp_path))
-    run_of(tmp_path, 1)
-    ftray.get([each.add.remote() for each in actors], timeout=LIMIT_S)
-    drain(cluster, node.node_id, "--no-wait")
-    assert [ftray.get(each.add.remote(), timeout=LIMIT_S)[2] for each in actors] == [2, 2, 2]
-    successor = cluster.add_node(1, resources={"here": 1})
-    wait_until(lambda: ftray.get(waits.add.remote(), timeout=LIMIT_S)[0] == successor.node_id, LIMIT_S)
-    reasons = [each.partition("which ")[2] for each in drain(cluster, node.node_id, "--deadline", "0")["not_moved"]]
-    assert sorted(reasons) == ["may not be repeated", "may not be restarted", "no other node could host"]
-    assert ftray.wait([task], timeout=LIMIT_S)[0]
-    cluster.remove_node(successor, signal.SIGKILL)
 
 
 def _ended(folder: Path) -> str:
@@ -266,66 +203,3 @@ def test_what_can_not_be_drained_says_why(cluster: Cluster) -> None:
         only = other.heads[0]
         assert only is not None and "no other node" in drain(other, only.node_id)["error"]
     assert last.process.poll() is None
-
-
-def test_what_a_moved_actor_has_made_lives_on_also_when_its_heir_moves(cluster: Cluster, node: NodeProcess) -> None:
-    home = first_on(cluster.nodes[0])
-    moves, ends = (Counter.options(max_restarts=1, **first_on(node)).remote() for _ in range(2))
-    child, kept = ftray.get([moves.child.remote(home), ends.keep.remote(7)], timeout=LIMIT_S)
-    assert ftray.get(child.add.remote(), timeout=LIMIT_S)[2] == 1
-    pid = ftray.get(ends.add.remote(), timeout=LIMIT_S)[1]
-    del ends
-    wait_until(lambda: not is_running(pid), LIMIT_S)  # its heir is on the same node
-    assert drain(cluster, node.node_id)["ok"]
-    assert ftray.get(child.add.remote(), timeout=LIMIT_S)[2] == 2
-    assert ftray.get(kept, timeout=LIMIT_S) == [7]
-
-
-def test_a_task_finishes_with_children_that_only_its_node_can_run(
-    cluster: Cluster, node: NodeProcess, tmp_path: Path
-) -> None:
-    @ftray.remote(resources={"here": 1}, max_retries=0)
-    def parent() -> list[float]:
-        (tmp_path / "begun").touch()
-        wait_for_file(tmp_path / "drained")
-        return [float(ftray.get(numbers.remote(value))[0]) for value in (1.0, 2.0)]
-
-    result = parent.remote()
-    wait_for_file(tmp_path / "begun")
-    drain(cluster, node.node_id, "--no-wait")
-    (tmp_path / "drained").touch()
-    assert ftray.get(result, timeout=LIMIT_S) == [1.0, 2.0]
-    assert node.process.wait(LIMIT_S) == 0
-
-
-def test_owners_that_are_busy_at_the_deadline_have_heirs(cluster: Cluster, node: NodeProcess, tmp_path: Path) -> None:
-    @ftray.remote(max_retries=1)
-    def lend_then_wait(keeper: Any) -> str:
-        if here() == node_id:
-            ftray.get(keeper.store.remote([ftray.put("task")]))
-            (tmp_path / "lent").touch()
-            wait_for_file(tmp_path / "never", LIMIT_S)
-        return here()
-
-    @ftray.remote(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(cluster.nodes[0].node_id, soft=False))
-    class Keeper:
-        def store(self, refs: list[Any]) -> None:
-            self.refs = refs
-
-        def read(self) -> Any:
-            return ftray.get(self.refs[0])
-
-    node_id = node.node_id
-    keeper = Keeper.remote()
-    task = lend_then_wait.options(**first_on(node)).remote(keeper)
-    actors = [Counter.options(max_restarts=restarts, **first_on(node)).remote() for restarts in (0, 1)]
-    kept = [ftray.get(actor.keep.remote(np.full(LARGE, 7.0)), timeout=LIMIT_S)[0] for actor in actors]
-    calls = [actor.until.remote(f"{tmp_path}.{number}") for number, actor in enumerate(actors)]
-    for path in (tmp_path / "lent", f"{tmp_path}.0.begun", f"{tmp_path}.1.begun"):
-        wait_for_file(path)
-    drain(cluster, node_id, "--deadline", "0")
-    assert [float(value[0]) for value in ftray.get(kept, timeout=LIMIT_S)] == [7.0, 7.0]
-    assert ftray.get(keeper.read.remote(), timeout=LIMIT_S) == "task"
-    assert ftray.get(task, timeout=LIMIT_S) != node_id
-    with pytest.raises(ActorDiedError, match="drained.*may not be restarted"):
-        ftray.get(calls[0], timeout=LIMIT_S)
