@@ -9,6 +9,7 @@ PYTEST_ARGS ?=
 SIDE_BY_SIDE := -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=59
 PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
+SIM_PROGRAMS_ARGS ?= --seeds 0..499
 BENCH_ARGS ?= --against ray --write docs/benchmarks.md
 SLOW_TESTS ?=
 CHAOS_ARGS ?=
@@ -47,8 +48,9 @@ lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/mypy --strict ftray chaos
 	$(VENV)/bin/python -m pytest -q tests/unit/test_layers.py
 
-sim: $(DEV) ## a longer search in the simulator (SIM_ARGS='--seeds 0..999 --heads 5')
+sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads, SIM_PROGRAMS_ARGS='--seeds 0..9999' for programs)
 	$(VENV)/bin/ftray sim run $(SIM_ARGS)
+	$(VENV)/bin/ftray sim programs $(SIM_PROGRAMS_ARGS)
 
 chaos: $(DEV) ## break real clusters in all ways there are, and find planted defects (CHAOS_ARGS='workers nodes' selects suites)
 	$(VENV)/bin/python -m ftray.chaos.batch $(CHAOS_ARGS)

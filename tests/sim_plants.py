@@ -6,6 +6,7 @@ Each is a context: `with a_set_decides(): ...`. Worker processes enter one by `w
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import time
@@ -18,7 +19,8 @@ import pytest
 from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.handlers import HANDLERS
-from ftray.sim import batch
+from ftray.raylet.raylet import Raylet
+from ftray.sim import batch, head_search
 from ftray.sim.heads import Head
 from ftray.sim.runner import run_seed
 
@@ -56,7 +58,7 @@ def seed_two_kills_its_process() -> Iterator[None]:
         return run_seed(seed, *rest)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(batch, "run_seed", run)
+        patch.setattr(head_search, "run_seed", run)
         yield
 
 
@@ -70,7 +72,22 @@ def deletes_do_nothing() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(HANDLERS, KvDelete, lambda store, command: 1)
-        patch.setattr(batch, "run_seed", run)
+        patch.setattr(head_search, "run_seed", run)
+        yield
+
+
+@contextmanager
+def a_set_decides_in_raylets() -> Iterator[None]:
+    """Whole clusters: each raylet logs in the order of a set of bytes."""
+    real = Raylet.__init__
+
+    def init(raylet: Raylet, *args: Any, **kwargs: Any) -> None:
+        real(raylet, *args, **kwargs)
+        for name in {b"peer %d" % number for number in range(8)}:
+            logging.getLogger("ftray.raylet").info("greeting %r", name)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Raylet, "__init__", init)
         yield
 
 

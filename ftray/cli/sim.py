@@ -6,14 +6,13 @@ Role: shell around `ftray/sim`.
 from __future__ import annotations
 
 import math
-import re
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.cli.options import json_option
+from ftray.cli.sim_options import batch_options, chosen_seeds, fault_kinds, seed_options
+from ftray.cli.sim_programs import programs
 from ftray.cli.sim_week import week
 
 if TYPE_CHECKING:
@@ -21,30 +20,10 @@ if TYPE_CHECKING:
     from ftray.sim.world import Options
 
 
-def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> range | None:
-    if value is None:
-        return None
-    match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", value.strip())
-    if match is None or (match[2] is not None and int(match[2]) < int(match[1])):
-        raise click.BadParameter(f"{value!r} is no range of seeds: write 0..99 (both included), or one number")
-    return range(int(match[1]), int(match[2] or match[1]) + 1)
-
-
 def _kinds(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, ...] | None:
     from ftray.sim.faults import KINDS
-    from ftray.wire.user_files import known_are
 
-    if value is None:
-        return None
-    if value.lower() == "all":
-        return tuple(KINDS)
-    if value.lower() == "none":
-        return ()
-    asked = [each.strip().lower() for each in value.split(",")]
-    unknown = [each for each in asked if each not in KINDS]
-    if unknown:
-        raise click.BadParameter(f"there is no kind {unknown[0]!r}{known_are(unknown[0], (*KINDS, 'all', 'none'))}")
-    return tuple(kind for kind in KINDS if kind in asked)
+    return fault_kinds(value, KINDS)
 
 
 def _numbers(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[int, ...] | None:
@@ -70,10 +49,13 @@ class _Finite(click.FloatRange):
 
 @click.group("sim")
 def command() -> None:
-    """Run a cluster's heads and clients in virtual time, under faults drawn from a seed, and check them.
+    """Run a cluster in virtual time, under faults drawn from a seed, and check it.
+
+    `programs` runs random programs on whole clusters. `run` tests Raft and the GCS with many clients.
 
     \b
     Examples:
+      ftray sim programs --seeds 0..99
       ftray sim run --seeds 0..999
       ftray sim run --seed 17
 
@@ -85,12 +67,12 @@ def command() -> None:
     """
 
 
+command.add_command(programs)
 command.add_command(week)
 
 
 @command.command("run")
-@click.option("--seeds", callback=_seeds, metavar="A..B", help="Which seeds to run, both ends included. [0..19]")
-@click.option("--seed", type=click.IntRange(min=0), help="One seed: what failed, once more. Shows the event log.")
+@seed_options
 @click.option("--faults", callback=_kinds, metavar="KINDS", help="Any of crash,freeze,cut,disk,clock,lag,outage. [all]")
 @click.option(
     "--schedule", "schedule_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
@@ -111,15 +93,7 @@ command.add_command(week)
     help="How long clients think between operations, on average.",
 )  # fmt: skip
 @click.option("--small", is_flag=True, help="Small limits, so that there are many snapshots and messages.")
-@click.option("--twice", is_flag=True, help="Run each seed twice, with other hashes, and compare the traces.")
-@click.option("--jobs", type=click.IntRange(1, 256), help="How many seeds at a time. [as there are processors]")
-@click.option("--no-shrink", is_flag=True, help="Don't look for a smaller schedule that fails.")
-@click.option(
-    "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
-    help="Where schedules of failures are written.",
-)  # fmt: skip
-@click.option("--fail-fast", is_flag=True, help="Stop at the first failure.")
-@json_option
+@batch_options
 def run(
     seeds: range | None,
     seed: int | None,
@@ -132,15 +106,10 @@ def run(
     seconds: float,
     pause_ms: float,
     small: bool,
-    twice: bool,
-    jobs: int | None,
-    no_shrink: bool,
-    out: Path,
-    fail_fast: bool,
-    as_json: bool,
+    **batch: Any,
 ) -> None:
     """Run seeds and check what must hold: Raft's invariants after each step, histories of clients at the end, and that
-    the cluster recovers when the faults end.
+    the cluster recovers when the faults end. This tests the heads; `ftray sim programs` tests whole clusters.
 
     A seed and the options decide all of a run: who fails when, how long each message takes, what clients ask. So a
     seed that fails will fail again, here and on any other machine with this version. It takes about 0.1 s.
@@ -165,36 +134,20 @@ def run(
       2    the command line, or the file of a schedule, is wrong
       130  interrupted before a run had failed
     """
-    from ftray.cli.sim_batch import Show
-    from ftray.raylet.machine import usable_cpus
-    from ftray.sim.batch import keep_hypothesis_out_of_the_way, run_batch
+    from ftray.cli.sim_batch import run_search
     from ftray.sim.faults import KINDS
+    from ftray.sim.head_search import HeadSearch
     from ftray.sim.world import Options
 
-    if seed is not None and seeds is not None:
-        raise click.UsageError("--seed and --seeds exclude each other")
+    chosen = chosen_seeds(seeds, seed)
     if schedule_file is not None and faults is not None:
         raise click.UsageError("--faults says what is drawn, and --schedule has what is not: they exclude each other")
-    chosen = range(seed, seed + 1) if seed is not None else seeds if seeds is not None else range(20)
     options = Options(
         heads=heads, clients=clients, nodes=nodes, faults=tuple(KINDS) if faults is None else faults, seconds=seconds,
         pause_ms=pause_ms, small=small, schedule=_read(schedule_file, heads, clients, seconds), only=only,
     )  # fmt: skip
     _check_numbers(options, chosen)
-    keep_hypothesis_out_of_the_way()
-    show = Show(
-        len(chosen), options, str(schedule_file or ""), out, as_json=as_json, fail_fast=fail_fast,
-        show_log=seed is not None,
-    )  # fmt: skip
-    try:
-        run_batch(
-            chosen, options, show, jobs=min(jobs or usable_cpus(), len(chosen)), twice=twice, shrink=not no_shrink,
-            keep_log=seed is not None,
-        )  # fmt: skip
-    except KeyboardInterrupt:
-        show.interrupted = True
-    show.end()
-    sys.exit(show.exit_code)
+    run_search(HeadSearch(options, str(schedule_file or "")), chosen, show_log=seed is not None, **batch)
 
 
 def _read(path: Path | None, heads: int, clients: int, seconds: float) -> tuple[Fault, ...] | None:

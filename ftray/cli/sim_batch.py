@@ -1,6 +1,6 @@
-"""What `ftray sim run` shows while it runs, and what it says at the end.
+"""What `ftray sim run` and `ftray sim programs` show while they run, and what they say at the end.
 
-Role: shell (the terminal, files of schedules).
+Role: shell (the terminal, files of failures).
 
 Rules: failures are shown at once, to standard output; progress goes to standard error, on one line of a terminal, or
 now and then on a line of its own elsewhere. With `--json` only the object at the end is printed to standard output.
@@ -11,36 +11,50 @@ from __future__ import annotations
 import json
 import sys
 import time
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
-import msgspec
 
-from ftray.sim import schedules
-from ftray.sim.runner import Outcome, replay
-from ftray.sim.world import Options
+from ftray.raylet.machine import usable_cpus
+from ftray.sim import batch
+from ftray.sim.search import Result, Search
 
 ELSEWHERE_EVERY_S = 30.0
 """How often progress is told where there is no terminal."""
 REDRAW_EVERY_S = 0.1
 
 
+def run_search(
+    search: Search[Any], seeds: range, *, show_log: bool, twice: bool, jobs: int | None, no_shrink: bool, out: Path,
+    fail_fast: bool, as_json: bool,
+) -> NoReturn:  # fmt: skip
+    """Runs the seeds, prints the answer, and exits."""
+    batch.keep_hypothesis_out_of_the_way()
+    show = Show(len(seeds), search, out, as_json=as_json, fail_fast=fail_fast, show_log=show_log)
+    try:
+        batch.run_batch(
+            seeds, search, show, jobs=min(jobs or usable_cpus(), len(seeds)), twice=twice, shrink=not no_shrink,
+            keep_log=show_log,
+        )  # fmt: skip
+    except KeyboardInterrupt:
+        show.interrupted = True
+    show.end()
+    sys.exit(show.exit_code)
+
+
 class Show:
-    """The listener of a batch. See the module."""
+    """The listener of a batch: prints failures and progress, and writes the files of failures."""
 
     def __init__(
-        self, asked: int, options: Options, schedule_file: str, out: Path, *, as_json: bool, fail_fast: bool,
-        show_log: bool,
-    ) -> None:  # fmt: skip
-        self.failed: dict[int, Outcome] = {}
+        self, asked: int, search: Search[Result], out: Path, *, as_json: bool, fail_fast: bool, show_log: bool
+    ) -> None:
+        self.failed: dict[int, Result] = {}
         """By seed; as first seen, until a smaller one is known."""
         self.seeds = 0
         self.interrupted = False
         self._asked = asked
-        self._options = options
-        self._schedule_file = schedule_file
+        self._search = search
         self._out = out
         self._as_json = as_json
         self._fail_fast = fail_fast
@@ -59,16 +73,16 @@ class Show:
     def begun(self, seed: int) -> None:
         self._running[seed] = None
 
-    def found(self, outcome: Outcome) -> None:
+    def found(self, outcome: Result) -> None:
         self.failed[outcome.seed] = outcome
         self._say(f"seed {outcome.seed}: {outcome.kind} failure: {_first_line(outcome.message)}")
-        self._say(f"  {replay(outcome.seed, self._options, self._schedule_file)}")
+        self._say(f"  {outcome.replay}")
 
     def shrinking(self, seed: int, text: str) -> None:
         self._shrinking[seed] = f"seed {seed}, {text}"
         self._progress()
 
-    def done(self, outcome: Outcome) -> bool:
+    def done(self, outcome: Result) -> bool:
         self._shrinking.pop(outcome.seed, None)
         self._running.pop(outcome.seed, None)
         self.seeds += 1
@@ -81,7 +95,7 @@ class Show:
             self.failed[outcome.seed] = outcome = self._saved(outcome)
             self._say(f"{outcome}\n")
         elif self._show_log:
-            self._say("\n".join(outcome.log))
+            self._say("\n".join([outcome.inputs(), *outcome.log]))
         self._progress()
         return not (self.failed and self._fail_fast)
 
@@ -99,7 +113,7 @@ class Show:
                 "seeds_asked": self._asked,
                 "interrupted": self.interrupted,
                 "running_when_interrupted": list(self._running) if self.interrupted else [],
-                "failed": [_failure(each) for each in failed],
+                "failed": [each.as_json() for each in failed],
                 "virtual_hours": hours,
                 "virtual_seconds_per_cpu_second": rate,
                 "operations": self._operations,
@@ -131,22 +145,17 @@ class Show:
 
     # --- parts --------------------------------------------------------------------------------------------------------
 
-    def _saved(self, outcome: Outcome) -> Outcome:
-        """With the name of the file in which its schedule lies, if it is not the seed's."""
-        drawn = outcome.options.schedule
-        if drawn is None:
-            return outcome
-        if drawn == self._options.schedule:
-            return replace(outcome, schedule_file=self._schedule_file)
-        path = self._out / schedules.file_name(outcome.seed, drawn)
-        outcome = replace(outcome, schedule_file=str(path))
-        data = schedules.encode(drawn, outcome.replay)
-        try:
-            self._out.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(data)
-        except OSError as error:
-            self._say(f"{path} could not be written ({error.strerror or error}). Write this to it, to replay the run:")
-            self._say(data.decode(), err=self._as_json)
+    def _saved(self, outcome: Result) -> Result:
+        """Writes the files of a failure. Returns it with a replay command that names them."""
+        outcome, files = self._search.files(outcome, self._out)
+        for path, data in files.items():
+            try:
+                self._out.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(data)
+            except OSError as error:
+                reason = error.strerror or error
+                self._say(f"{path} could not be written ({reason}). Write this to it, to replay the run:")
+                self._say(data.decode(), err=self._as_json)
         return outcome
 
     def _say(self, text: str, err: bool = False) -> None:
@@ -182,15 +191,3 @@ class Show:
 
 def _first_line(text: str) -> str:
     return text.partition("\n")[0][:200]
-
-
-def _failure(outcome: Outcome) -> dict[str, Any]:
-    answer: dict[str, Any] = {
-        "seed": outcome.seed, "kind": outcome.kind, "message": outcome.message, "replay": outcome.replay,
-        "faults": [str(fault) for fault in outcome.faults], "log": outcome.log[-80:], "trace": outcome.trace,
-        "shrunk": outcome.shrunk,
-    }  # fmt: skip
-    if outcome.options.schedule is not None:
-        answer["schedule_file"] = outcome.schedule_file
-        answer["schedule"] = msgspec.to_builtins(outcome.options.schedule)
-    return answer

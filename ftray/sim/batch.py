@@ -29,9 +29,7 @@ from io import RawIOBase
 from typing import IO, Any, Protocol
 
 from ftray.raylet.session import default_root
-from ftray.sim.runner import CRASH, Outcome, compared, run_seed
-from ftray.sim.shrinking import Shrinker
-from ftray.sim.world import Options
+from ftray.sim.search import Result, Search, compared
 
 _LENGTH_BYTES = 8
 _PR_SET_PDEATHSIG = 1
@@ -45,7 +43,7 @@ class Listener(Protocol):
         """It runs now; a second time if each seed runs twice."""
         ...
 
-    def found(self, outcome: Outcome) -> None:
+    def found(self, outcome: Result) -> None:
         """A run has failed, and is made smaller now; `done` comes later."""
         ...
 
@@ -53,34 +51,34 @@ class Listener(Protocol):
         """How far it is."""
         ...
 
-    def done(self, outcome: Outcome) -> bool:
+    def done(self, outcome: Result) -> bool:
         """A seed is finished. Returns whether to go on."""
         ...
 
 
 def run_batch(
-    seeds: Iterable[int], options: Options, listener: Listener, *, jobs: int = 1, twice: bool = False,
+    seeds: Iterable[int], search: Search[Any], listener: Listener, *, jobs: int = 1, twice: bool = False,
     shrink: bool = True, keep_log: bool = False,
 ) -> None:  # fmt: skip
     """Runs the seeds, `jobs` of them at a time (two at least if each runs twice). `keep_log`: also of runs without a
     failure. An interrupt ends the workers and is passed on."""
     if jobs > 1 or twice:
-        _Pool(deque(seeds), options, listener, max(jobs, 2 if twice else 1), twice, shrink, keep_log).run()
+        _Pool(deque(seeds), search, listener, max(jobs, 2 if twice else 1), twice, shrink, keep_log).run()
         return
     for seed in seeds:
         listener.begun(seed)
-        outcome = run_seed(seed, options)
+        outcome = search.run(seed)
         if shrink and not outcome.ok:
             listener.found(outcome)
-            outcome = _shrunk(outcome, listener)
+            outcome = _shrunk(search, outcome, listener)
         if outcome.ok and not keep_log:
             outcome.log.clear()
         if not listener.done(outcome):
             return
 
 
-def _shrunk(outcome: Outcome, listener: Listener) -> Outcome:
-    shrinker = Shrinker(outcome, told=lambda text: listener.shrinking(outcome.seed, text))
+def _shrunk(search: Search[Result], outcome: Result, listener: Listener) -> Result:
+    shrinker = search.shrinker(outcome, lambda text: listener.shrinking(outcome.seed, text))
     try:
         return shrinker.run()
     except KeyboardInterrupt:
@@ -102,7 +100,7 @@ class _Worker:
             environment["PYTHONHASHSEED"] = str(hash_seed)
         self.hash_seed = hash_seed
         self.seed: int | None = None
-        self.first: Outcome | None = None
+        self.first: Result | None = None
         """What the seed's first run has given, if this is its second one."""
         # In a process group of its own, which a terminal's Ctrl-C does not reach.
         self.process = subprocess.Popen(
@@ -110,11 +108,11 @@ class _Worker:
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         )  # fmt: skip
 
-    def ask(self, seed: int, options: Options, shrink: bool, keep_log: bool, first: Outcome | None = None) -> None:
+    def ask(self, seed: int, search: Search[Any], shrink: bool, keep_log: bool, first: Result | None = None) -> None:
         self.seed, self.first = seed, first
         assert self.process.stdin is not None
         try:
-            _write(self.process.stdin, (seed, options, shrink, keep_log))
+            _write(self.process.stdin, (seed, search, shrink, keep_log))
         except BrokenPipeError:
             pass  # its output is at an end, too, and that is looked at
 
@@ -134,17 +132,17 @@ class _Worker:
 
 class _Pool:
     def __init__(
-        self, seeds: deque[int], options: Options, listener: Listener, jobs: int, twice: bool, shrink: bool,
+        self, seeds: deque[int], search: Search[Any], listener: Listener, jobs: int, twice: bool, shrink: bool,
         keep_log: bool,
     ) -> None:  # fmt: skip
         self._seeds = seeds
-        self._options = options
+        self._search = search
         self._listener = listener
         self._twice = twice
         self._shrink = shrink
         self._keep_log = keep_log or twice
         self._jobs = min(jobs, max(2 if twice else 1, len(seeds)))
-        self._again: list[tuple[Outcome, int | None]] = []
+        self._again: list[tuple[Result, int | None]] = []
         """First runs, and the hash seeds under which they ran."""
         self._selector = selectors.DefaultSelector()
         self._workers: list[_Worker] = []
@@ -173,12 +171,12 @@ class _Pool:
         for place, (first, hash_seed) in enumerate(self._again):
             if hash_seed != worker.hash_seed:
                 del self._again[place]
-                worker.ask(first.seed, self._options, False, True, first)
+                worker.ask(first.seed, self._search, False, True, first)
                 self._listener.begun(first.seed)
                 return
         if self._seeds:
             seed = self._seeds.popleft()
-            worker.ask(seed, self._options, self._shrink, self._keep_log)
+            worker.ask(seed, self._search, self._shrink, self._keep_log)
             self._listener.begun(seed)
 
     def _heard(self, worker: _Worker) -> bool:
@@ -196,7 +194,7 @@ class _Pool:
             return True
         return self._finished(worker, value)
 
-    def _finished(self, worker: _Worker, outcome: Outcome) -> bool:
+    def _finished(self, worker: _Worker, outcome: Result) -> bool:
         first, worker.seed, worker.first = worker.first, None, None
         go_on = True
         if self._twice and first is None and outcome.ok:
@@ -220,10 +218,7 @@ class _Pool:
         if seed is None:
             return True
         how = f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        outcome = Outcome(
-            seed, self._options, CRASH, f"the process that ran the seed has ended with {how}", "", 0.0, 0.0, 0, 0,
-            list(self._options.schedule or ()),
-        )  # fmt: skip
+        outcome = self._search.crashed(seed, f"the process that ran the seed has ended with {how}")
         go_on = self._listener.done(outcome)
         if go_on and (self._seeds or self._again):
             self._start(worker.hash_seed)
@@ -242,13 +237,13 @@ class _Answers:
     def begun(self, seed: int) -> None:
         """Who asked knows."""
 
-    def found(self, outcome: Outcome) -> None:
+    def found(self, outcome: Result) -> None:
         _write(self._pipe, ("found", outcome))
 
     def shrinking(self, seed: int, text: str) -> None:
         _write(self._pipe, ("shrinking", text))
 
-    def done(self, outcome: Outcome) -> bool:
+    def done(self, outcome: Result) -> bool:
         _write(self._pipe, ("done", outcome))
         return True
 
@@ -270,8 +265,8 @@ def work() -> None:
             question = _read(questions)
             if question is None:
                 return
-            seed, options, shrink, keep_log = question
-            run_batch([seed], options, listener, shrink=shrink, keep_log=keep_log)
+            seed, search, shrink, keep_log = question
+            run_batch([seed], search, listener, shrink=shrink, keep_log=keep_log)
     except BrokenPipeError:
         return  # nobody wants to know any more
 

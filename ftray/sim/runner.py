@@ -13,60 +13,43 @@ from __future__ import annotations
 
 import shlex
 import time
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
 
 from ftray.sim.faults import LAGS, Fault
 from ftray.sim.heads import Hooks
+from ftray.sim.search import CRASH, LIVENESS, SAFETY, Result, compared
 from ftray.sim.world import Options, World
 
-SAFETY, LIVENESS, CRASH, NONDETERMINISM = "safety", "liveness", "crash", "nondeterminism"
 LAGGED_WRITE_MS = 15_000.0
-LOG_LINES = 80
-"""Of the event log, in a report."""
 
 
 @dataclass
-class Outcome:
-    """What became of one run."""
+class Outcome(Result):
+    """The result of one run of heads and clients."""
 
-    seed: int
     options: Options
-    kind: str
-    """"" if all is well."""
-    message: str
-    trace: str
-    virtual_ms: float
-    cpu_s: float
-    operations: int
-    undecided: int
-    """Histories for which the checker's budget was too small."""
     faults: list[Fault]
     """Those that were to happen."""
-    log: list[str] = field(repr=False, default_factory=list)
     schedule_file: str = ""
-    """Where the schedule lies, if it is not the seed's."""
-    shrunk: str = ""
-    """How a smaller schedule was found; "" if none was looked for."""
-
-    @property
-    def ok(self) -> bool:
-        return not self.kind
+    """Where the schedule is stored, if it is not the seed's."""
 
     @property
     def replay(self) -> str:
-        """The command that runs it again. A schedule that is not the seed's lies in `schedule_file`."""
         return replay(self.seed, self.options, self.schedule_file)
 
-    def __str__(self) -> str:
-        if self.ok:
-            return f"seed {self.seed}: ok ({self.operations} operations, {self.virtual_ms / 1000:.1f} virtual seconds)"
+    def inputs(self) -> str:
         faults = "\n".join(f"    {each}" for each in self.faults) or "    none"
-        shrunk = f" ({self.shrunk})" if self.shrunk else ""
-        log = "\n".join(self.log[-LOG_LINES:])
-        return (
-            f"seed {self.seed}: {self.kind} failure\n{self.message}\n\nReplay: {self.replay}\nTrace: {self.trace}\n"
-            f"Faults{shrunk}:\n{faults}\nThe end of the event log:\n{log}"
-        )
+        return f"Faults{f' ({self.shrunk})' if self.shrunk else ''}:\n{faults}"
+
+    def as_json(self) -> dict[str, Any]:
+        answer = {**super().as_json(), "faults": [str(fault) for fault in self.faults]}
+        if self.options.schedule is not None:
+            answer["schedule_file"] = self.schedule_file
+            answer["schedule"] = msgspec.to_builtins(self.options.schedule)
+        return answer
 
 
 def replay(seed: int, options: Options, schedule_file: str = "") -> str:
@@ -105,8 +88,9 @@ def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Ou
     elif stuck:
         kind, message = LIVENESS, stuck
     return Outcome(
-        seed, options, kind, message, world.sim.trace, world.sim.now_ms, time.process_time() - began_s,
-        world.histories.operations, world.checks.undecided, _wanted(world.schedule, options), list(world.sim.log),
+        options, _wanted(world.schedule, options), seed=seed, kind=kind, message=message, trace=world.sim.trace,
+        virtual_ms=world.sim.now_ms, cpu_s=time.process_time() - began_s, operations=world.histories.operations,
+        undecided=world.checks.undecided, log=list(world.sim.log),
     )  # fmt: skip
 
 
@@ -132,21 +116,3 @@ def run_twice(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> O
     """One run, and the same again in this process: their traces must be the same."""
     first = run_seed(seed, options, hooks_kind)
     return compared(first, run_seed(seed, options, hooks_kind)) if first.ok else first
-
-
-def compared(first: Outcome, second: Outcome) -> Outcome:
-    """The outcome of two runs of a seed, the first of which was right. Their logs say where they begin to differ."""
-    both = replace(
-        first, cpu_s=first.cpu_s + second.cpu_s, virtual_ms=first.virtual_ms + second.virtual_ms,
-        operations=first.operations + second.operations,
-    )  # fmt: skip
-    if first.trace == second.trace:
-        return both
-    return replace(both, kind=NONDETERMINISM, message=f"two runs differ: {_first_difference(first, second)}")
-
-
-def _first_difference(first: Outcome, second: Outcome) -> str:
-    for one, other in zip(first.log, second.log):
-        if one != other:
-            return f"{one.strip()!r} and {other.strip()!r}"
-    return f"traces {first.trace} and {second.trace}, the event logs are the same"

@@ -135,16 +135,21 @@ class Document:
     def _look(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
         """Raises UserFileError for what a parser would pass over."""
         if isinstance(value, dict):
-            known = None
+            known: dict[str, msgspec.inspect.Type | None] | None = None
+            if isinstance(kind, msgspec.inspect.UnionType):
+                tagged = [each for each in kind.types if isinstance(each, msgspec.inspect.StructType) and each.tag]
+                kind = next((each for each in tagged if value.get(each.tag_field) == each.tag), None)
             if isinstance(kind, msgspec.inspect.StructType | msgspec.inspect.DataclassType):
                 known = {field.encode_name: field.type for field in kind.fields}
+                if isinstance(kind, msgspec.inspect.StructType) and kind.tag_field:
+                    known[kind.tag_field] = None
             inner = kind.value_type if isinstance(kind, msgspec.inspect.DictType) else None
             for name, each in value.items():
                 if known is not None and name not in known:
                     raise self.error((*path, name), f"there is no {name!r}{known_are(name, known)}")
                 self._look(each, known[name] if known is not None else inner, (*path, name))
         elif isinstance(value, list):
-            inner = kind.item_type if isinstance(kind, msgspec.inspect.ListType) else None
+            inner = kind.item_type if isinstance(kind, msgspec.inspect.CollectionType) else None
             for index, each in enumerate(value):
                 self._look(each, inner, (*path, index))
         elif isinstance(value, _Odd):

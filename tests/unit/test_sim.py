@@ -19,7 +19,8 @@ from ftray.sim.engine import Simulation
 from ftray.sim.faults import KINDS, schedule
 from ftray.sim.network import Network, SimLink
 from ftray.sim.process import Process, SimReactor
-from ftray.sim.runner import CRASH, LIVENESS, SAFETY, run_seed
+from ftray.sim.runner import run_seed
+from ftray.sim.search import CRASH, LIVENESS, SAFETY
 from ftray.sim.world import Options, World
 from ftray.wire.messages import NodeFenced
 

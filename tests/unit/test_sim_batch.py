@@ -21,7 +21,9 @@ from ftray.cli.sim import command
 from ftray.sim import batch, schedules
 from ftray.sim.batch import run_batch
 from ftray.sim.faults import LEADER, Fault
-from ftray.sim.runner import CRASH, SAFETY, Outcome, faults_of, run_seed
+from ftray.sim.head_search import HeadSearch
+from ftray.sim.runner import Outcome, faults_of, run_seed
+from ftray.sim.search import CRASH, SAFETY
 from ftray.sim.world import Options
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -64,8 +66,8 @@ def no_workers() -> bool:
 
 def test_several_processes_find_what_one_does() -> None:
     one, several = Kept(), Kept()
-    run_batch(range(5), SHORT, one, keep_log=True)
-    run_batch(range(5), SHORT, several, jobs=2, keep_log=True)
+    run_batch(range(5), HeadSearch(SHORT), one, keep_log=True)
+    run_batch(range(5), HeadSearch(SHORT), several, jobs=2, keep_log=True)
     assert sorted(several.outcomes) == list(range(5)) == several.running == one.running
     for seed, outcome in one.outcomes.items():
         other = several.outcomes[seed]
@@ -76,7 +78,7 @@ def test_several_processes_find_what_one_does() -> None:
 def test_logs_of_runs_without_a_failure_are_kept_only_if_asked_for() -> None:
     for jobs in (1, 2):
         kept = Kept()
-        run_batch(range(2), SHORT, kept, jobs=jobs)
+        run_batch(range(2), HeadSearch(SHORT), kept, jobs=jobs)
         assert [each.log for each in kept.outcomes.values()] == [[], []]
 
 
@@ -86,7 +88,7 @@ def test_a_worker_tells_of_a_failure_then_of_its_progress_and_at_last_what_is_le
 ) -> None:
     monkeypatch.setattr(batch._Worker, "program", program("deletes_do_nothing"))
     kept = Kept()
-    run_batch([0, 1], Options(faults=("clock",), seconds=1.5), kept, jobs=2)
+    run_batch([0, 1], HeadSearch(Options(faults=("clock",), seconds=1.5)), kept, jobs=2)
     for seed in (0, 1):
         told = [what for what, about in kept.told if about == seed]
         assert told[0] == "found" and told[-1] == "done" and set(told[1:-1]) == {"shrinking"}
@@ -96,7 +98,7 @@ def test_a_worker_tells_of_a_failure_then_of_its_progress_and_at_last_what_is_le
 def test_a_seed_whose_process_dies_has_failed_and_the_others_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch._Worker, "program", program("seed_two_kills_its_process"))
     kept = Kept()
-    run_batch(range(6), SHORT, kept, jobs=2)
+    run_batch(range(6), HeadSearch(SHORT), kept, jobs=2)
     assert {seed for seed, each in kept.outcomes.items() if each.ok} == {0, 1, 3, 4, 5}
     assert kept.outcomes[2].kind == CRASH and "signal SIGKILL" in kept.outcomes[2].message
     assert kept.outcomes[2].replay == "ftray sim run --seed 2 --clients 3 --seconds 1.0"
@@ -105,11 +107,11 @@ def test_a_seed_whose_process_dies_has_failed_and_the_others_run(monkeypatch: py
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_whoever_has_heard_enough_stops_the_workers(jobs: int) -> None:
     kept = Kept(2)
-    run_batch(range(100_000), SHORT, kept, jobs=jobs)
+    run_batch(range(100_000), HeadSearch(SHORT), kept, jobs=jobs)
     assert len(kept.outcomes) == 2 and no_workers()
     kept = Kept(2, interrupt=True)
     with pytest.raises(KeyboardInterrupt):
-        run_batch(range(100_000), SHORT, kept, jobs=jobs)
+        run_batch(range(100_000), HeadSearch(SHORT), kept, jobs=jobs)
     assert no_workers()
 
 
@@ -274,11 +276,11 @@ def test_a_schedule_that_cannot_be_written_is_shown(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_batch_says_what_ran(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(seeds: range, options: Options, listener: Any, **more: Any) -> None:
+    def interrupted(seeds: range, search: HeadSearch, listener: Any, **more: Any) -> None:
         for seed in range(3):
             listener.begun(seed)
         listener.done(run_seed(0, SHORT))
-        listener.found(Outcome(1, options, SAFETY, "wrong\nvery", "", 1.0, 1.0, 0, 0, []))
+        listener.found(Outcome(search.options, [], seed=1, kind=SAFETY, message="wrong\nvery"))
         listener.shrinking(1, "shrinking: 9 faults -> 3, 12 runs")
         raise KeyboardInterrupt
 

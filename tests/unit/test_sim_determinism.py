@@ -13,7 +13,9 @@ from sim_plants import a_set_decides, program, the_real_clock_decides
 
 from ftray.sim import batch
 from ftray.sim.batch import run_batch
-from ftray.sim.runner import NONDETERMINISM, Outcome, run_seed, run_twice
+from ftray.sim.head_search import HeadSearch
+from ftray.sim.runner import Outcome, run_seed, run_twice
+from ftray.sim.search import NONDETERMINISM
 from ftray.sim.world import Options
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,7 +69,7 @@ def test_the_command_prints_the_same_trace_whatever_the_hashes(heads: int) -> No
 
 def test_seeds_that_run_twice_run_in_processes_that_hash_differently() -> None:
     kept = Kept()
-    run_batch(range(3), Options(seconds=1.0), kept, twice=True)
+    run_batch(range(3), HeadSearch(Options(seconds=1.0)), kept, twice=True)
     assert sorted(each.seed for each in kept.outcomes) == [0, 1, 2] and all(each.ok for each in kept.outcomes)
     assert kept.outcomes[0].operations == 2 * run_seed(kept.outcomes[0].seed, Options(seconds=1.0)).operations
 
@@ -79,7 +81,7 @@ def test_an_order_that_comes_from_a_set_is_noticed(monkeypatch: pytest.MonkeyPat
     options = Options(seconds=0.5, faults=(), clients=2)
     monkeypatch.setattr(batch._Worker, "program", program("a_set_decides"))
     kept = Kept()
-    run_batch([1, 2], options, kept, jobs=2, twice=True)
+    run_batch([1, 2], HeadSearch(options), kept, jobs=2, twice=True)
     assert [each.kind for each in kept.outcomes] == [NONDETERMINISM] * 2
     assert "two runs differ" in kept.outcomes[0].message
     with a_set_decides():  # which nobody can see within one process

@@ -22,7 +22,8 @@ from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.sim.clients import WatchClient
 from ftray.sim.heads import Head
 from ftray.sim.process import Process
-from ftray.sim.runner import CRASH, LIVENESS, SAFETY, Outcome, run_seed
+from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.search import CRASH, LIVENESS, SAFETY
 from ftray.sim.world import Options, World, _tuned
 
 

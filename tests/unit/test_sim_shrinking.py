@@ -17,7 +17,8 @@ from planted import PLANTED, Planted
 from ftray.cli.sim import command
 from ftray.sim import schedules, shrinking
 from ftray.sim.faults import LEADER, Fault
-from ftray.sim.runner import CRASH, SAFETY, Outcome, faults_of, replay, run_seed
+from ftray.sim.runner import Outcome, faults_of, replay, run_seed
+from ftray.sim.search import CRASH, SAFETY
 from ftray.sim.shrinking import NOT_INSTALLED, Shrinker, alike, head_of
 from ftray.sim.world import Options
 
@@ -31,7 +32,7 @@ CLIENTS = Options().clients
 def outcome_of(seed: int, options: Options, message: str, kind: str = SAFETY) -> Outcome:
     scheduled = DRAWN if options.schedule is None else options.schedule
     faults = [each for each in scheduled if options.only is None or each.number in options.only]
-    return Outcome(seed, options, kind if message else "", message, "", 0.0, 0.01, 0, 0, faults)
+    return Outcome(options, faults, seed=seed, kind=kind if message else "", message=message, cpu_s=0.01)
 
 
 Rule = Callable[[Options, list[Fault]], str]
@@ -187,7 +188,9 @@ def test_each_option_is_in_the_command_that_replays_it(
     path = tmp_path / "a schedule.json"
     path.write_bytes(schedules.encode((FAULT,)))
     asked: list[tuple[Any, Options]] = []
-    monkeypatch.setattr("ftray.sim.batch.run_batch", lambda seeds, options, *_, **more: asked.append((seeds, options)))
+    monkeypatch.setattr(
+        "ftray.sim.batch.run_batch", lambda seeds, search, *_, **more: asked.append((seeds, search.options))
+    )
     options = replace(Options(), **{name: SETTINGS[name]})  # type: ignore[arg-type]
     words = shlex.split(replay(12, options, str(path)))
     assert words[:3] == ["ftray", "sim", "run"]

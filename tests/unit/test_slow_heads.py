@@ -21,7 +21,8 @@ from ftray.sim.faults import Fault
 from ftray.sim.heads import CLUSTER, Head, Hooks
 from ftray.sim.network import Network
 from ftray.sim.process import Process
-from ftray.sim.runner import LIVENESS, run_seed
+from ftray.sim.runner import run_seed
+from ftray.sim.search import LIVENESS
 from ftray.sim.world import Options
 
 COMPACT_BYTES = 1_000

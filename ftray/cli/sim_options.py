@@ -1,0 +1,79 @@
+"""The options that `ftray sim run` and `ftray sim programs` share.
+
+Role: shell (the command line).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+
+from ftray.cli.options import json_option
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+DEFAULT_SEEDS = range(20)
+
+
+def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> range | None:
+    if value is None:
+        return None
+    match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", value.strip())
+    if match is None or (match[2] is not None and int(match[2]) < int(match[1])):
+        raise click.BadParameter(f"{value!r} is no range of seeds: write 0..99 (both included), or one number")
+    return range(int(match[1]), int(match[2] or match[1]) + 1)
+
+
+def seed_options(command: F) -> F:
+    """Adds `seeds` and `seed`, for `chosen_seeds`."""
+    many = "Which seeds to run, both ends included. [0..19]"
+    one = "One seed: what failed, once more. Shows the event log."
+    command = click.option("--seed", type=click.IntRange(min=0), help=one)(command)
+    return click.option("--seeds", callback=_seeds, metavar="A..B", help=many)(command)
+
+
+def chosen_seeds(seeds: range | None, seed: int | None, default: range = DEFAULT_SEEDS) -> range:
+    if seed is not None and seeds is not None:
+        raise click.UsageError("--seed and --seeds exclude each other")
+    return range(seed, seed + 1) if seed is not None else default if seeds is None else seeds
+
+
+def batch_options(command: F) -> F:
+    """Adds the keyword arguments of `sim_batch.run_search`."""
+    options: list[Callable[[F], F]] = [
+        click.option("--twice", is_flag=True, help="Run each seed twice, with other hashes, and compare the traces."),
+        click.option(
+            "--jobs", type=click.IntRange(1, 256), help="How many seeds at a time. [as there are processors]"
+        ),
+        click.option("--no-shrink", is_flag=True, help="Don't look for a smaller run that fails."),
+        click.option(
+            "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
+            help="Where the files of failures are written.",
+        ),
+        click.option("--fail-fast", is_flag=True, help="Stop at the first failure."),
+        json_option,
+    ]  # fmt: skip
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | None:
+    """The value of `--faults`, in the order of `kinds`."""
+    from ftray.wire.user_files import known_are
+
+    if value is None:
+        return None
+    if value.lower() == "all":
+        return tuple(kinds)
+    if value.lower() == "none":
+        return ()
+    asked = [each.strip().lower() for each in value.split(",")]
+    unknown = [each for each in asked if each not in kinds]
+    if unknown:
+        raise click.BadParameter(f"there is no kind {unknown[0]!r}{known_are(unknown[0], (*kinds, 'all', 'none'))}")
+    return tuple(kind for kind in kinds if kind in asked)

@@ -1,0 +1,100 @@
+"""`ftray sim programs`: random programs on whole simulated clusters.
+
+Role: shell around `ftray/sim/program_search.py`.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ftray.cli.sim_options import DEFAULT_SEEDS, batch_options, chosen_seeds, fault_kinds, seed_options
+
+
+class _MissingExtraError(click.ClickException):
+    exit_code = 2
+
+
+def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, ...] | None:
+    from ftray.sim.cluster.scenario import GROUPS
+
+    return fault_kinds(value, GROUPS)
+
+
+@click.command("programs")
+@seed_options
+@click.option("--faults", callback=_groups, metavar="KINDS", help="Any of crash,drain,freeze,cut,lag,disk. [all]")
+@click.option("--heads", type=click.IntRange(1, 9), help="How many heads. [drawn: 1 or 3]")
+@click.option("--nodes", type=click.IntRange(1, 20), help="How many nodes run tasks. [drawn: 2 to 4]")
+@click.option("--calls", type=click.IntRange(1, 2_000), help="About how many remote calls. [drawn: 6 to 100]")
+@click.option(
+    "--scenario", "scenario_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="Replay this cluster, program and faults. --seed or --seeds replaces its seed.",
+)  # fmt: skip
+@click.option(
+    "--log-level", type=click.Choice(("info", "debug"), case_sensitive=False), default="info", show_default=True,
+    help="Which of the runtime's messages go into the event log.",
+)  # fmt: skip
+@batch_options
+def programs(
+    seeds: range | None,
+    seed: int | None,
+    faults: tuple[str, ...] | None,
+    heads: int | None,
+    nodes: int | None,
+    calls: int | None,
+    scenario_file: Path | None,
+    log_level: str,
+    **batch: Any,
+) -> None:
+    """Run random programs on whole clusters under faults, and compare their results with plain Python.
+
+    Heads, raylets, workers and the driver are the production code, on a simulated kernel. A seed decides the cluster,
+    the program, the faults and all timing, so a failure repeats. It needs the sim extra: pip install 'ftray[sim]'.
+
+    A failure is shown at once. Then its program and faults are shrunk together, and the report has the short program,
+    the faults, the end of the event log and the replay command. The scenario (.json) and the program (.py) are written
+    to --out. Ctrl-C stops, and reports what was found until then.
+
+    \b
+    Examples:
+      ftray sim programs --seeds 0..999                          a search, on all processors
+      ftray sim programs --seeds 0..99 --faults crash --heads 3
+      ftray sim programs --seeds 0..99 --twice                   is all of it deterministic?
+      ftray sim programs --seed 17 --log-level debug             one seed, with its program and event log
+      ftray sim programs --scenario ftray-program-17-0a1b2c3d.json
+
+    \b
+    Exit codes:
+      0    all runs passed
+      1    a run has failed
+      2    the command line or the scenario file is wrong, or the sim extra is not installed
+      130  interrupted before a run had failed
+    """
+    if importlib.util.find_spec("greenlet") is None:
+        raise _MissingExtraError(
+            "`ftray sim programs` needs greenlet, which is not installed. Install the sim extra: "
+            "pip install 'ftray[sim]', or pip install '.[sim]' in a checkout."
+        )
+    from ftray.cli.sim_batch import run_search
+    from ftray.sim import scenario_files
+    from ftray.sim.cluster.scenario import GROUPS, Choices
+    from ftray.sim.program_search import ProgramSearch
+
+    scenario, default_seeds = None, DEFAULT_SEEDS
+    if scenario_file is not None:
+        for name, value in {"faults": faults, "heads": heads, "nodes": nodes, "calls": calls}.items():
+            if value is not None:
+                raise click.UsageError(f"--{name} and --scenario exclude each other: edit the file instead")
+        try:
+            scenario = scenario_files.read(scenario_file)
+        except scenario_files.ScenarioError as error:
+            raise click.UsageError(str(error)) from None
+        default_seeds = range(scenario.seed, scenario.seed + 1)
+    choices = Choices(heads=heads, nodes=nodes, calls=calls, groups=tuple(GROUPS) if faults is None else faults)
+    search = ProgramSearch(choices, scenario, str(scenario_file or ""), debug=log_level == "debug")
+    show_log = seed is not None or (scenario is not None and seeds is None)
+    run_search(search, chosen_seeds(seeds, seed, default_seeds), show_log=show_log, **batch)

@@ -1,0 +1,42 @@
+"""The search of `ftray sim run`: Raft heads and their clients under a schedule of faults.
+
+Role: shell around `runner` and `shrinking`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from ftray.sim import schedules
+from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.search import CRASH
+from ftray.sim.shrinking import Shrinker
+from ftray.sim.world import Options
+
+
+@dataclass(frozen=True)
+class HeadSearch:
+    options: Options
+    schedule_file: str = ""
+    """Where `options.schedule` was read from."""
+
+    def run(self, seed: int) -> Outcome:
+        return replace(run_seed(seed, self.options), schedule_file=self.schedule_file)
+
+    def crashed(self, seed: int, message: str) -> Outcome:
+        faults = list(self.options.schedule or ())
+        return Outcome(self.options, faults, self.schedule_file, seed=seed, kind=CRASH, message=message)
+
+    def shrinker(self, failed: Outcome, on_progress: Callable[[str], object]) -> Shrinker:
+        return Shrinker(failed, told=on_progress)
+
+    def files(self, failed: Outcome, out: Path) -> tuple[Outcome, dict[Path, bytes]]:
+        """A schedule needs a file only if shrinking has changed its faults."""
+        schedule = failed.options.schedule
+        if schedule is None or schedule == self.options.schedule:
+            return replace(failed, schedule_file=self.schedule_file), {}
+        path = out / schedules.file_name(failed.seed, schedule)
+        failed = replace(failed, schedule_file=str(path))
+        return failed, {path: schedules.encode(schedule, failed.replay)}

@@ -1,0 +1,194 @@
+"""Scenarios as JSON files: `ftray sim programs` writes one for each failure, and `--scenario` reads it.
+
+Role: shell (it reads files).
+
+Rules: a mistake is reported with its line and column, and nothing of such a file is run. A program is rendered as
+Python source, so every name in it is checked first. A file's name is derived from its content.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from ftray.chaos.programs import Program, expected_values, render
+from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Actor, Call, Group, Open, Put, Step, is_box
+from ftray.config import Config, config_from
+from ftray.gcs.state.tables import Strategy
+from ftray.sim.cluster.scenario import VERSION, Scenario
+from ftray.wire import user_files
+from ftray.wire.user_files import Document, UserFileError, known_are
+
+FILE_BYTES_MAX = 16 << 20
+FAULTS_MAX = 1_000
+STEPS_MAX = 20_000
+NODES_MAX = 20
+VALUE_BYTES_MAX = 256 << 20
+COUNT_MAX = 10_000
+
+_SHAPE_RANGES = {
+    "nodes": (1, NODES_MAX), "cpus": (1, 64), "driver_cpus": (0, 64), "store_bytes": (1 << 20, 4 << 30),
+    "inline_bytes": (0, VALUE_BYTES_MAX),
+}  # fmt: skip
+_STEP_RANGES = {
+    "count": (ENDLESS, COUNT_MAX), "padding": (0, VALUE_BYTES_MAX), "sleep_ms": (0, 60_000), "fails": (0, ALWAYS),
+    "retries": (-1, ALWAYS), "restarts": (-1, ALWAYS), "backpressure": (0, COUNT_MAX),
+    "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64),
+}  # fmt: skip
+_TARGETS = {"take": "g", "open": "r", "cancel": "rg", "kill": "a", "exit": "a", "read": "rg", "wait": "rg"}
+"""The first letters of the variables that a step can act on."""
+_VARIABLES = {"r": "a reference", "g": "a generator", "a": "an actor", "p": "a placement group"}
+
+Problems = Iterator[tuple[user_files.Path, str]]
+
+
+class ScenarioError(ValueError):
+    """A file is not a valid scenario. The message says what is wrong, and where."""
+
+
+def encode(scenario: Scenario) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(scenario), indent=1) + b"\n"
+
+
+def file_name(scenario: Scenario) -> str:
+    return f"ftray-program-{scenario.seed}-{hashlib.blake2b(encode(scenario), digest_size=4).hexdigest()}.json"
+
+
+def read(path: Path) -> Scenario:
+    """Raises ScenarioError, also if the file cannot be read."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ScenarioError(f"{path} can't be read: {error.strerror or error}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise ScenarioError(f"{path} is too large for a scenario: it has more than {FILE_BYTES_MAX:,} bytes")
+    try:
+        return scenario_of(Document(data))
+    except UserFileError as error:
+        raise ScenarioError(f"{path}, {error}") from None
+
+
+def scenario_of(document: Document) -> Scenario:
+    """Raises UserFileError."""
+    version = document.value.get("version") if isinstance(document.value, dict) else None
+    if isinstance(version, int) and version != VERSION:  # First, because another version may have other keys.
+        raise _wrong_version(document, version)
+    scenario = document.read_as(Scenario)
+    if scenario.version != VERSION:
+        raise _wrong_version(document, scenario.version)
+    for path, reason in _problems(scenario):
+        raise document.error(path, reason)
+    return scenario
+
+
+def _wrong_version(document: Document, version: int) -> UserFileError:
+    return document.error(("version",), f"the scenario has version {version}; this ftray reads version {VERSION}")
+
+
+def _problems(scenario: Scenario) -> Problems:
+    """Each check may rely on those before it."""
+    if scenario.seed < 0:
+        yield ("seed",), f"'seed' is {scenario.seed}: it must not be negative"
+    if len(scenario.faults) > FAULTS_MAX:
+        yield ("faults", FAULTS_MAX), f"there are {len(scenario.faults):,} faults; the limit is {FAULTS_MAX:,}"
+    for name, value in scenario.layout.settings.items():
+        path = ("layout", "settings", name)
+        if name not in Config.__struct_fields__:
+            yield path, f"there is no setting {name!r}{known_are(name, Config.__struct_fields__)}"
+        try:
+            config_from({}, {name: value})
+        except (ValueError, TypeError) as error:
+            yield path, str(error)
+    for inner, reason in _program_problems(scenario.program):
+        yield ("program", *inner), f"the program is invalid: {reason}"
+
+
+def _program_problems(program: Program) -> Problems:
+    for name, (low, high) in _SHAPE_RANGES.items():
+        yield from _outside(("shape", name), getattr(program.shape, name), low, high)
+    for name in ("remote", "scarce"):
+        if not re.fullmatch(r"([a-z]\w*)?", getattr(program.shape, name), re.ASCII):
+            yield ("shape", name), f"{name!r} must be empty, or a lower-case letter followed by letters, digits and _"
+    if len(program.steps) > STEPS_MAX:
+        yield ("steps", STEPS_MAX), f"it has {len(program.steps):,} steps; the limit is {STEPS_MAX:,}"
+    live: dict[str, Step] = {}
+    free_id = 0
+    for place, step in enumerate(program.steps):
+        if step.id < free_id:
+            yield ("steps", place, "id"), f"'id' is {step.id}: ids grow, and the next free one is {free_id}"
+        for inner, reason in (*_value_problems(step, program), *_variable_problems(step, live)):
+            yield ("steps", place, *inner), reason
+        free_id = step.id + 1 + (len(step.children) if isinstance(step, Call) else 0)
+        live.update(dict.fromkeys(step.defines, step))
+        if _action(step) == "drop":
+            del live[step.uses[0]]
+    try:
+        compile(render(program), "<program>", "exec")
+        expected_values(program)
+    except (ArithmeticError, AssertionError, AttributeError, LookupError, SyntaxError, TypeError, ValueError) as error:
+        yield ("steps",), f"its steps do not fit together ({type(error).__name__}: {error})"
+
+
+def _action(step: Step) -> str:
+    return str(step.__struct_config__.tag)
+
+
+def _outside(path: user_files.Path, value: int | None, low: int, high: int) -> Problems:
+    if value is not None and not low <= value <= high:
+        name = next(each for each in reversed(path) if isinstance(each, str))
+        yield path, f"{name!r} is {value}: it must be from {low:,} to {high:,}"
+
+
+def _value_problems(step: Step, program: Program) -> Problems:
+    for name, (low, high) in _STEP_RANGES.items():
+        if name in step.__struct_fields__:
+            yield from _outside((name,), getattr(step, name), low, high)
+    if isinstance(step, Put):
+        yield from _outside(("size",), step.size, SIZE_MIN, VALUE_BYTES_MAX)
+    if isinstance(step, Group) and step.strategy not in (names := [each.value for each in Strategy]):
+        yield ("strategy",), f"there is no strategy {step.strategy!r}{known_are(step.strategy, names)}"
+    if isinstance(step, Call):
+        if not step.sizes:
+            yield ("sizes",), "'sizes' is empty: a call returns at least one value"
+        for index, size in enumerate(step.sizes):
+            yield from _outside(("sizes", index), size, SIZE_MIN, VALUE_BYTES_MAX)
+        if step.kind == "caller" and not step.handle:
+            yield ("kind",), "a 'caller' needs the 'handle' of an actor"
+        if step.kind == "pass_box" and not any(arg.ref for arg in step.args):
+            yield ("kind",), "a 'pass_box' needs a reference in 'args'"
+    if isinstance(step, Call | Actor):
+        for index, arg in enumerate(step.args):
+            yield from _outside(("args", index, "size"), arg.size, 0, VALUE_BYTES_MAX)
+        place = step.where.place
+        if place == "group" and not step.where.group:
+            yield ("where", "place"), "the place 'group' needs a 'group'"
+        if place in ("remote", "scarce") and not getattr(program.shape, place):
+            yield ("where", "place"), f"the shape has no {place!r} resource"
+
+
+def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
+    uses: list[tuple[user_files.Path, str, str]] = []
+    if isinstance(step, Call | Actor):
+        uses += [(("args", index, "ref"), arg.ref, "r") for index, arg in enumerate(step.args)]
+        uses.append((("where", "group"), step.where.group, "p"))
+        if isinstance(step, Call):
+            uses += [(("actor",), step.actor, "a"), (("handle",), step.handle, "a")]
+        uses = [each for each in uses if each[1]]
+    else:
+        key = "refs" if "refs" in step.__struct_fields__ else "target"
+        uses += [((key,), name, _TARGETS.get(_action(step), "rgap")) for name in step.uses]
+        if key == "refs" and not uses:
+            yield (key,), "'refs' is empty"
+    for path, name, letters in uses:
+        if name not in live:
+            yield path, f"step {step.id} uses {name!r}, which no earlier step defines, or which was dropped"
+        elif name[0] not in letters:
+            wanted = " or ".join(_VARIABLES[letter] for letter in letters)
+            yield path, f"{name!r} is {_VARIABLES[name[0]]}; this must be {wanted}"
+        elif isinstance(step, Open) and not is_box(live[name]):
+            yield path, f"{name!r} is not a box, so it cannot be opened"
