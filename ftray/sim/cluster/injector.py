@@ -27,6 +27,7 @@ from signal import SIGKILL, SIGTERM
 
 from ftray.chaos.programs import FaultSummary
 from ftray.config import Config
+from ftray.raylet.node import Node
 from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.cluster.scenario import INVOLVED, Event, Fault
 from ftray.sim.kernel.network import Direction
@@ -66,7 +67,9 @@ class Injector:
         self._silent: dict[Machine, tuple[float, float]] = {}
         """The start and the end of each machine's latest silence."""
         self._may_die: set[Machine] = set()
-        self._draining: dict[Host, str] = {}
+        self._draining: dict[Host, Node] = {}
+        self._delayed: dict[Node, Machine] = {}
+        """Nodes whose drain overlapped a fault that can delay it."""
         self._disturbed_until_ms = 0.0
         self._drain_deadlines_s: list[float] = []
 
@@ -132,18 +135,25 @@ class Injector:
 
     def summary(self) -> FaultSummary:
         fenced = [node_id for _, node_id in self._fenced()]
-        counts = self._counts
+        dead, counts = self._dead | dict.fromkeys(self._incomplete_drains()), self._counts
         return FaultSummary(
-            worker_kills=counts["worker"], node_deaths=len(self._dead) + len(fenced), drains=counts["drain"],
+            worker_kills=counts["worker"], node_deaths=len(dead) + len(fenced), drains=counts["drain"],
             silences=counts["silence"], disk_full=counts["disk"], corruptions=counts["corruption"],
             head_faults=counts["head"], drain_deadline_s=min(self._drain_deadlines_s, default=0.0),
-            dead_nodes=(*self._dead, *fenced),
+            dead_nodes=(*dead, *fenced),
         )  # fmt: skip
 
+    def _incomplete_drains(self) -> list[str]:
+        """A delayed drain counts as a death, unless the node reports that it has moved everything."""
+        return [
+            node.info.node_id.hex() for node, machine in self._delayed.items()
+            if node.raylet.draining.lost != {} or machine in self._may_die
+        ]  # fmt: skip
+
     def _disturb(self, duration_ms: float) -> None:
-        """A drain that overlaps a fault of this kind may be unable to move everything, and counts as a death."""
+        """Notes a fault that can delay a drain."""
         self._disturbed_until_ms = max(self._disturbed_until_ms, self._sim.now_ms + duration_ms)
-        self._dead.update(dict.fromkeys(self._draining.values()))
+        self._delayed.update({node: host.machine for host, node in self._draining.items()})
 
     def _silence(self, machines: Sequence[Machine], duration_ms: float) -> None:
         now_ms = self._sim.now_ms
@@ -162,8 +172,9 @@ class Injector:
     def _crash(self, host: Host, fault: Fault, power: bool, replace_machine: bool) -> str:
         assert host.process is not None and host.node is not None
         self._dead[host.node.info.node_id.hex()] = None
-        self._disturb(fault.duration_ms + RECOVERY_MS)
         self._draining.pop(host, None)
+        if power or host in self._cluster.heads:
+            self._disturb(fault.duration_ms + RECOVERY_MS)
         if power:
             self._counts["silence"] += 1
             host.machine.power_off()
@@ -230,9 +241,9 @@ class Injector:
             return False
         self._counts["drain"] += 1
         self._drain_deadlines_s.append(deadline_s)
-        self._draining[host] = host.node.info.node_id.hex()
+        self._draining[host] = host.node
         host.expects_exit = True
-        if self._sim.now_ms < self._disturbed_until_ms or len(self._draining) > 1:
+        if self._sim.now_ms < self._disturbed_until_ms:
             self._disturb(0.0)
         self._await_drain(host, host.process, fault)
         return True
@@ -244,7 +255,6 @@ class Injector:
             self._later(POLL_MS, partial(self._await_drain, host, process, fault))
         else:
             del self._draining[host]
-            self._disturbed_until_ms = max(self._disturbed_until_ms, self._sim.now_ms + fault.duration_ms)
             self._restart(host, fault.duration_ms, False)
 
     def _drain(self, fault: Fault, host: Host, where: Process | None) -> str:
