@@ -79,7 +79,7 @@ class StoreService:
         self._clients: dict[bytes, Client] = {}
         """Who has asked for anything, by worker id."""
         self._far_owners: dict[bytes, bytes] = {}
-        """Owners of objects here that are on other nodes, and which."""
+        """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
         reactor.watch(self._files.fileno(), self._disk_done)
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ class StoreService:
         """Room for a new object; answered at once, or when there is some. Not `primary`: for a copy, which may go."""
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
-            self._far_owners[message.owner] = message.owner_node
+            self._far_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
         self._store.create(
             (client, message.request, message.size), message.object_id, message.size, client.worker_id, message.owner,
             self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
@@ -171,6 +171,8 @@ class StoreService:
     def client_gone(self, client: Client, heir: bool = False) -> None:
         """A process is dead: its pins go, what it was writing, and what it owned, unless it has an heir."""
         self._clients.pop(client.worker_id, None)
+        if not heir:
+            self._far_owners.pop(client.worker_id, None)
         self._store.drop_client(client.worker_id, heir)
         self._settle()
 
@@ -181,11 +183,8 @@ class StoreService:
         self._settle()
 
     def owner_at(self, owner: bytes, node_id: bytes) -> None:
-        """An owner is on this other node now; b'': on this one."""
-        if not node_id:
-            self._far_owners.pop(owner, None)
-        elif self.table.owned_by(owner):
-            self._far_owners[owner] = node_id
+        """The successor of an owner is on this other node; b'': on this one."""
+        self._far_owners[owner] = node_id
 
     def home_of(self, owner: bytes) -> bytes:
         """The node of an owner on another one of objects here, or b''."""
