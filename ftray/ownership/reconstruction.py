@@ -79,6 +79,8 @@ class Reconstruction:
         """By running generator: its lost items."""
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
+        self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
+        """By unfinished task: results that moved before they were reported, each with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
         self._rebuilds = Rebuilds(self.lineage, table, states.is_pending)
         self._wary_until_ms = 0.0
@@ -148,6 +150,8 @@ class Reconstruction:
     def on_released(self, task: TaskRecord) -> None:
         """A task has ended, in any way, and is about to release its arguments."""
         self._fail_pending(self.awaited.pop(task.task_id, ()), "its task ran again, and did not yield it")
+        for move in self.early_moves.pop(task.task_id, ()):
+            self._on_moved(*move)
         found = self.lineage.tasks.get(task.task_id)
         if task.attempt and found is not None and found.runs:
             if found.task is task:
@@ -205,15 +209,23 @@ class Reconstruction:
             self._rebuilds.forget(self.lineage.freed(object_id))
 
     def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
-        """A draining node has transferred primary copies."""
+        """A draining node has transferred primary copies. This news may overtake the reply that reports an object."""
         for object_id in object_ids:
-            entry = self._entries.get(object_id)
-            if entry is None or entry.owner is not None:  # freed meanwhile
-                self.effects.append(FreeCopies(object_id, to_node))
-            elif (location := location_of(entry)) is not None:
+            if self._states.location(object_id) is None and (task := self._tasks.find(object_id[:16])) is not None:
+                self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
                 self.moved.add(object_id)
-                if location.node_id == from_node:
-                    self._states.relocate(object_id, entry, to_node)
+            else:
+                self._on_moved(object_id, from_node, to_node)
+
+    def _on_moved(self, object_id: bytes, from_node: bytes, to_node: bytes) -> None:
+        entry = self._entries.get(object_id)
+        if entry is None or entry.owner is not None:  # freed meanwhile
+            self.moved.discard(object_id)
+            self.effects.append(FreeCopies(object_id, to_node))
+            return
+        self.moved.add(object_id)
+        if (location := location_of(entry)) is not None and location.node_id == from_node:
+            self._states.relocate(object_id, entry, to_node)
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         """A reader cannot fetch an object from this node. Ignored if the object has another location by now."""

@@ -88,6 +88,8 @@ class Draining:
         """Workers that were told to exit. A successor has the same id, and is another client."""
         self._told: dict[bytes, tuple[bytes, float]] = {}
         """Objects that have left, and whose owners have not said that they know: where to, and when it was told."""
+        self._received: dict[bytes, list[bytes]] = {}
+        """Primary copies that this node has taken over, by the draining node that they came from."""
         self._watchers: dict[Link, int | None] = {}
         """Tools that watch, each with the question that is to be answered, if there is one."""
 
@@ -317,18 +319,40 @@ class Draining:
         self._tell_owners(node_id, message.object_ids)
 
     def _tell_owners(self, node_id: bytes, object_ids: Iterable[bytes]) -> None:
+        told = self._announce_move(self.raylet.node_id, node_id, object_ids)
+        self._told.update(dict.fromkeys(told, (node_id, self.raylet.reactor.now_ms())))
+
+    def _announce_move(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
+        """Tells the owners of those objects that are still primary copies here, and returns these."""
         raylet = self.raylet
         ids = set(object_ids)
         by_owner: dict[bytes, list[bytes]] = {}
         for object_id, _, owner in raylet.store.primaries():
             if object_id in ids:
                 by_owner.setdefault(owner, []).append(object_id)
-        now_ms = raylet.reactor.now_ms()
         for owner, theirs in by_owner.items():
-            link = FarLink(raylet.visitors, raylet.store.home_of(owner), owner)
-            link.send(ObjectsMoved(raylet.node_id, node_id, tuple(theirs)))
-            for object_id in theirs:
-                self._told[object_id] = (node_id, now_ms)
+            client = raylet.clients.by_id.get(owner)
+            link = client.link if client is not None else FarLink(raylet.visitors, raylet.store.home_of(owner), owner)
+            link.send(ObjectsMoved(from_node, to_node, tuple(theirs)))
+        return [object_id for theirs in by_owner.values() for object_id in theirs]
+
+    def receive(self, link: Link, message: TakeObjects) -> None:
+        """Takes over primary copies from another node, which is draining."""
+        received = self._received.setdefault(link.peer, [])
+
+        def taken(object_id: bytes, why: str) -> None:
+            if why:
+                link.send(ObjectsTaken((), {object_id: why}))
+            else:
+                received.append(object_id)
+                link.send(ObjectsTaken((object_id,)))
+
+        self.raylet.pulls.take_over(message.objects, taken)
+
+    def node_died(self, node_id: bytes, why: str) -> None:
+        """A draining node may die before it has told the owners, who would then never free the copies here."""
+        if received := self._received.pop(node_id, None):
+            self._announce_move(node_id, self.raylet.node_id, received)
 
     def _tell_again(self) -> None:
         late_ms = self.raylet.reactor.now_ms() - TELL_AGAIN_MS

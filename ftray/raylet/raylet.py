@@ -166,6 +166,7 @@ class Raylet:
         self.visitors = Visitors(self)
         self.cluster.on_death.append(self.visitors.node_died)
         self.cluster.on_death.append(self.heirs.node_died)
+        self.cluster.on_death.append(self.draining.node_died)
         self.pulls = Pulls(self, transfers, store.arena.size_bytes)
         self.prefetches = Prefetches(self)
         self.jobs = Jobs(self)

@@ -51,7 +51,6 @@ from ftray.wire.node_messages import (
     NodeLoad,
     Numbered,
     ObjectsFound,
-    ObjectsTaken,
     OwnerHere,
     TakeObjects,
 )
@@ -143,7 +142,7 @@ class Visitors:
         elif isinstance(message, OwnerHere):
             self.raylet.heirs.is_at(node_id, message)
         elif isinstance(message, TakeObjects):
-            self.raylet.pulls.take_over(message.objects, partial(self._taken, link))
+            self.raylet.draining.receive(link, message)
         elif isinstance(message, CopiesFreed):
             self.raylet.pulls.freed(message.owner, message.object_ids, message.attempt)
         elif isinstance(message, AvoidNode):
@@ -157,10 +156,6 @@ class Visitors:
             link.send(ObjectsFound(message.request, here))
         else:
             raise ProtocolError(f"{type(message).__name__} is no message from node to node")
-
-    @staticmethod
-    def _taken(link: Link, object_id: bytes, why: str) -> None:
-        link.send(ObjectsTaken((), {object_id: why}) if why else ObjectsTaken((object_id,)))
 
     def _hello(self, link: Link, message: Message) -> None:
         if not isinstance(message, NodeHello) or len(message.node_id) != NODE_ID_BYTES:

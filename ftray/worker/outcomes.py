@@ -193,7 +193,7 @@ class Outcomes:
             core.submitter.oom.ended(task.task_id)
         if self.partial:
             self.partial.pop(task.task_id, None)
-        if task.attempt or core.reconstruction.awaited:
+        if task.attempt or core.reconstruction.awaited or core.reconstruction.early_moves:
             core.recovery.on_released(task)
         if task.attempt:
             core.objects.free_leftovers(task.task_id, task.num_returns)
