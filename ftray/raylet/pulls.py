@@ -36,6 +36,7 @@ from ftray.raylet.clients import Client
 from ftray.raylet.store_service import PullFailure
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
+from ftray.store.spill_io import FULL_ERRORS
 from ftray.store.spreading import SPREAD_BYTES, Takers
 from ftray.wire.messages import (
     AbortObject,
@@ -146,6 +147,8 @@ class Pulls:
         self._fetching: dict[int, bytes] = {}
         """By number, which object room is asked for, or which is fetched."""
         self._numbers: dict[bytes, int] = {}
+        self._disk_failed_ms: dict[bytes, float] = {}
+        """By object, when writing its file first failed."""
         self.bringing: dict[tuple[bytes, int], _Request] = {}
         """By client and class, demands for leases that wait for arguments."""
         self._holds: dict[bytes, int] = {}
@@ -361,7 +364,7 @@ class Pulls:
         finally:
             self._beginning = False
 
-    def _ask_for_room(self, pull: Pull) -> None:
+    def _ask_for_room(self, pull: Pull, waited_ms: float = 0.0) -> None:
         object_id = pull.object_id
         place = self._places[object_id]
         self._number += 1
@@ -372,7 +375,7 @@ class Pulls:
             return
         self.store.create(
             self._fetcher,
-            CreateObject(self._number, object_id, place.size, place.owner, owner_node=place.owner_node),
+            CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
             primary=False,
         )
 
@@ -417,6 +420,8 @@ class Pulls:
         object_id = self._fetching[done.number]
         if done.cancelled and self._queue.pulls[object_id].wanted_by:
             self._begin_anew(done.number)
+        elif done.disk_errno:
+            self._begin_anew(done.number, done.error, done.disk_errno in FULL_ERRORS)
         elif done.kept:
             self.raylet.cluster.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
         elif done.error:
@@ -450,12 +455,16 @@ class Pulls:
         self.transfers.forget(number)
         return self._arriving.pop(self._fetching[number], None)
 
-    def _begin_anew(self, number: int) -> None:
-        """Somebody wants again what had just been given up; or what had come was of no use."""
+    def _begin_anew(self, number: int, disk_error: str = "", disk_full: bool = False) -> None:
+        """Restarts a pull that was cancelled and is wanted again, received another value, or could not write its file.
+        After a `disk_error` the store waits for free space as it does for any writer, and then refuses."""
         self._no_more_comes(number)
         object_id = self._fetching.pop(number)
-        self.store.abort(self._fetcher, AbortObject(object_id))
-        self._ask_for_room(self._queue.pulls[object_id])
+        self.store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
+        waited_ms, now_ms = 0.0, self.raylet.reactor.now_ms()
+        if disk_error:
+            waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
+        self._ask_for_room(self._queue.pulls[object_id], waited_ms)
 
     def _failed(self, number: int, failure: PullFailure) -> None:
         self._no_more_comes(number)
@@ -466,6 +475,7 @@ class Pulls:
         """A pull has ended; who waited for nothing else has its answer."""
         object_id = self._fetching.pop(number)
         del self._numbers[object_id]
+        self._disk_failed_ms.pop(object_id, None)
         place = self._places.pop(object_id)
         if failure is not None and failure.code != UNREACHABLE:
             log.info("cannot fetch %s from node %s: %s", short_object(object_id), short(place.node_id), failure.why)

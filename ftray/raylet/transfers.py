@@ -82,6 +82,8 @@ class Fetched(NamedTuple):
     it up."""
     unreachable: bool = False
     """The network is at fault, so the source may still have a good copy."""
+    disk_errno: int = 0
+    """This node's disk did not take the file, with this error number."""
 
 
 class Asked(NamedTuple):
@@ -362,10 +364,12 @@ class Transfers:
                     return Fetched(fetch.number, arriving.checksum)
             except _UselessError as error:
                 return Fetched(fetch.number, error=str(error), cancelled=error.anew)
+            except pieces.DiskError as error:
+                return Fetched(fetch.number, error=str(error), disk_errno=error.errno or errno.EIO)
             except (OSError, FtrayError) as error:
                 if not plan.lost(for_good=isinstance(error, _NothingThereError)):
                     kept = plan.have > had and not fetch.path
-                    unreachable = not isinstance(error, _NothingThereError | pieces.DiskError)
+                    unreachable = not isinstance(error, _NothingThereError)
                     return Fetched(fetch.number, error=str(error), kept=kept, unreachable=unreachable)
                 log.info("object %s: %s; it goes on elsewhere", fetch.object_id.hex(), error)
 
