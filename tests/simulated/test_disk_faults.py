@@ -15,7 +15,7 @@ SIZE = 3 << 20
 @simulated(nodes=1, store_bytes=1 << 20)
 def test_a_fetch_into_a_file_waits_for_a_full_disk(cluster):
     parts = [ftray.put(bytes(600_000)) for _ in range(2)]  # The second does not fit beside the first.
-    cluster.world.inject(Fault("disk_full", target=0, duration_ms=8_000))
+    cluster.world.inject(Fault("disk_full", target=0, duration_ms=5_000))
     assert ftray.get(ftray.remote(max_retries=0)(lambda a, b: len(a + b)).remote(*parts)) == 1_200_000
 
 
