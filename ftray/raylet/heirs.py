@@ -215,7 +215,7 @@ class Heirs:
         will = self._wills.pop(worker_id, None)
         if will is None:
             return
-        log.info("process %s owns what %s others hold of its former one", short(worker_id), len(will.holders) or "")
+        log.info("a successor has taken over the objects of process %s", short(worker_id))
         raylet.store.owner_at(worker_id, b"")
         self.endpoints[worker_id] = client.endpoint
         raylet.vouching.goes_on(worker_id, client.endpoint)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.exceptions import OwnerDiedError
+from ftray.ownership.lives import Word
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.ownership.outbox import Outbox
 from ftray.ownership.references import REGISTERED, Entry
@@ -27,6 +28,7 @@ from ftray.wire.messages import (
     CancelObject,
     CancelTask,
     ClientAnswer,
+    LifeKnown,
     Message,
     ObjectResolved,
     ObjectsLost,
@@ -118,6 +120,7 @@ class Peers:
         """The newest link from each process that has said who it is."""
         self.absent = False
         """Another process goes on in place of this one, or this one is about to do so for another: nobody is heard."""
+        self.is_successor = False
 
     def hello(self) -> PeerHello:
         core = self.core
@@ -215,7 +218,9 @@ class Peers:
         if link.incoming and link.peer is None:
             if not isinstance(message, PeerHello):
                 core.reactor.drop(link, "a peer must say who it is first")
-            elif message.worker_id in core.liveness.dead:
+            elif (why := core.liveness.dead.get(message.worker_id)) is not None:
+                link.send(LifeKnown(message.worker_id, Word.GONE, why))
+                core.reactor.flush_dirty()
                 core.reactor.drop(link, "it is known to be dead")  # nobody would take it out of the tables again
             else:
                 link.peer = message
@@ -265,6 +270,9 @@ class Peers:
             core.executor.cancels.take(message, link.peer.worker_id)
         elif isinstance(message, CancelObject):
             core.canceller.asked(message)
+        elif isinstance(message, LifeKnown) and self.is_successor and not link.incoming:
+            # The peer saw the former node die before it heard of this process. It will never release anything.
+            core.liveness.from_raylet(LifeKnown(link.tag.worker_id, Word.GONE, "it takes this process for dead"))
         elif isinstance(message, AskClient):
             core.raylet._asked(link, message)
         elif isinstance(message, ClientAnswer):

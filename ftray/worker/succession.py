@@ -6,7 +6,7 @@ connections, and stays until nobody holds anything of it (`owning.py`).
 
 Rules
 - What is still being made when its owner ends has failed: its tasks were the owner's. Workers wait for them before, and
-  actors for those whose results others hold, unless they leave of their own.
+  actors for those whose results others hold, unless they leave of their own. An interrupted owner waits only briefly.
 - How results were made is not handed over: one whose node dies later can't be made again.
 - Who is not connected when it happens asks its node, and learns where the heir is.
 - The heir hears nobody before it knows everything: it would say that the objects are not there.
@@ -110,7 +110,7 @@ def _value(object_id: bytes, entry: Any, core: Core) -> tuple[int, Any]:
 def take_up(core: Core, payload: bytes) -> None:
     """This new worker goes on in place of one that has ended. Under the core's lock."""
     will: Will = pickle.loads(payload)
-    core.peers.absent = False
+    core.peers.absent, core.peers.is_successor = False, True
     inherit(core.table, will.estate)
     for object_id, (state, value) in will.values.items():
         entry = core.entries.get(object_id)
@@ -133,7 +133,9 @@ def take_up(core: Core, payload: bytes) -> None:
             line.connect_anew()
     for worker_id in sorted(core.table.holders()):
         endpoint, node_id = will.borrowers.get(worker_id, ("", b""))
-        # It will find this process when it needs it. Should it die before, its node says so.
+        endpoint = endpoint or will.lines.get(worker_id, ("",))[0]
+        if endpoint:
+            core.peers.link_to(worker_id, endpoint)  # a holder that takes this process for dead says so
         core.liveness.lost(worker_id, endpoint, "its connection to the former process has ended", node_id)
     core.raylet.send(Inherited())
     core.settle()
