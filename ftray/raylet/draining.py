@@ -86,6 +86,8 @@ class Draining:
         self._doomed: set[bytes] = set()
         self._exiting: dict[bytes, Client] = {}
         """Workers that were told to exit. A successor has the same id, and is another client."""
+        self._handing_over: dict[bytes, Client] = {}
+        """Those of them that ran nothing."""
         self._told: dict[bytes, tuple[bytes, float]] = {}
         """Objects that have left, and whose owners have not said that they know: where to, and when it was told."""
         self._received: dict[bytes, list[bytes]] = {}
@@ -231,17 +233,19 @@ class Draining:
                 raylet.groups.give_back(bundles.group_id, bundles.attempt, why)
             case d.Send(node_id, object_ids):
                 self._send(node_id, object_ids, here)
-            case d.HandOver(worker_id):
-                self.hand_over(worker_id)
+            case d.HandOver(worker_id, now):
+                self.hand_over(worker_id, now)
             case d.Finish(lost):
                 self._finish(lost)
 
-    def hand_over(self, worker_id: bytes) -> None:
-        """A worker is to leave what it owns to an heir elsewhere."""
+    def hand_over(self, worker_id: bytes, now: bool = False) -> None:
+        """Makes a worker transfer ownership to a successor elsewhere; `now`: without waiting for its tasks."""
         client = self.raylet.clients.by_id.get(worker_id)
-        if client is not None and not self._is_exiting(client):
-            self._exiting[worker_id] = client
-            client.link.send(ExitWorker(f"its node is drained ({self.reason})", moves=True))
+        if client is None or client.goodbye is not None:
+            return
+        if not self._is_exiting(client) or (now and self._handing_over.get(worker_id) is client):
+            self._exiting[worker_id] = self._handing_over[worker_id] = client
+            client.link.send(ExitWorker(f"its node is drained ({self.reason})", moves=True, now=now))
 
     def interrupt(self, client: Client, why: str, moves: bool = False) -> None:
         """Makes a worker abandon what it runs, transfer ownership and exit. It is killed if that takes too long.

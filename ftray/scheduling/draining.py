@@ -15,6 +15,7 @@ Rules
 - Each thing is asked once, and once more with force when its time is up.
 - The node goes when nothing is left. What is left after `limit_ms`, or when for `STUCK_MS` after `tasks_ms` nothing has
   got on, is given up, and named. Owners get `OWNERS_STUCK_MS`: no retry brings back what is lost with them.
+- Owners wait for the tasks that they have submitted for half of that time. The rest is for the transfer.
 - A node that does not answer for what it was given is asked again, or another one in its place.
 
 Rejected: steps one after the other (the last task would hold up the first object); the heads as those who conduct it (a
@@ -115,9 +116,10 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Effect: a worker hands what it owns to another process, and ends."""
+    """Effect: a worker hands what it owns to another process, and ends. With `now` it stops waiting for its tasks."""
 
     worker_id: bytes
+    now: bool = False
 
 
 class Finish(msgspec.Struct, frozen=True):
@@ -167,7 +169,8 @@ class Drain:
             elif late:
                 effects.append(EndActor(token))
         effects += [GiveBack(bundles) for bundles, busy in here.bundles.items() if not busy]
-        effects += [HandOver(worker_id) for worker_id in here.owners]
+        owners_late = now_ms >= self.tasks_ms + min(self.limit_ms - self.tasks_ms, OWNERS_STUCK_MS) / 2
+        effects += [HandOver(worker_id, owners_late) for worker_id in here.owners]
         effects = [each for each in effects if each not in self._asked]
         self._asked.update(effects)
         return effects + self._send(here.objects, nodes)

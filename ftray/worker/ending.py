@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 END_S = 10.0
 """After this time the process sends its last messages and ends, whatever its main thread does."""
+GRACE_S = 1.0
+"""How long an interrupted worker waits for results of its submitted tasks that others hold."""
 RETRY_S = 0.001
 LOOK_S = 0.02
 IMPORT_S = 0.5
@@ -63,7 +65,8 @@ class Ending:
         """Another process goes on in place of this one if others need that, though a signal ends it."""
         self._put_off = 0
         self._forced = False
-        """`leave_now` was called: there is no time to wait for submitted tasks."""
+        """`leave_now` was called: there is little time to wait for submitted tasks."""
+        self._waited = False
         self._finishing = system.Lock()
         self._finished = False
         """The last messages have been written."""
@@ -101,15 +104,30 @@ class Ending:
         if executor.moves and executor.actor is not None:
             executor.moving.finish()
         self.hands_over = True
-        replies = executor.replies
-        while executor.actor is None and not self._forced and replies.lent and replies.owning.unfinished():
-            executor.reactor.poll(LOOK_S)
+        self._await_submitted()
         with core.lock:
             core.raylet.say_events()
             core.raylet.send(Unregister(executor.exiting, executor.exit_code))
             core.settle()
         self._run_exit_functions()
         system.exit_now(executor.exit_code)
+
+    def _await_submitted(self) -> None:
+        """A successor does not take over unfinished tasks, so their results would fail."""
+        executor, replies = self.executor, self.executor.replies
+        if self._waited:  # the signal of `leave_now` has interrupted this method
+            return
+        self._waited = True
+        while executor.actor is None and not self._forced and replies.lent and replies.owning.unfinished():
+            executor.reactor.poll(LOOK_S)
+        deadline = system.monotonic() + GRACE_S
+        while self._forced and system.monotonic() < deadline:
+            with executor.core.lock:
+                pending = replies.owning.pending_lent()
+                executor.core.settle()
+            if not pending:
+                return
+            executor.reactor.poll(LOOK_S)
 
     def leave_now(self) -> None:
         """Has the main thread do so, wherever it is. From any thread."""

@@ -121,25 +121,30 @@ class Owning:
         under the lock."""
         core = self.core
         with core.lock:
-            core.drain()
-            table, entries = core.table, core.entries
-            ahead = [x for ids in (*self.lent.values(), *(ids for _, ids in table._handoffs.values())) for x in ids]
-            seen, pending = set(ahead), list[bytes]()
-            while ahead:
-                object_id = ahead.pop()
-                entry = entries[object_id]
-                inside = [x for x in entry.contains or () if x not in seen]
-                seen.update(inside)
-                ahead += inside
-                handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be made
-                if entry.owner is None and entry.state is PENDING and not handle:
-                    pending.append(object_id)
+            pending = self.pending_lent()
             waiter = Waiter(len(pending))
             for object_id in pending:
-                core.objects.hang(object_id, entries[object_id], waiter)
+                core.objects.hang(object_id, core.entries[object_id], waiter)
             core.settle()
         if pending:
             core.objects.block(waiter, None, pending)
+
+    def pending_lent(self) -> list[bytes]:
+        """Owned objects that others hold, directly or inside others, and that are not ready."""
+        core = self.core
+        core.drain()
+        ahead = [x for ids in (*self.lent.values(), *(ids for _, ids in core.table._handoffs.values())) for x in ids]
+        seen, pending = set(ahead), list[bytes]()
+        while ahead:
+            object_id = ahead.pop()
+            entry = core.entries[object_id]
+            inside = [x for x in entry.contains or () if x not in seen]
+            seen.update(inside)
+            ahead += inside
+            handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be made
+            if entry.owner is None and entry.state is PENDING and not handle:
+                pending.append(object_id)
+        return pending
 
     def _needed(self) -> bool:
         """Whether the process must not end yet, for the sake of others."""

@@ -9,7 +9,7 @@ from integration.harness import wait_for_file, wait_until
 from simulated.harness import TIMEOUT_S, simulated
 
 import ftray
-from ftray.exceptions import WorkerCrashedError
+from ftray.exceptions import OwnerDiedError
 from ftray.sim.cluster.scenario import Fault
 
 SIZE = 200_000
@@ -64,26 +64,26 @@ def cut(cluster, source, target):
 
 
 @simulated(nodes=0)
-def test_a_moved_item_is_freed_although_its_owner_never_heard_of_it(cluster, tmp_path):
+def test_a_moved_result_is_freed_although_its_owner_never_heard_of_it(cluster, tmp_path):
     a, b = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
 
-    @ftray.remote(max_retries=0, **A)
+    @ftray.remote(num_returns=4, **A)
     def results():
         (tmp_path / "started").touch()
         wait_for_file(tmp_path / "go", TIMEOUT_S)
         for _ in range(4):
             yield bytes(SIZE)
 
-    stream = results.remote()
+    refs = results.remote()
     wait_for_file(tmp_path / "started", TIMEOUT_S)
     cluster.begin_drain(a)
     cut(cluster, a, cluster.world.cluster.home)
     (tmp_path / "go").touch()
-    wait_until(lambda: primaries(b) >= 2, TIMEOUT_S, "items have moved")
+    wait_until(lambda: primaries(b) >= 2, TIMEOUT_S, "results have moved")
     cluster.kill_node(a)
-    with pytest.raises(WorkerCrashedError):
-        ftray.get(next(stream))
-    del stream
+    cluster.add_node(resources={"a": 9})
+    ftray.wait(refs, num_returns=4, fetch_local=False)
+    del refs
     wait_until(lambda: not primaries(b), TIMEOUT_S, "they are freed")
 
 
@@ -105,3 +105,65 @@ def test_items_that_move_before_their_owner_knows_them_are_kept(cluster, tmp_pat
     cluster.world.inject(Fault("freeze_worker", duration_ms=500.0, flag=True, target=0))
     cluster.wait_for_exit(a)
     assert [len(ftray.get(ref)) for ref in stream] == [SIZE] * 4
+
+
+@ftray.remote(**A)
+def lend(seconds):
+    """Returns references to a value and to the result of a task that takes so long on node `b`."""
+    return ftray.put("ready"), ftray.remote(**B)(lambda: time.sleep(seconds) or "made").remote()
+
+
+def successors(cluster):
+    return [core for _, core in cluster.world.cluster.cores() if core.peers.is_successor]
+
+
+@simulated(nodes=0)
+def test_a_successor_that_starts_after_its_holders_gave_up_on_it_ends(cluster):
+    a, b = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    ballast = ftray.put(bytes(8 << 20))  # The successor goes to the node with the emptiest store.
+    refs = ftray.get(lend.remote(0.0))
+    ftray.wait(list(refs), num_returns=2)
+    time.sleep(1.0)
+    (fork_server,) = b.process.children.values()
+    fork_server.freeze()
+    cluster.begin_drain(a)
+    wait_until(b.node.raylet.heirs.coming, TIMEOUT_S, "a successor is requested")
+    cluster.kill_node(a)
+    time.sleep(0.1)
+    fork_server.thaw()
+    del ballast
+    time.sleep(1.0)
+    assert any("node1" in line and "a successor has taken over" in line for line in cluster.world.sim.log)
+    assert not successors(cluster)
+
+
+@simulated(nodes=0)
+def test_an_actor_that_is_interrupted_waits_briefly_for_results_that_it_has_lent(cluster):
+    a, _ = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+
+    @ftray.remote(**A)
+    class Lender:
+        def lend(self):
+            nap = ftray.remote(**B)(time.sleep)
+            return nap.remote(0.3), nap.remote(5.0)
+
+    lender = Lender.remote()
+    short, long = ftray.get(lender.lend.remote())
+    cluster.drain(a, deadline_s=0.0)
+    assert ftray.get(short) is None
+    with pytest.raises(OwnerDiedError, match="before it was made"):
+        ftray.get(long)
+
+
+@pytest.mark.parametrize("how", ["sigterm", "drain"])
+@simulated(nodes=0)
+def test_a_slow_submitted_task_does_not_cost_an_idle_owner_its_other_objects(cluster, how):
+    a, _ = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    ready, slow = ftray.get(lend.remote(1000.0))
+    if how == "sigterm":
+        assert cluster.stop_node(a) == 0
+    else:
+        cluster.drain(a, deadline_s=1.0)
+    assert ftray.get(ready) == "ready"
+    with pytest.raises(OwnerDiedError, match="before it was made"):
+        ftray.get(slow)

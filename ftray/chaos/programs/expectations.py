@@ -46,6 +46,7 @@ NODE_DIED = "NodeDiedError"
 ACTOR_DIED = "ActorDiedError"
 UNAVAILABLE = "ActorUnavailableError"
 OWNER_DIED = "OwnerDiedError"
+UNFINISHED = "OwnerDiedError for an unfinished task"
 LOST = "ObjectLostError"
 NOT_REBUILT = "ObjectReconstructionFailedError"
 EXHAUSTED = "ObjectReconstructionFailedMaxAttemptsExceededError"
@@ -266,6 +267,8 @@ class Expectations:
                 killed = killed or self._is_removed(owner.where.group) or any(self._ends(Kill, call.actor))
             if killed or (not call.actor and self._workers_killed()):
                 parts.append(_may(OWNER_DIED))
+            if faults.drains and call.children and owner.where.place != "driver":
+                parts.append(_may(UNFINISHED))
             if self._losses and (faults.drains or call.actor):  # a successor of the owner has no lineage
                 parts.append(_may(LOST, NOT_REBUILT))
         return _all_of(parts)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from ftray.chaos.programs.expectations import Expectations, Expected
+from ftray.chaos.programs.expectations import OWNER_DIED, UNFINISHED, Expectations, Expected
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read
@@ -58,7 +58,8 @@ class _Case:
             allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
             what = f"reading {', '.join(read.refs)}"
             if outcome.error:
-                if outcome.error not in expected.errors:
+                unfinished = outcome.error == OWNER_DIED and "ended before it was made" in outcome.text
+                if outcome.error not in expected.errors and not (unfinished and UNFINISHED in expected.errors):
                     message = f"{what} raised {outcome.error}; allowed is {allowed}. {outcome.text}"
                     yield Violation("error", step, message, outcome.error)
             elif not expected.value:
