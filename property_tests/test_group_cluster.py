@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from group_checks import blocked_group
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -24,7 +25,6 @@ from ftray.gcs.state.tables import BundleState, GroupState, Result, Strategy
 from ftray.ids import group_resource
 from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken, EndLeases, NodeBundles
 from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
-from ftray.sim.groups import blocked_group
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
 CLUSTER, JOB, DRIVER = b"C" * 16, b"job1", b"D" * 16

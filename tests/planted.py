@@ -5,6 +5,7 @@ Each is a function that patches, with what is needed to see it: heads, kinds of 
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -24,8 +25,9 @@ from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.raft.window import Window
 from ftray.gcs.serving import Serving
-from ftray.gcs.state import groups
+from ftray.gcs.state import group_repair, groups
 from ftray.gcs.state import state as state_module
+from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import NodeHealth
 from ftray.gcs.state.managers import ActorManager
@@ -33,6 +35,7 @@ from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change
 from ftray.gcs.watchers import WatchHub
+from ftray.raylet.actors import Actors
 from ftray.scheduling.bundles import NodeBundles
 from ftray.sim.faults import Fault
 from ftray.sim.heads import Head, Hooks
@@ -264,11 +267,6 @@ def gaps_move_a_follower_forward(patch: Patch) -> None:
     patch.setattr(Engine, "on_ack", on_ack)
 
 
-def half_done_work_forgotten(patch: Patch) -> None:
-    """A raylet that comes to a new leader is not told anew what it is to start."""
-    patch.setattr(ActorManager, "on_node_report", lambda manager, state, node_id, hosted: None)
-
-
 def new_journal_renamed_before_it_is_synced(patch: Patch) -> None:
     """The kernel makes it durable, some time."""
 
@@ -303,26 +301,6 @@ def entries_during_a_compaction_lost(patch: Patch) -> None:
 
 def votes_during_a_compaction_lost(patch: Patch) -> None:
     _carries_without(patch, lambda kind: kind != META)
-
-
-def bundles_committed_before_all_are_prepared(patch: Patch) -> None:
-    """The first node that is prepared decides for all."""
-    patch.setattr(groups, "all_prepared", lambda group: True)
-
-
-def bundles_placed_again_before_they_are_given_back(patch: Patch) -> None:
-    """An attempt that is given up is forgotten: what nodes hold of it, too."""
-    patch.setattr(groups, "_with_leftovers", lambda group, which, alive: group)
-
-
-def nodes_not_asked_again_for_bundles(patch: Patch) -> None:
-    """A node that comes to a new leader is not told what it has not answered."""
-    patch.setattr(GroupManager, "on_node_connected", lambda manager, state, node_id: None)
-
-
-def bundles_freed_under_their_tasks(patch: Patch) -> None:
-    """What is given back is free at once, and what runs in it goes on."""
-    patch.setattr(NodeBundles, "_ends", lambda bundles, reservation: ())
 
 
 def what_was_dropped_is_under_way_for_ever(patch: Patch) -> None:
@@ -398,12 +376,48 @@ PLANTED = (
     Planted(entries_during_a_compaction_lost, _options("crash", "disk", small=True), 30),
     Planted(what_was_dropped_is_under_way_for_ever, _options("cut", "disk", small=True), 30, first=6),
     Planted(flipped_bit_accepted, replace(_options("disk"), clients=4, schedule=FLIPS), 40, first=21),
-    Planted(half_done_work_forgotten, _options("crash", "cut"), 40, first=8),
-    Planted(bundles_committed_before_all_are_prepared, _options("crash", "cut", nodes=3), 10),
-    Planted(bundles_placed_again_before_they_are_given_back, _options("crash", "cut", nodes=3), 10),
-    Planted(nodes_not_asked_again_for_bundles, _options("crash", "cut", nodes=3), 40, first=2),
-    Planted(bundles_freed_under_their_tasks, _options("crash", "cut", nodes=3), 20),
     Planted(silence_is_death, _options("freeze", nodes=3), 20),
     Planted(an_outage_is_death, _options("outage", nodes=3), 10),
     Planted(background_sync_not_awaited, _options("crash", "lag"), 20),
 )
+
+
+# --- defects that only production raylets show: see tests/simulated/test_groups_and_actors.py -------------------------
+
+
+def half_done_work_forgotten(patch: Patch) -> None:
+    """A raylet that comes to a new leader is not told anew what it is to start."""
+    patch.setattr(ActorManager, "on_node_report", lambda manager, state, node_id, hosted: None)
+
+
+def bundles_committed_before_all_are_prepared(patch: Patch) -> None:
+    """The first node that is prepared decides for all."""
+    patch.setattr(groups, "all_prepared", lambda group: True)
+
+
+def bundles_placed_again_before_they_are_given_back(patch: Patch) -> None:
+    """An attempt that is given up is forgotten: what nodes hold of it, too."""
+    patch.setattr(groups, "_with_leftovers", lambda group, which, alive: group)
+
+
+def nodes_not_asked_again_for_bundles(patch: Patch) -> None:
+    """A node that comes to a new leader is not told what it has not answered."""
+    patch.setattr(GroupManager, "on_node_connected", lambda manager, state, node_id: None)
+
+
+def bundles_freed_under_their_tasks(patch: Patch) -> None:
+    """What is given back is free at once, and what runs in it goes on."""
+    patch.setattr(NodeBundles, "_ends", lambda bundles, reservation: ())
+
+
+def damaged_groups_never_preempted(patch: Patch) -> None:
+    """Damaged groups keep their bundles, and wait for each other."""
+    patch.setattr(group_repair, "PREEMPT_AFTER_MS", math.inf)
+
+
+def actors_restarted_before_they_have_ended(patch: Patch) -> None:
+    """A raylet reports the death of an actor that it was asked to stop, and leaves its worker running."""
+    patch.setattr(Actors, "stop", lambda actors, stop: actors._report_died(stop.actor_id, stop.incarnation, _STOPPED))
+
+
+_STOPPED = DeathCauseRecord(reason="it was stopped")

@@ -83,7 +83,7 @@ command.add_command(week)
 @click.option("--clients", type=click.IntRange(0, 100), default=12, show_default=True, help="How many clients.")
 @click.option(
     "--nodes", type=click.IntRange(1, 20), default=3, show_default=True,
-    help="How many nodes; more than one for placement groups.",
+    help="How many nodes register and send heartbeats.",
 )  # fmt: skip
 @click.option(
     "--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="How long faults happen."

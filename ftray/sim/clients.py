@@ -25,7 +25,6 @@ from ftray.gcs.state.tables import ActorRecord, Change, Code, KvRecord, Record, 
 from ftray.sim.engine import Simulation
 from ftray.sim.network import Network
 from ftray.sim.process import Process, SimReactor
-from ftray.sim.raylet import ROOM
 
 KEYS = (b"a", b"b", b"c", b"d")
 NAMES = ("one", "two")
@@ -266,8 +265,7 @@ class NamesClient(_Recording):
         actor = self.rng.randbytes(16)
         self._invoke("create", name, actor.hex())
         command = c.RegisterActor(
-            actor, JOB, None, NODE, "Thing", name=name, namespace="sim", detached=True,
-            resources=NEVER_ROOM if self.rng.random() < 0.3 else ROOM,
+            actor, JOB, None, NODE, "Thing", name=name, namespace="sim", detached=True, resources=NEVER_ROOM
         )
         self.gcs.command(command, lambda result: self._created(name, actor, result))
 

@@ -175,7 +175,7 @@ def _outage(world: World, fault: Fault) -> None:
 
     No node may be declared dead for it. So it is left out if it would extend a silence that has another cause.
     """
-    nodes, names, now_ms = [world.home, *world.raylets], list(world.network.machines), world.sim.now_ms
+    nodes, names, now_ms = [world.home, *world.nodes], list(world.network.machines), world.sim.now_ms
     everything = fault.flag and fault.target == LEADER
     victims = nodes if everything else [nodes[int(fault.amount * len(nodes)) % len(nodes)]]
     if any(node.frozen or now_ms < node.spared_until_ms for node in victims):

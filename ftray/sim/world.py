@@ -2,8 +2,8 @@
 
 Role: shell around the simulation. What is production code in it: the Raft replica with its journal, log, elections,
 snapshots and members; the host with its links to other heads; the GCS server, its watches and managers; the GCS client;
-the state machine. What is simulated: sockets and their handshake, files, clocks, randomness, processes, the operator
-who replaces heads, and a node that starts actors.
+the state machine; the membership of nodes. What is simulated: sockets and their handshake, files, clocks, randomness,
+processes, and the operator who replaces heads.
 
 Phases: the heads form a cluster; clients work while faults happen (safety); the faults end, and everything must be as
 it should within `CONVERGE_MS` (liveness); the final state is read and everything is checked.
@@ -42,11 +42,10 @@ from ftray.sim.clients import (
 )
 from ftray.sim.engine import Simulation
 from ftray.sim.faults import KINDS, LEADER, Fault, apply, schedule
-from ftray.sim.groups import SLOTS, Groups
 from ftray.sim.heads import Head, Hooks
+from ftray.sim.members import Member, MemberFaults
 from ftray.sim.network import Network
 from ftray.sim.process import Process
-from ftray.sim.raylet import Raylet, raylet_names
 from ftray.sim.readers import ReaderClient
 
 FORM_MS = 10_000.0
@@ -69,8 +68,7 @@ class Options:
     clients: int = 12
     faults: tuple[str, ...] = tuple(KINDS)
     nodes: int = 3
-    """How many nodes there are. On more than one, two clients more make placement groups, and all but the first fail.
-    Without any clients there is one."""
+    """How many nodes register and send heartbeats. If there are several, they fail. Without clients there is one."""
     seconds: float = 6.0
     """How long faults happen."""
     pause_ms: float = 180.0
@@ -124,19 +122,14 @@ class World:
             for number in range(options.clients)
         ]
         nodes = options.nodes if options.clients else 1
-        self.raylets = [
-            Raylet(
-                sim, self.network, name, names, config, self.histories.problems, node_id,
-                SLOTS[number % len(SLOTS)] if nodes > 1 else 0.0,
-            )
-            for number, (name, node_id) in enumerate(raylet_names(nodes))
-        ]  # fmt: skip
-        self.home = Raylet(sim, self.network, "tcp:node:1", names, config, self.histories.problems, NODE)
-        """That of the job's driver, on which nothing runs and to which nothing happens."""
-        self.raylet = self.raylets[0]
-        """Where actors run; it does not fail, though it may be frozen for some seconds."""
-        self.groups = Groups(self, names, config)
-        self.clients += self.groups.makers
+        problems = self.histories.problems
+        self.nodes = [
+            Member(sim, self.network, f"tcp:node{number}:1", b"node%-12d" % number, names, config, problems)
+            for number in range(nodes)
+        ]
+        self.home = Member(sim, self.network, "tcp:home:1", NODE, names, config, problems)
+        """The node of the job's driver. It is never killed."""
+        self._node_faults = MemberFaults(self)
         drawn = options.schedule is None
         self.schedule: list[Fault] = schedule(
             sim.stream("faults"), options.faults, options.heads, options.clients, options.seconds * 1000.0
@@ -204,8 +197,9 @@ class World:
             stuck = self._prepare()
             if stuck or self.problems:
                 return stuck
-            self.raylet.run()
-            self.groups.run()
+            for node in self.nodes:
+                node.run()
+            self._node_faults.begin()
             for client in self.clients:
                 client.run()
             begin_ms = self.sim.now_ms
@@ -229,7 +223,7 @@ class World:
     def errors(self) -> list[str]:
         """Exceptions that nobody expected."""
         found = []
-        for process in (*self.heads, *self.clients, *self.raylets, self.home):
+        for process in (*self.heads, *self.clients, *self.nodes, self.home):
             found += process.errors
             if process.reactor is not None:
                 found += [f"{process.name}: {error}" for error in process.reactor.handler_errors]
@@ -293,7 +287,7 @@ class World:
                 head.crash(why="it was stopping")
         for client in self.clients:
             client.stopped = True
-        self.groups.calm()
+        self._node_faults.end()
         self._restarts.clear()
         if not self._run(CONVERGE_MS, self._settled):
             return "" if self.problems or self.errors else f"not within {CONVERGE_MS:.0f} ms: {self._unsettled()}"
@@ -305,11 +299,6 @@ class World:
             return "" if self.problems or self.errors else f"the state can't be read: {self.show()}"
         if not self._run(CONVERGE_MS, self._settled):
             return "" if self.problems or self.errors else f"not settled after reads: {self._unsettled()}"
-        removed: list[int] = []
-        state = self.heads[0].replica.state if self.heads[0].replica is not None else None
-        count = self.groups.remove_all(state, removed) if state is not None else 0
-        if count and not self._run(CONVERGE_MS, lambda: len(removed) == count and self._settled()):
-            return "" if self.problems or self.errors else f"not settled without groups: {self._unsettled()}"
         return ""
 
     def _settled(self) -> bool:
@@ -328,7 +317,7 @@ class World:
             return f"clients wait for answers: {self.show()}"
         state = self.heads[0].replica.state if self.heads[0].replica is not None else None
         assert state is not None
-        stuck = self.raylet.unsettled(state) or self.groups.unsettled(state)
+        stuck = self._node_faults.unsettled(state)
         if stuck:
             return f"{stuck}: {self.show()}"
         for client in self.clients:

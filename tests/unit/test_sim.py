@@ -323,15 +323,15 @@ def test_seeds_pass(heads: int) -> None:
 def test_a_node_that_comes_back_takes_no_word_for_its_life_before_as_one_for_itself() -> None:
     world = World(0, Options(faults=(), seconds=0.5))
     assert world.run() == "" and not world.problems
-    raylet = world.raylets[1]
-    raylet.crash()
-    raylet.run()
+    node = world.nodes[1]
+    node.crash()
+    node.run()
     fenced = NodeFenced("it was declared dead")
-    raylet._asked(fenced, b"")
+    node._on_message(fenced, b"")
     assert not world.histories.problems
-    world._run(1000.0, lambda: raylet.registered)
-    assert raylet.registered
-    raylet._asked(fenced, b"")
+    world._run(1000.0, lambda: node.registered)
+    assert node.registered
+    node._on_message(fenced, b"")
     assert world.histories.problems
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from ftray.gcs.state.tables import NodeState
 from ftray.sim.heads import Head
-from ftray.sim.raylet import Raylet
+from ftray.sim.members import Member
 from ftray.sim.world import Options, World, _log_to, _tuned
 
 CALM = Options(faults=(), clients=1, schedule=())
@@ -25,24 +25,24 @@ class Nodes(World):
             head.run()
         assert self._run(5_000.0, lambda: any(head.leads for head in self.heads))
         self.home.run()
-        for raylet in self.raylets:
-            raylet.run()
-        assert self._run(5_000.0, lambda: all(raylet.registered for raylet in (*self.raylets, self.home)))
+        for node in self.nodes:
+            node.run()
+        assert self._run(5_000.0, lambda: all(node.registered for node in (*self.nodes, self.home)))
         self._run(3_000.0, None)  # a new leader gives everybody time
 
     def leading(self) -> Head:
         return next(head for head in self.heads if head.leads)
 
-    def state_of(self, raylet: Raylet) -> NodeState:
+    def state_of(self, node: Member) -> NodeState:
         replica = next(head.replica for head in self.heads if head.replica is not None)
-        record = replica.state.node(raylet.node_id)
+        record = replica.state.node(node.node_id)
         assert record is not None
         return record.state
 
-    def dead_after_ms(self, raylet: Raylet, limit_ms: float) -> float:
+    def dead_after_ms(self, node: Member, limit_ms: float) -> float:
         """How long from now until all know that it is dead."""
         began_ms = self.sim.now_ms
-        assert self._run(limit_ms, lambda: self.state_of(raylet) is NodeState.DEAD), f"alive after {limit_ms} ms"
+        assert self._run(limit_ms, lambda: self.state_of(node) is NodeState.DEAD), f"alive after {limit_ms} ms"
         return self.sim.now_ms - began_ms
 
     def silent(self) -> list[str]:
@@ -65,7 +65,7 @@ SEEDS = pytest.mark.parametrize("seed", range(4))
 @SEEDS
 def test_a_node_that_stands_still_is_silent_and_then_goes_on(seed: int) -> None:
     def test(world: Nodes) -> None:
-        node = world.raylets[1]
+        node = world.nodes[1]
         node.freeze()
         assert world._run(2_000.0, lambda: world.silent() == [node.node_id.hex()])
         world._run(7_000.0, None)
@@ -80,8 +80,8 @@ def test_a_node_that_stands_still_is_silent_and_then_goes_on(seed: int) -> None:
 @SEEDS
 def test_a_node_that_never_goes_on_is_dead_in_the_end(seed: int) -> None:
     def test(world: Nodes) -> None:
-        world.raylets[2].freeze()
-        assert world.dead_after_ms(world.raylets[2], 11_000.0) > 9_000.0
+        world.nodes[2].freeze()
+        assert world.dead_after_ms(world.nodes[2], 11_000.0) > 9_000.0
 
     led(test, seed)
 
@@ -89,7 +89,7 @@ def test_a_node_that_never_goes_on_is_dead_in_the_end(seed: int) -> None:
 @SEEDS
 def test_a_machine_that_vanishes_is_suspect_early_and_dead_late(seed: int) -> None:
     def test(world: Nodes) -> None:
-        node = world.raylets[1]
+        node = world.nodes[1]
         node.crash(power=True)
         assert world._run(1_500.0, lambda: world.silent() == [node.node_id.hex()])
         assert world.dead_after_ms(node, 10_000.0) > 8_000.0
@@ -100,8 +100,8 @@ def test_a_machine_that_vanishes_is_suspect_early_and_dead_late(seed: int) -> No
 @SEEDS
 def test_a_process_that_dies_is_noticed_at_once(seed: int) -> None:
     def test(world: Nodes) -> None:
-        world.raylets[1].crash()
-        world.dead_after_ms(world.raylets[1], 300.0)
+        world.nodes[1].crash()
+        world.dead_after_ms(world.nodes[1], 300.0)
 
     led(test, seed)
 
@@ -110,7 +110,7 @@ def test_a_process_that_dies_is_noticed_at_once(seed: int) -> None:
 def test_a_machine_that_vanishes_with_the_leader_is_noticed_by_the_next_one(seed: int) -> None:
     def test(world: Nodes) -> None:
         world.leading().crash(power=True)
-        world.raylets[1].crash(power=True)
-        world.dead_after_ms(world.raylets[1], 13_000.0)
+        world.nodes[1].crash(power=True)
+        world.dead_after_ms(world.nodes[1], 13_000.0)
 
     led(test, seed)
