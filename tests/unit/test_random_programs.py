@@ -20,6 +20,7 @@ from ftray.chaos.programs.simplifying import simpler_steps
 from ftray.chaos.programs.steps import (
     ALWAYS,
     ENDLESS,
+    EVENT_LOOPS,
     Actor,
     Arg,
     Call,
@@ -64,7 +65,7 @@ def assert_valid(program):
             retries = actor.retries if actor and step.retries is None else step.retries
             assert not (step.fails == ALWAYS and retries == -1 and step.retry_exceptions != "no")
             assert step.backpressure or step.count != ENDLESS
-            assert not step.backpressure or actor is None or actor.style == "async"
+            assert not step.backpressure or actor is None or actor.style in EVENT_LOOPS
     held = sum(s.bundles if isinstance(s, Group) else s.cpus for s in program.steps if isinstance(s, Group | Actor))
     assert held < program.shape.nodes * program.shape.cpus
 
@@ -99,7 +100,7 @@ def test_each_feature_is_in_some_programs_and_not_in_most(sample):
         "caller.", "put_box.", "task_box.", "pass_box.", "inner(", "AsyncActor", "max_concurrency", "max_restarts",
         ".exit.", "ftray.kill", "no_restart", "force=True", "recursive=False", "retry_exceptions", "max_retries=0",
         "placement_group=", '"SPREAD"', "soft=True", "soft=False", 'options(resources={"scarce"',
-        ", bytes(", ".history.",
+        ", bytes(", ".history.", '"dynamic"', "max_calls", "straggler.", "prefetch(", "TrioActor", "bundle={",
     ]  # fmt: skip
     counts = {feature: sum(feature in source for source in sources) for feature in features}
     assert {feature: count for feature, count in counts.items() if not 2 <= count <= 150} == {}

@@ -9,7 +9,8 @@ No program can deadlock by its own fault, even while its results are reconstruct
 - Actors and groups together hold at most one CPU for each node, and never all CPUs.
 - A method waits inside the actor only for objects that no actor contributes to.
 - Only tasks and async actors have generators that wait for their reader.
-- The scarce resource is needed by one actor, and by one task whose result only that actor's constructor takes.
+- The scarce resource is needed by one actor, and by one task whose result only that actor's constructor takes; or
+  else by the placement group that one actor creates.
 - A call that retries exceptions raises only its own, and with unlimited retries not for ever.
 """
 
@@ -25,6 +26,7 @@ from ftray.chaos.programs.steps import (
     ALWAYS,
     BOXES,
     ENDLESS,
+    EVENT_LOOPS,
     SIZE_MIN,
     Actor,
     Arg,
@@ -38,14 +40,17 @@ from ftray.chaos.programs.steps import (
     Open,
     Pause,
     Place,
+    Prefetch,
     Program,
     Put,
     Read,
     Shape,
     Step,
+    Style,
     Take,
     Wait,
     Where,
+    is_box,
 )
 
 if TYPE_CHECKING:
@@ -123,6 +128,7 @@ class _Drawer:
             self._chain: 0.7, self._diamond: 0.7, self._fan_out: 0.7, self._several: 1.5, self._stream: 1.5,
             self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
+            self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
         }  # fmt: skip
         self._move = _Swarm(rng, moves, self._task, self._pause)
         self._size_class = _Swarm(rng, {"stored": 6, "tiny": 2, "small": 1, "edge": 1, "large": 0.4}, "stored")
@@ -136,7 +142,7 @@ class _Drawer:
         )
         self._restarts = _Swarm(rng, {-1: 2, 0: 1, 1: 1.5, 3: 1} if limits else {-1: 1})
         self._method_retries = _Swarm(rng, {-1: 2, 0: 1.5, 1: 1, 3: 1} if limits else {-1: 1})
-        self._style = _Swarm[Literal["plain", "threaded", "async"]](rng, {"plain": 2, "threaded": 1, "async": 1})
+        self._style = _Swarm[Style](rng, {"plain": 2, "threaded": 1, "async": 1, "trio": 0.6})
         self._sleep_ms = _Swarm(rng, {0: 5, 1: 1, 5: 1, 30: 1, 80: 0.3}, 0)
         self._arg_count = _Swarm(rng, {1: 4, 0: 1, 2: 3, 4: 0.7}, 1)
         self._odds = {
@@ -144,6 +150,7 @@ class _Drawer:
             "consume": self._rate(0.7, 0.7), "recent": self._rate(0.7, 0.9), "recut": self._rate(0.2, 0.7),
             "endless": self._rate(0.5, 0.4), "backpressure": self._rate(0.5, 0.7), "actor_stream": self._rate(0.4, 0.6),
             "actor_box": self._rate(0.3, 0.5), "cpus": self._rate(0.3, 0.6), "override": self._rate(0.2, 0.3),
+            "max_calls": self._rate(0.2, 0.8),
         }  # fmt: skip
 
     def draw(self) -> Program:
@@ -277,11 +284,13 @@ class _Drawer:
         )
         if actor is None or kind == "caller":
             call = replace(call, retries=self._retries(), where=self._where(), handle=actor.defines[0] if actor else "")
+            if self._has("max_calls"):
+                call = replace(call, max_calls=self._rng.choice((1, 1, 2)))
         else:
             call = replace(
                 call, actor=actor.defines[0], retries=self._method_retries() if self._has("override") else None
             )
-        if kind in ("task", "stream") and self._has("fails"):
+        if kind in ("task", "stream", "dynamic") and self._has("fails"):
             call = replace(call, fails=self._rng.choice((1, 1, 2, ALWAYS)))
             waits = any(arg.nested for arg in call.args) or any(ref.box or ref.origin == "opened" for ref in inputs)
             retries = actor.retries if actor is not None and call.retries is None else call.retries
@@ -297,7 +306,7 @@ class _Drawer:
             return []
         doomed = any(ref.doomed for ref in inputs) or call.fails > (0 if call.retry_exceptions == "no" else 2)
         origin: Literal["method", "task"] = "method" if call.actor else "task"
-        made = [_Ref(name, origin, call.kind in BOXES, from_actor, doomed) for name in call.defines]
+        made = [_Ref(name, origin, is_box(call), from_actor, doomed) for name in call.defines]
         self._refs += made
         return made
 
@@ -359,6 +368,17 @@ class _Drawer:
             self._apply(inputs)
             self._consume(inputs)
 
+    def _stragglers(self) -> None:
+        """Speculative tasks: quick ones, which give the function its mean duration, then a slow one.
+
+        They have no options, because each `options()` starts a mean of its own.
+        """
+        inputs = self._inputs()
+        for sleep_ms in (0, 0, self._rng.choice((130, 400))):
+            args = self._args(inputs, in_actor=False)
+            self._submit(Call(self._next_id, "straggler", args, (self._size(),), sleep_ms=sleep_ms), inputs)
+        self._consume(inputs)
+
     def _nested(self) -> None:
         inputs, count = self._inputs(), self._up_to(1, 3)
         self._submit(replace(self._draft("nested", inputs, copies=count + 1), count=count), inputs)
@@ -391,7 +411,7 @@ class _Drawer:
         inputs, count = self._inputs(), self._rng.randint(1, 8)
         call = replace(self._draft("stream", inputs, actor, copies=count + 4), count=count)
         call = replace(call, sleep_ms=min(call.sleep_ms, 80))
-        if actor is None or actor.style == "async":
+        if actor is None or actor.style in EVENT_LOOPS:
             if self._has("endless"):
                 call = replace(call, count=ENDLESS, fails=0, retry_exceptions="no")
             if call.count == ENDLESS or self._has("backpressure"):
@@ -399,6 +419,14 @@ class _Drawer:
         if call.count > 1 and self._has("recut"):
             call = replace(call, recut=self._rng.choice((1, -1)))
         self._submit(call, inputs)
+        self._consume(inputs)
+
+    def _dynamic(self) -> None:
+        actor = self._some_actor() if self._has("actor_stream") else None
+        inputs, count = self._inputs(), self._rng.randint(1, 4)
+        call = self._draft("dynamic", inputs, actor, copies=count + 2)
+        recut = self._rng.choice((1, -1)) if count > 1 and self._has("recut") else 0
+        self._submit(replace(call, count=count, sleep_ms=min(call.sleep_ms, 80), recut=recut), inputs)
         self._consume(inputs)
 
     def _advance(self, stream: _Stream) -> None:
@@ -438,8 +466,9 @@ class _Drawer:
             return actor
         return self._rng.choice(self._actors) if self._actors else None
 
-    def _new_actor(self, args: tuple[Arg, ...], where: Where, cpus: int = 0) -> Actor:
-        actor = Actor(self._next_id, self._style(), args, self._restarts(), self._method_retries(), cpus, where)
+    def _new_actor(self, args: tuple[Arg, ...], where: Where, cpus: int = 0, *, own_group: bool = False) -> Actor:
+        style = "plain" if own_group else self._style()
+        actor = Actor(self._next_id, style, args, self._restarts(), self._method_retries(), cpus, where, own_group)
         self._add(actor)
         self._actors.append(actor)
         self._actors_left = max(0, self._actors_left - 1)
@@ -455,6 +484,14 @@ class _Drawer:
             actor = self._new_actor((Arg(call.defines[0]),), Where("scarce"))
             if self._chance(0.5):
                 self._add(Drop(self._next_id, call.defines[0]))
+            self._submit(self._draft("task", [], actor), [])
+
+    def _group_actor(self) -> None:
+        """An actor whose constructor needs the name and the resource of the previous incarnation's placement group."""
+        if self._scarce_left:
+            self._scarce_left = False
+            where = self._where()
+            actor = self._new_actor((), Where() if where.group else where, own_group=True)
             self._submit(self._draft("task", [], actor), [])
 
     def _method(self) -> None:
@@ -482,6 +519,8 @@ class _Drawer:
             return
         actor = self._rng.choice(self._actors)
         name, how = actor.defines[0], self._rng.choice(("drop", "kill", "restart", "restart", "exit"))
+        if actor.own_group:  # the end of the program retires it
+            how = "restart"
         if how == "exit":
             self._add(Exit(self._next_id, name))
         elif how != "drop":
@@ -532,6 +571,11 @@ class _Drawer:
             self._add(Wait(self._next_id, tuple(names), self._rng.randint(1, len(names)), self._chance(0.5)))
         elif self._refs:
             self._add(Wait(self._next_id, (self._pick(self._refs).name,), 1, self._chance(0.5)))
+
+    def _prefetch(self) -> None:
+        if self._refs:
+            names = dict.fromkeys(self._pick(self._refs).name for _ in range(self._rng.randint(1, 3)))
+            self._add(Prefetch(self._next_id, tuple(names), wait=self._chance(0.5)))
 
     def _settle(self) -> None:
         """Waits until the results exist, and leaves them where they are."""

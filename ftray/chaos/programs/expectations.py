@@ -30,6 +30,7 @@ from ftray.chaos.programs.steps import (
     Read,
     Step,
     Take,
+    is_box,
 )
 from ftray.config import Config
 
@@ -50,6 +51,7 @@ UNFINISHED = "OwnerDiedError for an unfinished task"
 LOST = "ObjectLostError"
 NOT_REBUILT = "ObjectReconstructionFailedError"
 EXHAUSTED = "ObjectReconstructionFailedMaxAttemptsExceededError"
+EVICTED = "ObjectReconstructionFailedLineageEvictedError"
 NO_ROOM = ("OutOfDiskError", "ObjectStoreFullError")
 NO_HEAD = "GcsUnavailableError"
 
@@ -113,7 +115,7 @@ class Expectations:
     def is_permanent(self, name: str) -> bool:
         """Whether a value that the driver has read once can be read again."""
         maker = self._makers[name]
-        if isinstance(maker, Open) or (isinstance(maker, Call) and maker.kind in BOXES):
+        if isinstance(maker, Open) or is_box(maker):
             return False
         if isinstance(maker, Call) and not self.is_stored(maker.sizes[maker.defines.index(name)]):
             return True
@@ -152,8 +154,11 @@ class Expectations:
         if isinstance(maker, Take):
             return self._of_items(maker.target, self._ranges[maker.id], to_end=maker.rest)
         if isinstance(maker, Actor):
-            return self._of_arguments(maker)
+            needs_head = maker.own_group and self._faults.head_faults > 0
+            return _all_of([self._of_arguments(maker), _may(*[NO_HEAD] * needs_head)])
         assert isinstance(maker, Call)
+        if maker.kind == "dynamic":
+            return self._of_items(name, range(maker.count), to_end=True)
         size = maker.padding if maker.kind in BOXES else maker.sizes[maker.defines.index(name)]
         return _all_of([self._of_call(maker, self.is_stored(size)), self._planned(maker)])
 
@@ -196,6 +201,8 @@ class Expectations:
         parts = [self._of_arguments(call), self._of_method(call, lost) if call.actor else self._of_task(call, lost)]
         if call.children or call.kind == "put_box":
             parts.append(self._of_children(call))
+        if self._losses and self._program.shape.lineage_bytes and (stored or call.children):
+            parts.append(_may(EVICTED))
         if faults.disk_full and (stored or self.is_stored(call.sizes[0])):
             parts.append(_may(*NO_ROOM))
         if faults.head_faults:

@@ -9,12 +9,17 @@ from collections.abc import Set
 
 IMPORTS = """\
 import asyncio  #? async
+import contextlib  #? own_group
 import itertools  #? endless
 import time  #? sleep
 import zlib
 
+import trio  #? trio
+
 import ftray
 from ftray.chaos.programs import Probe, Reporter
+from ftray.util import get_placement_group  #? own_group
+from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
 
@@ -33,6 +38,8 @@ def mix(step, size, inputs=(), part=0):
 def unbox(value):
     while isinstance(value, list):
         value = ftray.get(value[0])
+    if isinstance(value, ftray.DynamicObjectRefGenerator):  #? dynamic
+        return b"".join(ftray.get(list(value)))  #? dynamic
     return value
 """,
     "open": """\
@@ -91,6 +98,12 @@ def parts(step, sizes, *args, **how):
 def stream(step, size, *args, **how):
     yield from items(step, report(step), size, args, **how)
 """,
+    "straggler": """\
+@ftray.remote(speculative=True)
+def straggler(step, size, *args, sleep=0):
+    attempt = report(step)
+    return compute(step, attempt, size, args, sleep=0 if attempt else sleep)
+""",
     "nested": """\
 @ftray.remote
 def nested(step, size, *args, count, **how):
@@ -120,16 +133,31 @@ def pass_box(step, box, padding=0):
     report(step)
     return [box[0], bytes(padding)]
 """,
+    "own_group": """\
+@ftray.remote(num_cpus=0, max_retries=-1)
+def echo(value):
+    return value
+
+
+def retire(actor, name):
+    # A group outlives the actor that created it. Only once that has exited can no restart create it again.
+    ftray.wait([actor.__ray_terminate__.options(max_task_retries=-1).remote()])
+    with contextlib.suppress(ValueError):
+        remove_placement_group(get_placement_group(name))
+""",
 }
 """By the feature that needs each, in the order in which they are rendered."""
 
 CLASS = """\
 @ftray.remote
 class {name}:
-    def __init__(self, step, *args):
+    def __init__(self, step, *args{parameters}):
         self.incarnation = report(step)
         self.base = mix(step, 16, args)
         self.calls = []
+        if bundle:  #? bundle
+            group = placement_group([bundle], name=f"a{{step}}")  #? bundle
+            self.base = ftray.get(echo.options(placement_group=group, resources=bundle).remote(self.base))  #? bundle
 
     {def_} begin(self, step):
         attempt = report(step, self.incarnation, len(self.calls))
@@ -167,14 +195,14 @@ ASYNC_METHODS = {
     async def task(self, step, size, *args, sleep=0, **how):
         attempt = await self.begin(step)
         args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
-        await asyncio.sleep(sleep)
+        await {loop}.sleep(sleep)
         return compute(step, attempt, size, [self.base, *args], **how)
 """,
     "put_box": """\
     async def put_box(self, step, size, *args, padding=0, sleep=0):
         attempt = await self.begin(step)
         args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
-        await asyncio.sleep(sleep)
+        await {loop}.sleep(sleep)
         return [ftray.put(compute(step, attempt, size, [self.base, *args])), bytes(padding)]
 """,
     "stream": """\
@@ -182,7 +210,7 @@ ASYNC_METHODS = {
         attempt = await self.begin(step)
         args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
         for item in items(step, attempt, size, [self.base, *args], **how):
-            await asyncio.sleep(sleep)
+            await {loop}.sleep(sleep)
             yield item
 """,
     "history": """\

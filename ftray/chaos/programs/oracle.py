@@ -61,6 +61,10 @@ def expected_values(program: Program) -> dict[int, str]:
                 inputs.insert(0, values[actor])
             if step.kind == "stream":
                 streams[step.defines[0]] = step, inputs
+            elif step.kind == "dynamic":
+                name = step.defines[0]
+                streams[name] = step, inputs
+                values[name] = items(name, range(step.count))
             elif step.kind != "history":
                 values.update(zip(step.defines, _results(step, inputs)))
         elif isinstance(step, Take):

@@ -23,6 +23,7 @@ from ftray.chaos.programs.steps import (
     Kill,
     Open,
     Pause,
+    Prefetch,
     Program,
     Put,
     Read,
@@ -33,10 +34,12 @@ from ftray.chaos.programs.steps import (
 )
 
 THREADS = 3
-_CLASS_NAMES = {False: "Actor", True: "AsyncActor"}
+_CLASS_NAMES = {"plain": "Actor", "threaded": "Actor", "async": "AsyncActor", "trio": "TrioActor"}
+_LOOPS = {"AsyncActor": "asyncio", "TrioActor": "trio"}
 _HELPERS = {
     "task": ("compute",), "parts": ("compute",), "stream": ("items",), "nested": ("task", "compute"),
-    "caller": ("compute",), "put_box": ("compute",), "task_box": ("task", "compute"),
+    "caller": ("compute",), "put_box": ("compute",), "task_box": ("task", "compute"), "straggler": ("compute",),
+    "dynamic": ("items", "dynamic"),
 }  # fmt: skip
 
 
@@ -61,6 +64,9 @@ def render(program: Program) -> str:
         for step, expected in Expectations(program, FaultSummary()).of_reads().items()
     ]
     cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
+    config = {"inline_bytes_max": shape.inline_bytes}
+    if shape.lineage_bytes:
+        config["lineage_bytes_max"] = shape.lineage_bytes
     lines = [
         source_of(program).text,
         "",
@@ -71,7 +77,7 @@ def render(program: Program) -> str:
         'if __name__ == "__main__":',
         "    from ftray.cluster_utils import Cluster",
         "",
-        f'    with Cluster({cluster}, config={{"inline_bytes_max": {shape.inline_bytes}}}) as cluster:',
+        f"    with Cluster({cluster}, config={config}) as cluster:",
         *(f"        cluster.add_node({shape.cpus}, resources={shape.resources_of(n)})" for n in range(shape.nodes)),
         "        cluster.connect()",
         "        probe = Probe(on_pause=lambda number: None)  # the place for faults: cluster.nodes[0].process.kill()",
@@ -87,7 +93,7 @@ class _Renderer:
         self._makers = program.makers()
         self._ranges = item_ranges(program)
         self._features = {"mix"}
-        self._methods: dict[bool, set[str]] = {}  # whether the class is async -> the methods that are called
+        self._methods: dict[str, set[str]] = {}  # the name of a class -> the methods that are called
         self._holds_cpus = any(isinstance(s, Group) or (isinstance(s, Actor) and s.cpus) for s in program.steps)
 
     def source(self) -> Source:
@@ -96,9 +102,11 @@ class _Renderer:
         dropped = {step.target for step in steps if isinstance(step, Drop)}
         groups = [step for step in steps if isinstance(step, Group) and step.defines[0] not in dropped]
         body += [(group.id, f"remove_placement_group({group.defines[0]})") for group in groups]
+        creators = [step for step in steps if isinstance(step, Actor) and step.own_group]
+        body += [(actor.id, f'retire(a{actor.id}, "a{actor.id}")') for actor in creators]
         features = self._features
         blocks = [library.IMPORTS, *(text for name, text in library.DEFINITIONS.items() if name in features)]
-        blocks += [self._class(is_async) for is_async in sorted(self._methods)]
+        blocks += [self._class(name) for name in sorted(self._methods)]
         start = ["def main(probe):", "    probe.start()"]
         if "affinity" in features:
             start.append("    here = ftray.get_runtime_context().get_node_id()")
@@ -110,10 +118,14 @@ class _Renderer:
         text = "\n".join([head, *(f"    {line}" for _, line in body)]) + "\n"
         return Source(text, {first + offset: step for offset, (step, _) in enumerate(body)})
 
-    def _class(self, is_async: bool) -> str:
-        methods = library.ASYNC_METHODS if is_async else library.METHODS
-        head = library.CLASS.format(name=_CLASS_NAMES[is_async], def_="async def" if is_async else "def")
-        return "\n".join([head, *(text for name, text in methods.items() if name in self._methods[is_async])])
+    def _class(self, name: str) -> str:
+        loop = _LOOPS.get(name)
+        methods = library.ASYNC_METHODS if loop else library.METHODS
+        has_bundle = not loop and "own_group" in self._features
+        head = library.select(library.CLASS, {"bundle"} if has_bundle else set()) + "\n"
+        text = "\n".join([head, *(text for method, text in methods.items() if method in self._methods[name])])
+        parameters = ", bundle=None" * has_bundle
+        return text.format(name=name, def_="async def" if loop else "def", loop=loop, parameters=parameters)
 
     def _lines(self, step: Step) -> Iterator[str]:
         names = ", ".join(step.defines)
@@ -155,6 +167,9 @@ class _Renderer:
             case Wait():
                 how = f", num_returns={step.count}" * (step.count > 1) + ", fetch_local=False" * (not step.fetch_local)
                 yield f"ftray.wait([{', '.join(step.refs)}]{how})"
+            case Prefetch():
+                self._features.add("prefetch")
+                yield f"prefetch([{', '.join(step.refs)}]){'.exception()' * step.wait}"
             case Pause():
                 yield f"probe.pause({step.id})"
             case _:
@@ -185,7 +200,8 @@ class _Renderer:
 
     def _need_method(self, actor: str, method: str) -> None:
         maker = self._makers[actor]
-        self._methods[isinstance(maker, Actor) and maker.style == "async"].add(method)
+        assert isinstance(maker, Actor)
+        self._methods[_CLASS_NAMES[maker.style]].add(method)
 
     def _args(self, step: Call | Actor) -> Iterator[str]:
         for arg in step.args:
@@ -199,14 +215,16 @@ class _Renderer:
             "returns": several, "endless": endless, "sleep": call.sleep_ms, "fails": call.fails, "recut": call.recut,
         }  # fmt: skip
         self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
+        function = "stream" if call.kind == "dynamic" else call.kind
         if call.actor:
-            self._need_method(call.actor, call.kind)
+            self._need_method(call.actor, function)
         else:
-            self._features.add(call.kind)
+            self._features.add(function)
         if call.handle:
             self._need_method(call.handle, "task")
         options = {
-            "num_returns": len(call.sizes) if several else None,
+            "num_returns": '"dynamic"' if call.kind == "dynamic" else len(call.sizes) if several else None,
+            "max_calls": call.max_calls or None,
             "max_task_retries" if call.actor else "max_retries": call.retries,
             "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
             "generator_backpressure_num_objects": call.backpressure or None,
@@ -218,21 +236,25 @@ class _Renderer:
         }  # fmt: skip
         size = [] if call.kind in ("history", "pass_box") else [str(list(call.sizes) if several else call.sizes[0])]
         args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
-        return _remote(f"{call.actor}.{call.kind}" if call.actor else call.kind, options, args)
+        return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
 
     def _actor(self, actor: Actor) -> str:
-        is_async = actor.style == "async"
-        self._methods.setdefault(is_async, set())
-        if is_async:
-            self._features.add("async")
+        name = _CLASS_NAMES[actor.style]
+        self._methods.setdefault(name, set())
+        self._features.add(actor.style)
+        args = [str(actor.id), *self._args(actor)]
+        if actor.own_group:
+            self._features.update(("group", "own_group"))
+            args.append(f'bundle={{"{self._program.shape.scarce}": 1}}')
         options = {
+            "event_loop": '"trio"' if actor.style == "trio" else None,
             "max_restarts": actor.restarts or None,
             "max_task_retries": actor.retries or None,
             "max_concurrency": THREADS if actor.style == "threaded" else None,
             "num_cpus": actor.cpus or None,
             **self._placement(actor),
         }
-        return _remote(_CLASS_NAMES[is_async], options, [str(actor.id), *self._args(actor)])
+        return _remote(name, options, args)
 
     def _placement(self, step: Call | Actor) -> dict[str, object]:
         shape, where = self._program.shape, step.where

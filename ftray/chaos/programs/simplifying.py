@@ -18,6 +18,7 @@ from ftray.chaos.programs.steps import (
     Call,
     Cancel,
     Group,
+    Prefetch,
     Program,
     Put,
     Read,
@@ -39,19 +40,23 @@ def simpler_steps(program: Program, step: Step) -> list[Step]:
 def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
     if isinstance(step, Call):
         changes: list[dict[str, Any]] = [{"sleep_ms": 0}, {"fails": 0, "retry_exceptions": "no"}, {"padding": 0}]
+        changes.append({"max_calls": 0})
         if not (step.actor and step.fails):  # the actor's own limit may be none
             changes.append({"retries": None})
         if step.count != ENDLESS:
             changes += [{"backpressure": 0}, {"recut": 0}]
-        if step.kind in ("parts", "nested", "caller"):
-            changes.append({"kind": "task", "count": 0, "handle": ""})
+        if step.kind in ("parts", "dynamic", "straggler", "nested", "caller"):
+            changes.append({"kind": "task", "count": 0, "handle": "", "recut": 0})
         return changes
     if isinstance(step, Actor):
         calls = [each for each in program.steps if isinstance(each, Call) and each.actor == step.defines[0]]
         may_be_plain = not any(call.backpressure for call in calls)
-        return [{"cpus": 0}, {"restarts": 0}, {"retries": 0}, *[{"style": "plain"}] * may_be_plain]
+        changes = [{"cpus": 0}, {"restarts": 0}, {"retries": 0}, {"own_group": False}]
+        return [*changes, {"style": "plain"}] if may_be_plain else changes
     if isinstance(step, Group):
         return [{"wait": False}, {"strategy": "PACK"}]
+    if isinstance(step, Prefetch):
+        return [{"wait": False}]
     if isinstance(step, Cancel):
         return [{"force": False}, {"recursive": True}]
     return []
@@ -71,5 +76,5 @@ def _others(program: Program, step: Step) -> Iterator[dict[str, Any]]:
         if not (isinstance(step, Call) and step.kind == "pass_box"):
             yield {"args": tuple(Arg(arg.ref) for arg in step.args if arg.ref)}
             yield from ({"args": step.args[:at] + step.args[at + 1 :]} for at in range(len(step.args)))
-    if isinstance(step, Read | Wait) and len(step.refs) > 1:
+    if isinstance(step, Read | Wait | Prefetch) and len(step.refs) > 1:
         yield from ({"refs": step.refs[:at] + step.refs[at + 1 :]} for at in range(len(step.refs)))

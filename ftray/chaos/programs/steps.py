@@ -22,12 +22,16 @@ ENDLESS = -1
 SIZE_MIN = 16
 REMOTE_AMOUNT = 1_000.0
 
-Kind = Literal["task", "parts", "stream", "nested", "caller", "put_box", "task_box", "pass_box", "history"]
+Kind = Literal[
+    "task", "parts", "stream", "dynamic", "straggler", "nested", "caller", "put_box", "task_box", "pass_box", "history",
+]  # fmt: skip
 """What a call does with its arguments. A *box* is a list whose first element is a reference.
 
 task      returns one value for each of `sizes`
 parts     the same, as a generator with a fixed `num_returns`
 stream    yields `count` items
+dynamic   the same with `num_returns="dynamic"`; its value stands for the concatenation of its items
+straggler a speculative task, which sleeps only in its first attempt
 nested    passes its arguments to `count` tasks, and combines their results
 caller    the same with `count` calls of the actor `handle`
 put_box   returns a box with a value that the worker has put
@@ -40,6 +44,9 @@ BOXES: tuple[Kind, ...] = ("put_box", "task_box", "pass_box")
 Place = Literal["default", "spread", "remote", "node", "driver", "scarce", "group"]
 """`remote`: any node but the driver's; `node`: soft affinity to node `index`; `driver`: the driver's node; `scarce`:
 needs the scarce resource; `group`: bundle `index` of `group`."""
+
+Style = Literal["plain", "threaded", "async", "trio"]
+EVENT_LOOPS: tuple[Style, ...] = ("async", "trio")
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +64,8 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     """A custom resource of which the whole cluster has one unit, on node 0; empty if there is none."""
     inline_bytes: int = 100 * 1024
     """The setting `inline_bytes_max`."""
+    lineage_bytes: int = 0
+    """The setting `lineage_bytes_max` if it is so small that lineage may be evicted, else 0."""
     calls: int = 20
     """The approximate number of remote calls in a program."""
 
@@ -120,6 +129,7 @@ class Call(_Step, frozen=True):
     backpressure: int = 0
     recut: int = 0
     """A generator cuts the same data into this many more items with each attempt."""
+    max_calls: int = 0
     where: Where = Where()
 
     @property
@@ -142,12 +152,14 @@ class Call(_Step, frozen=True):
 
 
 class Actor(_Step, frozen=True):
-    style: Literal["plain", "threaded", "async"] = "plain"
+    style: Style = "plain"
     args: tuple[Arg, ...] = ()
     restarts: int = 0
     retries: int = 0
     cpus: int = 0
     where: Where = Where()
+    own_group: bool = False
+    """Its constructor creates a named placement group with the scarce resource, and runs a task in it."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -230,11 +242,17 @@ class Wait(_OnRefs, frozen=True):
     fetch_local: bool = False
 
 
+class Prefetch(_OnRefs, frozen=True):
+    """Has the objects copied to all nodes."""
+
+    wait: bool = False
+
+
 class Pause(_Step, frozen=True):
     """Calls `probe.pause(id)`, where the harness may inject faults."""
 
 
-Step = Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Pause
+Step = Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Prefetch | Pause
 
 
 class Program(msgspec.Struct, frozen=True):
@@ -291,7 +309,8 @@ class Program(msgspec.Struct, frozen=True):
 
 
 def is_box(step: Step) -> bool:
-    return isinstance(step, Call) and step.kind in BOXES
+    """Whether its value contains references, for which a reader has to wait."""
+    return isinstance(step, Call) and (step.kind in BOXES or step.kind == "dynamic")
 
 
 def _repaired(step: Step, names: dict[str, str]) -> Step | None:
@@ -308,13 +327,11 @@ def _repaired(step: Step, names: dict[str, str]) -> Step | None:
                 return None
             return replace(step, args=args, where=where)
         return replace(step, args=args, where=where)
-    if isinstance(step, Read | Wait):
+    if isinstance(step, _OnRefs):
         refs = tuple(filter(exists, step.refs))
         if not refs:
             return None
-        return (
-            Read(step.id, refs)
-            if isinstance(step, Read)
-            else replace(step, refs=refs, count=min(step.count, len(refs)))
-        )
+        if isinstance(step, Wait):
+            return replace(step, refs=refs, count=min(step.count, len(refs)))
+        return replace(step, refs=refs)
     return step if all(map(exists, step.uses)) else None

@@ -117,7 +117,8 @@ class _Case:
         explicit = call.actor or call.retries is not None
         budget = self._expectations.retries_of(call) if explicit else -1
         planned = self._expectations.planned_retries(call) + self._restarts(call.actor)
-        return self._limit(budget, planned)
+        limit = self._limit(budget, planned)
+        return limit and limit * (2 if call.kind == "straggler" else 1)  # each attempt may have a backup
 
     def _limit(self, budget: int, planned: int) -> int | None:
         """The most runs with this budget of repetitions, of which the program itself causes `planned`."""

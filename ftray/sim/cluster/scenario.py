@@ -125,6 +125,9 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         socket_bytes=rng.choice((64 << 10, 1 << 20, 4 << 20)), preemption=rng.choice((0.0, 0.02, 0.2)),
         pause_ms=rng.choice((0.0, 1.0, 20.0, 150.0)),
     )  # fmt: skip
+    if rng.random() < 0.05:
+        shape = replace(shape, lineage_bytes=rng.choice((2_000, 10_000)))
+        layout = replace(layout, settings={"lineage_bytes_max": shape.lineage_bytes})
     program = draw_program(random.Random(f"{seed}/program"), shape)
     faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
