@@ -64,6 +64,8 @@ LARGE_THRESHOLDS = {512 << 10: 12.0, 1 << 20: 6.0, 4 << 20: 1.0, 8 << 20: 0.3}
 """The same for pieces of transfers, chunks of spill files, hashing and copying; with weights."""
 LARGE_BYTES_MAX = 10 << 20
 """What the values of one program that are far above the inline limit may add up to."""
+BROADCAST_BYTES = (4 << 20) + 1000
+"""From this size on, nodes relay an object to each other while they receive it."""
 SMALL_STORE_BYTES = 4 << 20
 ACTORS_MAX = 4
 
@@ -129,6 +131,7 @@ class _Drawer:
             self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
             self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
+            self._broadcast: 0.25,
         }  # fmt: skip
         self._move = _Swarm(rng, moves, self._task, self._pause)
         self._size_class = _Swarm(rng, {"stored": 6, "tiny": 2, "small": 1, "edge": 1, "large": 0.4}, "stored")
@@ -368,6 +371,15 @@ class _Drawer:
             self._apply(inputs)
             self._consume(inputs)
 
+    def _broadcast(self) -> None:
+        """A large result that all nodes need at the same time."""
+        size = self._rng.choice((BROADCAST_BYTES, BROADCAST_BYTES // 3))
+        if self._afford(2 * size):
+            (shared,) = self._submit(replace(self._draft("task", []), sizes=(size,)), [])
+            for node in range(self._shape.nodes):
+                self._submit(replace(self._draft("task", [shared]), where=Where("node", node)), [shared])
+            self._consume([shared])
+
     def _stragglers(self) -> None:
         """Speculative tasks: quick ones, which give the function its mean duration, then a slow one.
 
@@ -438,6 +450,9 @@ class _Drawer:
             self._add(step)
             self._refs.append(_Ref(step.defines[0], "item", from_actor=stream.from_actor))
             stream.taken += 1
+        if left > 0 and self._chance(0.25):  # an item may be lost while its generator still runs
+            self._add(Pause(self._next_id))
+            self._add(Read(self._next_id, (self._refs[-1].name,)))
         end = self._rng.choices(("later", "drop", "read", "list"), (6, 2, 1, 1.5))[0]
         if end == "later":
             return

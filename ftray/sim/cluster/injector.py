@@ -62,6 +62,7 @@ class Injector:
         self._faults = faults
         self._waiting = dict(enumerate(faults))
         self._fired: set[int] = set()
+        self._sent_bytes = 0
         self._counts: Counter[str] = Counter()
         self._dead: dict[str, None] = {}
         self._silent: dict[Machine, tuple[float, float]] = {}
@@ -83,6 +84,13 @@ class Injector:
                 self._later(fault.delay_ms, partial(self._fire, number, where))
         if event == "start":
             self.on_event("fault")  # A first fault has no predecessor to wait for.
+
+    def on_transfer(self, sender: Process, count: int) -> None:
+        """A node has written so many bytes of an object to a socket."""
+        before, self._sent_bytes = self._sent_bytes, self._sent_bytes + count
+        for fault in list(self._waiting.values()):
+            if fault.after == "transfer" and before <= fault.step * 1024 < self._sent_bytes:
+                self.on_event("transfer", fault.step, sender)
 
     def disarm(self) -> None:
         """No further event makes a fault fire."""

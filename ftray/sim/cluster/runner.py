@@ -181,6 +181,7 @@ class World:
 
     def _watch(self, machine: Machine) -> None:
         machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
+        machine.on_sendfile = self.injector.on_transfer
 
     def _on_exit(self, process: Process) -> None:
         self.sim.note(f"{process} has ended with status {process.status}")

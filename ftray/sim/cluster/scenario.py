@@ -29,9 +29,10 @@ Kind = Literal[
     "freeze_worker", "freeze_head", "overload", "outage", "partition", "latency", "partial_writes", "disk_full",
     "slow_disk", "corrupt_spill",
 ]  # fmt: skip
-Event = Literal["start", "pause", "run", "rerun", "fault"]
+Event = Literal["start", "pause", "run", "rerun", "fault", "transfer"]
 """The program starts; it reaches the pause `step`; the call `step` starts to run; any call starts to run again, after
-the previous fault; the previous fault fires."""
+the previous fault; the previous fault fires; nodes have sent each other `step` KiB of objects, and the
+last sender is involved."""
 
 GROUPS: dict[str, dict[Kind, float]] = {
     "crash": {"kill_node": 9, "power_loss": 2, "kill_worker": 6, "kill_fork_server": 0.3, "kill_head": 1.5},
@@ -62,6 +63,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
         events = {
             "start": "the start", "pause": f"pause {self.step}", "run": f"step {self.step} starts to run",
             "rerun": "a call starts to run again", "fault": "the previous fault",
+            "transfer": f"{self.step} KiB have been transferred",
         }  # fmt: skip
         target = "" if self.target == INVOLVED else f" of number {self.target}"
         return f"{self.kind}{target}, {self.delay_ms:g} ms after {events[self.after]}, for {self.duration_ms:g} ms"
@@ -138,9 +140,14 @@ def _draw_faults(rng: random.Random, program: Program, groups: Sequence[str]) ->
     if not weights:
         return ()
     calls = [step.id for step in program.steps if isinstance(step, Call | Actor)]
+    sizes = [size for step in program.steps if isinstance(step, Call) for size in step.sizes]
+    stored_kib = sum(size for size in sizes if size > program.shape.inline_bytes) // 1024
+    transfer_odds = 0.6 if max(sizes, default=0) > 1 << 20 else 0.15  # Such objects travel in several pieces.
     faults: list[Fault] = []
     for kind in rng.choices(list(weights), list(weights.values()), k=rng.choice((1, 1, 2, 2, 2, 3, 3, 4))):
         after, step, delay_ms = _draw_event(rng, program.pauses, calls, chained=bool(faults))
+        if stored_kib and rng.random() < transfer_odds:
+            after, step, delay_ms = "transfer", rng.randrange(stored_kib), _log_uniform(rng, 0.01, 2.0)
         if kind in ("partial_writes", "overload", "latency", "disk_full", "slow_disk") and rng.random() < 0.6:
             after, step, delay_ms = "start", 0, 0.0  # These are conditions under which the other faults happen.
         target = INVOLVED if rng.random() < 0.6 else rng.randrange(8)

@@ -191,7 +191,9 @@ def _preadv(fd: int, views: Sequence[memoryview], offset: int) -> int:
 def _sendfile(socket_fd: int, fd: int, offset: int, count: int) -> int:
     end = _opened(socket_fd, sockets.Endpoint)
     end.await_events(select.POLLOUT)
-    return end.send(_pread(fd, min(count, end.buffer_bytes), offset))
+    sent = end.send(_pread(fd, min(count, end.buffer_bytes), offset))
+    end.machine.on_sendfile(_process(), sent)
+    return sent
 
 
 def _replace(source: str, target: str) -> None:
