@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import io
 import os
-from select import EPOLLONESHOT, POLLERR, POLLHUP, POLLIN, POLLOUT
+from select import EPOLLONESHOT, POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT
 from typing import TYPE_CHECKING, Any
 
 from ftray.sim.kernel.scheduler import WaitQueue, count_spin, running, sleep, wait
@@ -89,7 +89,7 @@ class EventCounter(Description):
         self._value = 0
 
     def events(self) -> int:
-        return POLLIN if self._value else 0
+        return POLLOUT | (POLLIN if self._value else 0)
 
     def add(self, value: int) -> None:
         self._value += value
@@ -108,6 +108,7 @@ class PipeReader(Description):
         super().__init__()
         self.buffer = bytearray()
         self.ended = False
+        self.writer: PipeWriter | None = None
 
     def events(self) -> int:
         return (POLLIN if self.buffer else 0) | (POLLHUP if self.ended else 0)
@@ -118,14 +119,18 @@ class PipeReader(Description):
         del self.buffer[:count]
         return data
 
+    def on_close(self) -> None:
+        if self.writer is not None:
+            self.writer.changed()
+
 
 class PipeWriter(Description):
     def __init__(self, reader: PipeReader) -> None:
         super().__init__()
-        self._reader = reader
+        self._reader, reader.writer = reader, self
 
     def events(self) -> int:
-        return POLLOUT if self._reader.references else POLLERR
+        return POLLOUT | (0 if self._reader.references else POLLERR)
 
     def write(self, data: bytes) -> int:
         if not self._reader.references:
@@ -294,9 +299,10 @@ class Poll:
         count_spin()
         fds = running.thread.process.fds
         files = [(fd, fds[fd], mask) for fd, mask in self._masks.items() if fd in fds]
+        closed = [(fd, POLLNVAL) for fd in self._masks if fd not in fds]
 
         def collect() -> list[tuple[int, int]]:
-            return [(fd, events) for fd, file, mask in files if (events := file.events() & mask)]
+            return closed + [(fd, events) for fd, file, mask in files if (events := file.events() & mask)]
 
         timeout_s = None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000.0
         return wait(collect, [file.waiters for _, file, _ in files], timeout_s)

@@ -212,7 +212,7 @@ class Process:
 
     def send_signal(self, signum: int) -> None:
         handler = self.handlers.get(signum, signal.SIG_DFL)
-        if not self.alive or handler == signal.SIG_IGN:
+        if not self.alive or not signum or handler == signal.SIG_IGN:
             return
         if signum not in self.blocked_signals and not callable(handler):
             if signum != signal.SIGCHLD:

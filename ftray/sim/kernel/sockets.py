@@ -77,6 +77,8 @@ class Endpoint(Description):
     def send(self, data: Any, passed: Passed = ()) -> int:
         """Takes as much as there is room for. The socket must be writable."""
         if self.write_closed or self.peer is None:
+            if self.family == socket.AF_UNIX:  # A pending error is left for a read.
+                raise os_error(errno.EPIPE)
             error, self.error = self.error, 0
             raise os_error(error or errno.EPIPE)
         network = self.machine.network
@@ -108,6 +110,8 @@ class Endpoint(Description):
 
     def receive_end(self, code: int) -> None:
         """Handles `FIN`, or an error that ends the connection."""
+        if code == RESET and self.read_closed and self.family != socket.AF_UNIX:
+            code = errno.EPIPE  # After a FIN, a reset is an error for writes only.
         self.read_closed = True
         if code:
             self.error, self.gone, self.write_closed, self.connecting = code, True, True, False
@@ -117,15 +121,15 @@ class Endpoint(Description):
         """Reads what has arrived. The socket must be readable."""
         inbox = self.inbox
         if not inbox:
-            error, self.error = self.error, 0
-            if error:
+            if self.error not in (0, errno.EPIPE):
+                error, self.error = self.error, 0
                 raise os_error(error)
             return b"", ()
         data, passed = inbox.popleft()
         while inbox and not passed and len(data) < count and self.kind == socket.SOCK_STREAM:
             more, passed = inbox.popleft()
             data += more
-        if len(data) > count:
+        if len(data) > count and self.kind == socket.SOCK_STREAM:  # The rest of a packet is discarded.
             inbox.appendleft((data[count:], ()))
             data = data[:count]
         peer = self.peer
@@ -134,7 +138,7 @@ class Endpoint(Description):
         peer.unread_bytes -= len(data)
         if was_full:
             peer.changed()
-        return data, passed
+        return data[:count], passed
 
     def write(self, data: bytes) -> int:
         return self.send(data)
@@ -161,8 +165,7 @@ class Endpoint(Description):
         self.send_end(code)
         self.gone, self.connecting = True, False
         while self.inbox:
-            for each in self.inbox.popleft()[1]:
-                os.close(each) if isinstance(each, int) else each.release()
+            _discard(self.inbox.popleft()[1])
 
     def accept_from(self, client: Endpoint) -> Endpoint:
         """On a listening socket: makes the server's end of a connection."""
@@ -173,6 +176,11 @@ class Endpoint(Description):
         self.backlog.append(server)
         self.changed()
         return server
+
+
+def _discard(passed: Passed) -> None:
+    for each in passed:
+        os.close(each) if isinstance(each, int) else each.release()
 
 
 class Socket:
@@ -314,7 +322,9 @@ class Socket:
     def recv(self, count: int) -> bytes:
         end = self._open()
         end.await_events(POLLIN, self._timeout_s)
-        return end.take(count)[0]
+        data, passed = end.take(count)
+        _discard(passed)
+        return data
 
     def recv_into(self, view: memoryview) -> int:
         data = self.recv(len(view))

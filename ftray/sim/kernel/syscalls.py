@@ -232,6 +232,8 @@ def _waitpid(pid: int, options: int) -> tuple[int, int]:
     child = parent.children.get(pid)
     if child is None:
         raise os_error(errno.ECHILD)
+    if options & os.WNOHANG and child.status is None:
+        return 0, 0
     wait(lambda: child.status is not None, (parent.child_waiters,), None)
     del parent.children[pid], parent.machine.processes[pid]
     assert child.status is not None
@@ -262,6 +264,8 @@ def _sigmask(how: int, signals: Iterable[int]) -> set[int]:
     before = process.blocked_signals
     masks: dict[int, set[int]] = {signal.SIG_BLOCK: before | given, signal.SIG_UNBLOCK: before - given}
     process.set_blocked_signals(masks.get(how, given))
+    if running.thread is process.main_thread:
+        process.run_signal_handlers()
     return before
 
 
