@@ -222,7 +222,7 @@ class TaskInterrupts:
 
     def install(self) -> None:
         """In the worker's main thread, at its start."""
-        signal.signal(CANCEL_SIGNAL, self._on_signal)
+        system.set_signal_handler(CANCEL_SIGNAL, self._on_signal)
 
     def interrupt(self, task_id: bytes) -> None:
         """Interrupts the main thread if it runs this task, in a moment. From any thread, under the core's lock."""

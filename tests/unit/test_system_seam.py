@@ -1,0 +1,138 @@
+"""Code that runs in the simulator reaches the operating system only through `ftray.system`.
+
+A direct call would act on the real machine in the middle of a simulated run, and a `global` variable would be shared by
+all simulated processes.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import importlib
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2] / "ftray"
+CHECKED = ("worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "store/spill_io.py")
+SYSTEM_MODULES = {
+    "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
+    "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid",
+}  # fmt: skip
+PURE = {
+    "os.PathLike", "os.fsdecode", "os.fsencode", "os.fspath", "os.strerror", "os.waitstatus_to_exitcode",
+    "os.path.basename", "os.path.dirname", "os.path.isabs", "os.path.join", "os.path.normpath", "os.path.splitext",
+    "signal.Signals", "signal.default_int_handler", "signal.valid_signals", "socket.CMSG_LEN", "socket.CMSG_SPACE",
+}  # fmt: skip
+
+NOT_SIMULATED = {
+    "starting real processes and sessions": (
+        "api/lifecycle.py", "raylet/starting.py", "raylet/terminal.py", "worker/inheritance.py",
+    ),
+    "session directories": ("raylet/claims.py", "raylet/scratch.py", "raylet/session.py", "raylet/unclaimed.py"),
+    "measuring the machine": ("raylet/machine.py", "raylet/memory_usage.py"),
+    "runtime environments": ("api/packaging.py", "raylet/environments.py", "raylet/packages.py"),
+    "debugging tools": ("api/trace_files.py", "raylet/stacks.py", "worker/debugging.py", "worker/stacks.py"),
+}  # fmt: skip
+"""Whole modules, by what they do. The simulator does not run these parts."""
+
+ALLOWED = {
+    "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
+    "raylet/addresses.py": {"os.path.abspath"},  # of a path on the command line
+    "raylet/forking.py": {"os.posix_spawn"},  # the simulator forks the fork server
+    "raylet/logs.py": {"open", "os.scandir"},  # `ftray logs`
+    "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
+    "wire/names.py": {"open", "socket.getaddrinfo"},  # DNS
+    "worker/call_sites.py": {"os.path.abspath"},  # of our own source, at import
+    "worker/ending.py": {"threading.local"},  # made for each executor, after the simulator has replaced the class
+    "worker/environment.py": {"time.tzset"},  # runtime environments
+    "worker/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # wraps them if it owns the interpreter
+    "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
+    "worker/package_versions.py": {"open", "os.listdir"},  # installed packages, which all simulated processes share
+    "worker/pickler.py": {"threading.local"},  # declared with `system.thread_local`
+    "worker/serialization.py": {"global"},  # facts about numpy, which are the same for all
+    "worker/sources.py": {"os.path.exists"},  # source files, which are real
+}
+
+
+def direct_uses(source: str) -> dict[str, int]:
+    """What bypasses the seam, each with a line on which it does."""
+    tree = ast.parse(source)
+    annotations = [getattr(node, name, None) for node in ast.walk(tree) for name in ("annotation", "returns")]
+    skipped = {inner for each in annotations if each is not None for inner in ast.walk(each)}
+    names, found = {}, {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                top = alias.name.partition(".")[0]
+                names[alias.asname or top] = alias.name if alias.asname else top
+        elif isinstance(node, ast.ImportFrom):
+            names.update({alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names})
+            if node.module == "ftray.system":
+                found["from ftray.system import"] = node.lineno
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Global):
+            found["global"] = node.lineno
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "open":
+            found["open"] = node.lineno
+        elif isinstance(node, ast.Attribute | ast.Name) and node not in skipped:
+            first, dot, rest = ast.unparse(node).partition(".")
+            if first in names and is_system_call(name := f"{names[first]}{dot}{rest}"):
+                found[name] = node.lineno
+    return found
+
+
+def is_system_call(name: str) -> bool:
+    """Constants, exceptions, pure functions and `os.environ` are not."""
+    module, *path = name.split(".")
+    if module not in SYSTEM_MODULES or name in PURE:
+        return False
+    value = importlib.import_module(module)
+    for attribute in path:
+        if not isinstance(value, type(ast)):
+            return False
+        value = getattr(value, attribute, None)
+    return callable(value) and not (isinstance(value, type) and issubclass(value, BaseException))
+
+
+@functools.cache
+def uses_by_module() -> dict[str, dict[str, int]]:
+    paths = sorted(path for pattern in CHECKED for path in ROOT.glob(pattern))
+    return {str(path.relative_to(ROOT)): direct_uses(path.read_text()) for path in paths}
+
+
+EXEMPT = [module for modules in NOT_SIMULATED.values() for module in modules]
+
+
+def test_nothing_bypasses_the_seam() -> None:
+    found = [
+        f"ftray/{module}:{line}: {name}"
+        for module, uses in uses_by_module().items() if module not in EXEMPT
+        for name, line in uses.items() if name not in ALLOWED.get(module, ())
+    ]  # fmt: skip
+    assert not found, "Use `system.NAME`, and `system.process_local` for state:\n" + "\n".join(found)
+
+
+def test_every_exception_is_still_needed() -> None:
+    uses = uses_by_module()
+    assert [module for module in EXEMPT if not uses[module]] == []
+    assert [(module, name) for module, names in ALLOWED.items() for name in names - uses[module].keys()] == []
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("import time\ntime.monotonic()", ["time.monotonic"]),
+        ("import time as t\ndef f(clock=t.time): ...", ["time.time"]),
+        ("from threading import Lock as L\nL()", ["threading.Lock"]),
+        ("import os.path\nos.path.exists('x')", ["os.path.exists"]),
+        ("def f():\n import select\n select.poll().poll()", ["select.poll"]),
+        ("from ftray.system import sleep", ["from ftray.system import"]),
+        ("def f():\n global x", ["global"]),
+        ("open('x')", ["open"]),
+        ("import os, queue, socket\ndef f(s: socket.socket): os.O_RDWR, queue.Empty, os.environ.get('x')", []),
+        ("from ftray import system\nsystem.sleep(1)", []),
+    ],
+)
+def test_the_check_itself(source: str, found: list[str]) -> None:
+    assert list(direct_uses(source)) == found
