@@ -152,6 +152,17 @@ def test_a_wrong_command_line_is_refused(words: list[object], complaint: str) ->
 # --- scenario files ---------------------------------------------------------------------------------------------------
 
 
+def test_the_examples_in_the_documentation_work(tmp_path: Path) -> None:
+    text = (ROOT / "docs" / "simulation.md").read_text()
+    path = tmp_path / "shown.json"
+    path.write_text(text.split("```json\n")[1].split("```")[0])
+    code, output = invoke("--scenario", path)
+    assert code == 0 and output.count("starts step 0") == 2
+    names = {"__name__": "__main__"}
+    exec(text.split("```python\n")[1].split("```")[0], names)
+    names["test_a_lost_result_is_reconstructed"]()
+
+
 def test_drawn_and_shrunk_scenarios_are_read_as_they_were_written() -> None:
     for seed in range(25):
         drawn = draw_scenario(seed, Choices(calls=20))
