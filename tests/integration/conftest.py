@@ -11,9 +11,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from integration import preloading
 from integration.harness import MARK, check_drained, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
+from ftray.raylet.starting import NodeProcess
 
 
 @pytest.fixture(scope="module")
@@ -21,11 +23,11 @@ def session(request: pytest.FixtureRequest) -> Iterator[Any]:
     """A node with two CPUs; afterwards nothing of it may be left, neither held nor running nor on disk."""
     mark = uuid.uuid4().hex
     before = shm_files()
-    os.environ[MARK] = mark
-    try:
+    begin, entry = NodeProcess.begin, preloading.entry_for(request.module)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(MARK, mark)
+        patch.setattr(NodeProcess, "begin", lambda node, spec: begin(node, {**spec, "worker_entry": entry}))
         started = ftray.init(**getattr(request.module, "SESSION", {"num_cpus": 2}))
-    finally:
-        del os.environ[MARK]
     failed_before = request.session.testsfailed
     try:
         yield started
