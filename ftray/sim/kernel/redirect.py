@@ -20,7 +20,6 @@ import uuid
 import weakref
 from typing import TYPE_CHECKING, Any
 
-import sniffio
 import trio
 from cloudpickle import cloudpickle
 
@@ -61,8 +60,8 @@ def redirect_libraries(scheduler: Scheduler) -> None:
     trio_threads: Any = trio._core._thread_cache
     _replace(trio_threads, Thread=system.Thread, Lock=system.Lock, set_os_thread_name=None)
     policy: Any = asyncio.get_event_loop_policy()
-    thread_locals = trio_run.GLOBAL_RUN_CONTEXT, trio._threads.PARENT_TASK_DATA, sniffio.thread_local, policy._local
-    scheduler.thread_locals += map(vars, thread_locals)
+    trio_locals = trio_run.GLOBAL_RUN_CONTEXT, trio._threads.PARENT_TASK_DATA, trio_run.sniffio_library
+    scheduler.thread_locals += map(vars, (*trio_locals, policy._local))
     scheduler.on_load = _load_state
 
 
