@@ -57,10 +57,11 @@ class MemoryMonitor:
     def _tick(self) -> None:
         # A node adopts the cluster's settings when it joins, which is after the first tick was scheduled.
         config = self._raylet.config
-        period_ms, self._gauge.limit_bytes = float(config.memory_monitor_period_ms), config.memory_limit_bytes
+        period_ms = float(config.memory_monitor_period_ms)
         if self._raylet.stopping or not period_ms:
             return
         try:
+            self._gauge.limit_bytes = config.memory_limit_bytes
             period_ms *= self._look()
             self._blind = False
         except OSError as error:  # no descriptors are left, say: there may be some the next time
