@@ -332,9 +332,9 @@ def test_a_directory_that_is_deleted_meanwhile_loses_nothing_that_runs(tmp_path:
 def test_the_directory_of_one_of_several_heads_is_not_begun_anew_by_one_alone(tmp_path: Path) -> None:
     """Beside the journal of the many, an empty one would be made."""
     made(OneOfSeveral, tmp_path)
-    hosting = Hosting.__new__(Hosting)
+    spec = NodeSpec(gcs_dir=str(tmp_path))
     with pytest.raises(GcsError, match="one of several heads.*--heads"):
-        hosting._host_alone(NodeSpec(), None, str(tmp_path), str(tmp_path), False, [])  # type: ignore[arg-type]
+        Hosting(spec, None, str(tmp_path), OsFiles(), [], None, None, None)
     assert not (tmp_path / JOURNAL_NAME).exists()
 
 
