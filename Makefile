@@ -37,6 +37,10 @@ help: ## this list
 demo: $(RUNTIME) ## a guided tour of what ftray does
 	$(VENV)/bin/python -m ftray.demo
 
+# Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
+# installation.
+test test-slow: export PYTHONDONTWRITEBYTECODE :=
+
 test: $(DEV) ## all tests but the slow ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow')
 
