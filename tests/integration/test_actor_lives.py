@@ -15,6 +15,7 @@ from integration.harness import is_running, wait_for_file, wait_for_none, wait_f
 import ftray
 from ftray import exceptions
 
+SESSION = {"num_cpus": 2, "_system_config": {"infeasible_timeout_ms": 200}}
 pytestmark = pytest.mark.usefixtures("session")
 
 

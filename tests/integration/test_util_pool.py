@@ -19,6 +19,7 @@ from ftray import exceptions
 from ftray.util.multiprocessing import Pool
 from ftray.util.multiprocessing.pool import BrokenPoolError, PoolTerminatedError
 
+SESSION = {"num_cpus": 2, "_system_config": {"infeasible_timeout_ms": 200}}
 pytestmark = pytest.mark.usefixtures("session")
 
 COUNT = {"calls": 0}

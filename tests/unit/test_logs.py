@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from wire_hosts import install_clock
 
 from ftray.config import Config
 from ftray.raylet.logs import (
@@ -151,16 +152,24 @@ def test_lines_are_written_kept_and_forwarded(hub: LogHub, reactor: Reactor, tmp
     assert [entry["file"] for entry in list_logs(str(tmp_path))] == ["worker-4242.err", "worker-4242.out"]
 
 
-def test_a_line_without_an_end_is_forwarded_in_a_moment(hub: LogHub, reactor: Reactor, tmp_path: Path) -> None:
+def test_a_line_without_an_end_is_forwarded_in_a_moment(
+    hub: LogHub, reactor: Reactor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = install_clock(monkeypatch)
     link = FakeLink()
     hub.forward(b"jobA", link)  # type: ignore[arg-type]
     pipes = Pipes(hub, reactor)
     pipes.logs.job_id = b"jobA"
 
+    def run_next_timer() -> None:
+        clock.advance_ms(1000 * reactor.next_timer_s() + 1)
+        reactor.poll(0)
+
     def forwarded() -> list[tuple[int, str, int, str]]:
         """What comes next, however long that takes."""
+        reactor.poll(0)
         while not link.sent:
-            reactor.poll(min(reactor.next_timer_s(), 5.0))
+            run_next_timer()
         return list(link.sent.pop(0).lines)
 
     os.write(pipes.err, MARKER + b"f\n\r20%\r\x1b[2K40%")
@@ -173,7 +182,7 @@ def test_a_line_without_an_end_is_forwarded_in_a_moment(hub: LogHub, reactor: Re
     os.write(pipes.out, b"  \r")  # nothing that could be seen
     reactor.poll(0)
     while reactor.next_timer_s() < 5.0:
-        reactor.poll(reactor.next_timer_s())
+        run_next_timer()
     assert link.sent == []
     os.close(pipes.out)
     os.close(pipes.err)
