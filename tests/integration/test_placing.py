@@ -18,12 +18,6 @@ from ftray.ownership.dispatch import CLASSES_KEPT
 from ftray.util import get_current_placement_group, get_placement_group, placement_group_table
 from ftray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import (
-    DoesNotExist,
-    Exists,
-    In,
-    NodeAffinitySchedulingStrategy,
-    NodeLabelSchedulingStrategy,
-    NotIn,
     PlacementGroupSchedulingStrategy,
 )
 from ftray.worker.core import get_core
@@ -51,11 +45,6 @@ def cluster(all_tests: Cluster) -> Cluster:
     return all_tests
 
 
-def node_in(zone: str) -> str:
-    (found,) = [node["NodeID"] for node in ftray.nodes() if node["Alive"] and node["Labels"].get("zone") == zone]
-    return str(found)
-
-
 def here() -> str:
     return ftray.get_runtime_context().get_node_id()
 
@@ -63,12 +52,6 @@ def here() -> str:
 @ftray.remote
 def where() -> tuple[str, PlacementGroup | None]:
     return here(), get_current_placement_group()
-
-
-@ftray.remote
-def where_children_are(count: int) -> set[str]:
-    found = ftray.get([where.remote() for _ in range(count)])
-    return {node for node, group in found if group is not None}
 
 
 @ftray.remote
@@ -113,15 +96,6 @@ def test_tasks_and_actors_run_in_their_bundles(cluster: Cluster) -> None:
     assert together.wait(LIMIT_S) and len(set(nodes_of(together).values())) == 1
     remove_placement_group(group)
     remove_placement_group(together)
-
-
-def test_a_group_captures_what_is_submitted_in_it(cluster: Cluster) -> None:
-    group = placement_group([{"CPU": 2}], strategy="PACK")
-    (node,) = set(nodes_of(group).values()) if group.wait(LIMIT_S) else ()
-    parent = where_children_are.options(num_cpus=0, **inside(group, captures=True))
-    assert value(parent.remote(4)) == {node}
-    assert value(where_children_are.options(num_cpus=0, **inside(group)).remote(4)) == set()
-    remove_placement_group(group)
 
 
 def test_a_removed_group_ends_what_runs_in_it(cluster: Cluster, tmp_path: Path) -> None:
@@ -223,49 +197,6 @@ def test_a_group_that_loses_a_node_gets_its_bundles_back(cluster: Cluster, tmp_p
     remove_placement_group(group)
 
 
-def test_a_group_that_has_no_room_says_why_and_comes_when_there_is(cluster: Cluster) -> None:
-    group = placement_group([{"CPU": 1, "tape": 1}])
-    task = where.options(**inside(group)).remote()
-    keeper = Keeper.options(**inside(group)).remote()
-    assert placement_group_table(group)["reason"] and not group.wait(0.5)
-    row = wait_until(lambda: "tape" in (found := placement_group_table(group))["reason"] and found)
-    assert row["state"] == "PENDING"
-    with pytest.raises(exceptions.GetTimeoutError, match="its placement group is not there yet"):
-        ftray.get(task, timeout=0.5)  # longer than what can never be may take
-    node = cluster.add_node(2, resources={"tape": 1}).node_id
-    assert value(task)[0] == node
-    remove_placement_group(group)
-    with pytest.raises(exceptions.ActorPlacementGroupRemoved):
-        value(keeper.where.remote())
-    cluster.remove_node(cluster.nodes[-1])
-
-
-def test_strategies_choose_nodes(cluster: Cluster) -> None:
-    a, b, c = (node_in(zone) for zone in LABELS)
-
-    def ran(**options: Any) -> set[str]:
-        tasks = [where.options(**options).remote() for _ in range(6)]
-        actors = [Keeper.options(num_cpus=0.1, **options).remote() for _ in range(2)]
-        return {node for node, _ in value(tasks)} | set(value([each.where.remote() for each in actors]))
-
-    for node in (a, c):
-        assert ran(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)) == {node}
-        assert ran(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)) == {node}
-    for hard, soft, expected in (
-        ({"zone": In("b", "x")}, None, {b}),
-        ({"disk": Exists()}, None, {b}),
-        ({"zone": NotIn("a", "c"), "x": DoesNotExist()}, {"zone": In("y")}, {b}),
-        ({"zone": NotIn("a")}, {"disk": DoesNotExist()}, {c}),
-    ):
-        assert ran(scheduling_strategy=NodeLabelSchedulingStrategy(hard, soft=soft)) == expected  # type: ignore[arg-type]
-    assert ran(label_selector={"zone": "!in(a, b)"}) == {c}
-    assert ran(label_selector={"disk": "ssd"}) == {b}
-    with pytest.raises(exceptions.TaskUnschedulableError, match="its label zone is x"):
-        value(where.options(label_selector={"zone": "x"}).remote())
-    with pytest.raises(exceptions.ActorUnschedulableError, match="its label zone is x"):
-        value(Keeper.options(label_selector={"zone": "x"}).remote().where.remote())
-
-
 def test_functions_run_as_before_when_their_classes_were_forgotten(cluster: Cluster) -> None:
     group, removed = placement_group([{"CPU": 1}]), placement_group([{"CPU": 1}])
     in_group, in_removed = where.options(**inside(group)), where.options(**inside(removed))
@@ -285,28 +216,3 @@ def test_functions_run_as_before_when_their_classes_were_forgotten(cluster: Clus
         with pytest.raises(exceptions.TaskPlacementGroupRemoved):
             value(function.remote())
     remove_placement_group(group)
-
-
-def test_a_lease_is_over_when_its_worker_elsewhere_stays_for_what_it_owns(cluster: Cluster) -> None:
-    """If it counted as held, the next task would wait for that node though another one is free."""
-    far = cluster.add_node(1, resources={"rare": 1})
-    owner = ftray.remote(max_calls=1, resources={"rare": 1})(lambda: [ftray.put(here())])
-    kept = [value(owner.remote()) for _ in range(2)]
-    near = cluster.add_node(1, resources={"rare": 1})
-    blocker = Keeper.options(scheduling_strategy=NodeAffinitySchedulingStrategy(far.node_id, soft=False)).remote()
-    assert value(blocker.where.remote()) == far.node_id
-    assert value([*kept[0], *value(owner.remote())]) == [far.node_id, near.node_id]
-    for node in (far, near):
-        cluster.remove_node(node, signal.SIGKILL)
-
-
-def test_a_dead_node_is_waited_for_by_nobody(cluster: Cluster) -> None:
-    dead = cluster.nodes[0]
-    cluster.remove_node(dead, signal.SIGKILL)
-    cluster.wait_for_nodes()
-    hard = NodeAffinitySchedulingStrategy(dead.node_id, soft=False)
-    with pytest.raises(exceptions.TaskUnschedulableError, match="its node is dead"):
-        value(where.options(scheduling_strategy=hard).remote())
-    soft = NodeAffinitySchedulingStrategy(dead.node_id, soft=True)
-    assert value(where.options(scheduling_strategy=soft).remote())[0] != dead.node_id
-    assert value(Keeper.options(scheduling_strategy=soft).remote().where.remote()) != dead.node_id

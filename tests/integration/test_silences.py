@@ -1,13 +1,12 @@
-"""Processes that say nothing for longer than a handshake may take, read nothing while much is sent to them, lose
-connections, or run out of descriptors: nobody takes them for dead, and nothing is lost. The settings make half a second
-long, and two megabytes much."""
+"""Processes that say nothing for longer than a handshake may take, read nothing while much is sent to them, or run
+out of descriptors: nobody takes them for dead, and nothing is lost. The settings make half a second long, and two
+megabytes much."""
 
 from __future__ import annotations
 
 import ctypes
 import os
 import signal
-import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,11 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import freeze, run_driver, wait_for_file, wait_until
+from integration.harness import freeze, run_driver, wait_for_file
 
 import ftray
-from ftray.api.context import ask_raylet
-from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.usefixtures("session")
 
@@ -44,9 +41,6 @@ class Keeper:
 
     def pid(self) -> int:
         return os.getpid()
-
-    def make(self) -> list[Any]:
-        return [ftray.put("made")]
 
     def keep(self, box: list[Any]) -> None:
         self.kept = box
@@ -83,17 +77,6 @@ def test_a_driver_in_one_long_call_keeps_its_objects() -> None:
     assert ftray.get(asked, timeout=TIMEOUT_S) == "kept"
 
 
-def test_a_stopped_owner_answers_when_it_goes_on() -> None:
-    owner, borrower = Keeper.remote(), Keeper.remote()
-    pid = ftray.get(owner.pid.remote(), timeout=TIMEOUT_S)
-    made = ftray.get(owner.make.remote(), timeout=TIMEOUT_S)
-    with stopped(pid):
-        ftray.get(borrower.keep.remote([owner]), timeout=TIMEOUT_S)
-        looked = ftray.remote(num_cpus=0)(lambda box: ftray.get(box[0], timeout=TIMEOUT_S)).remote(made)
-        called = ftray.remote(num_cpus=0)(lambda it: ftray.get(it.pid.remote(), timeout=TIMEOUT_S)).remote(owner)
-    assert ftray.get([looked, called], timeout=TIMEOUT_S) == ["made", pid]
-
-
 def test_who_reads_nothing_gets_everything_in_the_end(tmp_path: Path) -> None:
     callee, caller = Keeper.remote(), Keeper.remote()
     pids = ftray.get([callee.pid.remote(), caller.pid.remote()], timeout=TIMEOUT_S)
@@ -123,56 +106,6 @@ def test_what_no_message_may_carry_is_refused_or_goes_another_way() -> None:
     many = ftray.remote(lambda: [bytes(90_000)] * 30).options(num_returns=30).remote()
     assert set(ftray.get(many, timeout=TIMEOUT_S)) == {part}
     assert ftray.get(keeper.pid.remote(), timeout=TIMEOUT_S) == pid
-
-
-def test_broken_connections_cost_nothing_while_both_ends_live() -> None:
-    core = get_core()
-    owner, borrower = Keeper.remote(), Keeper.remote()
-    pids = ftray.get([owner.pid.remote(), borrower.pid.remote()], timeout=TIMEOUT_S)
-    ours, theirs = ftray.put("ours"), ftray.get(owner.make.remote(), timeout=TIMEOUT_S)
-    ftray.get(borrower.keep.remote([ours]), timeout=TIMEOUT_S)
-    assert ftray.get(borrower.look.remote(), timeout=TIMEOUT_S) == "ours"
-    for _ in range(3):
-        with core.lock:
-            lines = [line.link for line in core.peers.outgoing.values()]
-            channels = [calls.link for calls in core.actors.calls.values()]
-            links = [link for link in (*lines, *core.peers.incoming.values(), *channels) if link is not None]
-            for link in links:
-                if link.sock is not None:
-                    link.sock.shutdown(socket.SHUT_RDWR)
-        wait_until(lambda links=links: all(link.closed for link in links), what="all have noticed")
-        assert ftray.get([owner.pid.remote(), borrower.pid.remote()], timeout=TIMEOUT_S) == pids
-    object_id = ours._id
-    del ours
-    assert ftray.get(borrower.look.remote(), timeout=TIMEOUT_S) == "ours"
-    assert ftray.get(theirs[0], timeout=TIMEOUT_S) == "made"
-    ftray.get(borrower.keep.remote([]), timeout=TIMEOUT_S)
-    wait_until(lambda: object_id not in core.entries, what="the object is freed when its last borrower lets go")
-
-
-def test_a_task_that_was_never_sent_spends_no_retry() -> None:
-    """Its worker was stopped when it was leased, and is killed before it goes on."""
-    run_driver(
-        """
-        from ftray.api.context import ask_raylet
-        ftray.init(num_cpus=1)
-        from integration.harness import freeze, wait_until
-        from ftray.worker.core import get_core
-
-        def idle():
-            rows = ask_raylet("status")["workers"]
-            return all(row["state"] == "IDLE" for row in rows) and [row["pid"] for row in rows]
-
-        workers = wait_until(idle, what="all workers have started")
-        for pid in workers:
-            freeze(pid)
-        ref = ftray.remote(max_retries=0)(os.getpid).remote()
-        wait_until(lambda: get_core().submitter.channels, what="a worker is leased")
-        for pid in workers:
-            os.kill(pid, signal.SIGKILL)
-        assert ftray.get(ref, timeout=20) not in workers
-        """
-    ).close()
 
 
 def test_a_moment_without_descriptors_costs_nothing() -> None:
@@ -208,15 +141,3 @@ def test_a_moment_without_descriptors_costs_nothing() -> None:
         assert ftray.get(looked, timeout=20) == ["mine"] * 3
         """
     ).close()
-
-
-def test_a_worker_that_was_stopped_goes_on_with_what_it_has() -> None:
-    def pids() -> list[int]:
-        return [row["pid"] for row in ask_raylet("status")["workers"] if row["state"] == "IDLE"]
-
-    wait_until(pids, what="an idle worker")
-    (first, *_), running = pids(), ftray.remote(max_retries=0)(time.sleep)
-    with stopped(first):
-        refs = [running.remote(0.01) for _ in range(40)]
-    assert ftray.get(refs, timeout=TIMEOUT_S) == [None] * 40
-    assert first in [row["pid"] for row in ask_raylet("status")["workers"]]

@@ -69,7 +69,6 @@ class SimulatedCluster:
     def __init__(self, world):
         self.world = world
         self.nodes = world.cluster.nodes
-        self.heads = world.cluster.heads
         self._added = len(self.nodes)
 
     def add_node(self, num_cpus=2, resources=None, **spec):
@@ -96,18 +95,8 @@ class SimulatedCluster:
     def wait_for_exit(self, host):
         """Returns the exit status of the node process, once its workers have ended too."""
         wait_until(lambda: host.process.status is not None and not host.machine.alive(), TIMEOUT_S, f"{host.name} ends")
-        if host in self.nodes:
-            self.nodes.remove(host)
+        self.nodes.remove(host)
         return host.process.status
-
-    def restart_heads(self, heads):
-        """Starts heads that were stopped, on their own disks, and waits until all have joined."""
-        for head in heads:
-            head.start()
-        wait_until(lambda: all(head.running for head in heads), TIMEOUT_S, "the heads join")
-
-    def leader(self):
-        return wait_until(self.world.cluster.leader, TIMEOUT_S, "a head leads")
 
     def process(self, node_id, pid):
         """The process of that pid on a node, or None once it has been reaped."""
