@@ -31,3 +31,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.collect()
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_what_stays() -> None:
+    """The same for what earlier modules have imported and cached: many tests collect garbage several times."""
+    gc.collect()
+    gc.freeze()
