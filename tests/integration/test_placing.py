@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
-from integration.harness import wait_for_file, wait_until
+from integration.harness import is_running, wait_for_file, wait_for_none, wait_until
 
 import ftray
 from ftray import exceptions
@@ -189,7 +190,9 @@ def test_a_group_that_loses_a_node_gets_its_bundles_back(cluster: Cluster, tmp_p
     keeper = Keeper.options(num_cpus=0, max_restarts=1, max_task_retries=1, **inside(group, 0)).remote()
     wait_for_file(path.with_suffix(".begun"))
     (lost,) = [node for node in cluster.nodes if node.node_id == first]
+    workers = psutil.Process(lost.pid).children(recursive=True)
     cluster.remove_node(lost, signal.SIGKILL)
+    wait_for_none(lambda: [each for each in workers if is_running(each.pid)])  # One could still finish the task.
     path.touch()
     (third,) = {node.node_id for node in cluster.nodes} - {second}
     assert value(running) == third and nodes_of(group) == {0: third, 1: second}
