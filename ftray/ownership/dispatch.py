@@ -321,6 +321,8 @@ class TaskDispatcher:
                 self.demands[cls.class_id] = cls
             else:
                 self.lagging[cls.class_id] = cls
+        elif cls.group_removed is not None:  # no lease will come: whoever sends the demands fails these tasks
+            self.by_id[cls.class_id] = self.demands[cls.class_id] = cls
 
     def pump(self, cls: ClassQueue) -> None:
         """Pushes what the leases of a class have room for."""

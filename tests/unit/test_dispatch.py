@@ -405,3 +405,12 @@ def test_tasks_that_lack_something_are_taken_out_with_their_demand() -> None:
     assert setup.dispatcher.take_out(lambda task: False) == []
     setup.dispatcher.enqueue(tasks[1])  # what it lacked is there
     assert setup.cls.queue[-1] is tasks[1] and setup.cls.want == 4
+
+
+def test_a_task_of_a_removed_group_is_noticed_although_an_old_demand_covers_it() -> None:
+    setup = Setup(leases=1)
+    setup.cls.group_removed = "by request"
+    setup.dispatcher.lost(setup.leases[0])
+    setup.dispatcher.demands.clear()
+    setup.submit()
+    assert list(setup.dispatcher.demands.values()) == [setup.cls]
