@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from itertools import count
 
 from ftray.exceptions import WorkerCrashedError
-from ftray.ids import return_id, return_ids
+from ftray.ids import PUT_INDEX, return_id, return_ids
 from ftray.ownership import recovery_effects as effects
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.reconstruction import Reconstruction
@@ -52,6 +52,13 @@ class World:
         self.logic.on_arguments_needed(task)
         self.flush()
         return task
+
+    def put(self):
+        object_id = next(self._numbers).to_bytes(16, "big") + PUT_INDEX
+        self.states.resolve(object_id, self.table.add_owned(object_id), Location(HOME, 1))
+        self.copies[HOME].add(object_id)
+        self.refs.append(object_id)
+        return object_id
 
     def call(self, node, *arguments, **options):
         """Runs a new task on a node, and returns its results."""
@@ -126,28 +133,29 @@ class World:
     def finish(self, task, node):
         del self.tasks[task.task_id]
         for index in range(task.num_returns):
-            self.store(return_id(task.task_id, index), node)
-        self.release(task, self.logic.on_finished(task, 0, 0.0))
+            self.store(task, index, node)
+        self.end(task)
 
-    def store(self, object_id, node):
+    def store(self, task, index, node):
+        object_id = return_id(task.task_id, index)
+        if task.attempt:
+            self.logic.on_made_again(task, index)
         if self.states.is_pending(object_id):
             self.copies[node].add(object_id)
             self.states.resolve(object_id, self.entries[object_id], Location(node, 1))
 
     def fail(self, task, error=None):
-        if task.attempt and self.logic.on_failing(task):
-            self.flush()
-            return
         del self.tasks[task.task_id]
-        for object_id in filter(self.states.is_pending, return_ids(task.task_id, task.num_returns)):
-            self.states.fail(object_id, self.entries[object_id], error or WorkerCrashedError("crashed"))
-        self.release(task, False)
+        error = error or WorkerCrashedError("crashed")
+        returns = () if task.rerun else return_ids(task.task_id, task.num_returns)
+        for object_id in filter(self.states.is_pending, returns):
+            self.states.fail(object_id, self.entries[object_id], error)
+        self.end(task, error=error)
 
-    def release(self, task, keep_arguments):
-        self.logic.on_released(task)
-        if not keep_arguments:
-            holds, task.holds = task.holds, ()
-            self.table.remove_submitted(holds)
+    def end(self, task, **outcome):
+        self.logic.on_ended(task, 0.0, **outcome)
+        holds, task.holds = task.holds, ()
+        self.table.remove_submitted(holds)
         self.flush()
 
     def step(self, node):
@@ -184,10 +192,9 @@ class World:
             case effects.FreeCopies(object_id, node_id):
                 for node in self.copies if node_id is None else [node_id]:
                     self.copies[node].discard(object_id)
-            case effects.Resubmit(tasks):
-                for task in tasks:
-                    assert task.task_id not in self.tasks, "a task runs twice at once"
-                    self.tasks[task.task_id] = task
+            case effects.Resubmit(task) if self.logic.on_submitting(task):
+                assert task.task_id not in self.tasks, "a task runs twice at once"
+                self.tasks[task.task_id] = task
             case effects.Abandon(task):
                 assert self.tasks.pop(task.task_id) is task
 

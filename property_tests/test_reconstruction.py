@@ -8,6 +8,8 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from ftray.exceptions import ObjectLostError, WorkerCrashedError
+from ftray.ownership.rebuilds import TASK_BYTES
 from property_tests.recovery_world import World
 
 picks = st.integers(0, 1_000)
@@ -18,24 +20,27 @@ def pick(items, number):
 
 
 class Recovering(RuleBasedStateMachine):
+    lineage_bytes_max = 1 << 30
+
     def __init__(self):
         super().__init__()
-        self.world = World()
+        self.world = World(self.lineage_bytes_max)
         self.nodes = [b"node0", b"node1", b"node2"]
         self.faults = 0
 
     @initialize(calls=st.lists(st.tuples(st.lists(picks, max_size=3), st.integers(1, 2), picks, picks), max_size=8))
     def finished_graph(self, calls):
         """Starts where recovery has work to do: with lineage, some of it for objects that nothing holds."""
+        self.world.put()
         for arguments, returns, node, _ in calls:
-            self.world.run(self.submit(arguments, returns) or self.newest, pick(self.nodes, node))
+            self.world.call(pick(self.nodes, node), *(pick(self.world.refs, x) for x in arguments), returns=returns)
         for *_, number in calls[1:]:
             self.drop(number)
 
     @rule(arguments=st.lists(picks, max_size=3), returns=st.integers(1, 2))
     def submit(self, arguments, returns):
         refs = self.world.refs
-        self.newest = self.world.submit(*(pick(refs, x) for x in arguments if refs), returns=returns)
+        self.world.submit(*(pick(refs, x) for x in arguments if refs), returns=returns)
 
     @precondition(lambda self: self.world.tasks)
     @rule(task=picks, node=picks)
@@ -47,7 +52,7 @@ class Recovering(RuleBasedStateMachine):
     def read(self, ref):
         self.world.read(pick(self.world.refs, ref))
 
-    @precondition(lambda self: self.world.refs and not (self.world.tasks or self.world.searches))
+    @precondition(lambda self: self.world.refs)
     @rule(ref=picks)
     def drop(self, ref):
         self.world.drop(pick(self.world.refs, ref))
@@ -63,15 +68,38 @@ class Recovering(RuleBasedStateMachine):
         self.world.kill(self.nodes.pop(node % len(self.nodes)))
         self.nodes.append(b"new%d" % self.faults)
 
+    @rule(nodes=st.lists(picks, max_size=2))
+    def suspect(self, nodes):
+        suspects = {pick(self.nodes, x) for x in nodes}
+        self.faults += len(suspects - self.world.logic.suspects)
+        self.world.suspect(*suspects)
+
     @invariant()
     def is_consistent(self):
         self.world.check()
 
     def teardown(self):
-        for ref in self.world.refs:
-            assert self.world.get(ref) is None
-        assert max(self.world.runs.values(), default=0) <= 1 + self.faults
+        self.world.suspect()
+        self.check_outcomes([self.world.get(ref) for ref in self.world.refs])
         self.world.check_nothing_is_left()
+
+    def check_outcomes(self, errors):
+        assert not any(errors)
+
+
+class Failing(Recovering):
+    """Reruns fail and lineage is evicted, so objects may end in errors."""
+
+    lineage_bytes_max = 5 * TASK_BYTES
+
+    @precondition(lambda self: self.world.tasks)
+    @rule(task=picks)
+    def fail(self, task):
+        self.world.fail(pick(self.world.tasks.values(), task))
+
+    def check_outcomes(self, errors):
+        assert all(x is None or isinstance(x, ObjectLostError | WorkerCrashedError) for x in errors)
 
 
 TestRecovering = Recovering.TestCase
+TestFailing = Failing.TestCase

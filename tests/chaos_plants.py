@@ -90,7 +90,7 @@ def what_running_generators_lose_is_lost(_: str) -> None:
     from ftray.ownership.reconstruction import Reconstruction
     from ftray.ownership.recovery_errors import no_lineage_error
 
-    _patch(Reconstruction, "on_yielded_again", lambda own, object_id: None)
+    _patch(Reconstruction, "on_made_again", lambda own, task, index: None)
     _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))
 
 

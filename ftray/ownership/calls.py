@@ -76,7 +76,7 @@ class ActorCalls:
         """How many of those in flight have a group."""
         self.out_of_order = False
         self.waiting: dict[bytes, TaskRecord] = {}
-        """Calls to an actor without order whose arguments are not there yet."""
+        """Reruns, and calls to an actor without order, whose arguments are not there yet."""
         self.pending_max = -1
         """The most unfinished calls (`max_pending_calls`); -1 is no bound."""
         self.taken_out = 0
@@ -112,8 +112,20 @@ class ActorCalls:
 
     def ready(self, task: TaskRecord) -> None:
         """The last of its arguments has come."""
-        if self.waiting.pop(task.task_id, None) is not None:
+        if self.waiting.pop(task.task_id, None) is None:
+            return
+        if task.rerun:
+            self.again(task)
+        else:
             self._queue_of(task).append(task)
+
+    def resubmit(self, task: TaskRecord) -> None:
+        """Queues a rerun. It takes no part in the order of calls: those that wait may need its results, and it may need
+        the results of other reruns."""
+        if task.deps_left:
+            self.waiting[task.task_id] = task
+        else:
+            self.again(task)
 
     def again(self, task: TaskRecord) -> None:
         """A call that was answered is to be made once more, before those that wait."""
@@ -121,7 +133,7 @@ class ActorCalls:
 
     def put_back(self, task: TaskRecord) -> None:
         """A call that was taken waits for its arguments once more, and those after it with it."""
-        if task.deps_left and self.out_of_order:
+        if task.deps_left and (self.out_of_order or task.rerun):
             self.waiting[task.task_id] = task
         else:
             self._queue_of(task).appendleft(task)

@@ -26,22 +26,22 @@ FORGOTTEN_MAX = 100_000
 class Remembered:
     """A task that has ended."""
 
-    __slots__ = ("awaited", "held", "needed_by", "needs", "runs", "size", "task", "task_id")
+    __slots__ = ("held", "items", "needed_by", "needs", "runs", "size", "task", "task_id")
 
-    def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...]) -> None:
+    def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...], items: int) -> None:
         self.task_id = task_id
         self.task = task
         self.size = size
         self.needs = needs
         """Arguments whose values are not held for it: results of other remembered tasks."""
         self.held: set[bytes] = set()
-        """Its stored results that somebody holds."""
+        """Its results that have references, and are or were stored."""
         self.needed_by: set[bytes] = set()
         """Remembered tasks that need one of its results."""
         self.runs = False
         """It runs again."""
-        self.awaited: set[bytes] | None = None
-        """While it does: its results that other reconstructions need."""
+        self.items = items
+        """Of a generator: how many items it has yielded."""
 
 
 class Lineage:
@@ -59,18 +59,23 @@ class Lineage:
         """The task that has made an object, if it is remembered."""
         return self.tasks.get(object_id[:16])
 
+    def maker(self, object_id: bytes) -> Remembered | None:
+        """The same for an object that has references, but only if running the task again would make it."""
+        found = self.tasks.get(object_id[:16])
+        return found if found is not None and object_id in found.held else None
+
     def was_forgotten(self, object_id: bytes) -> bool:
         """Whether there was no room for how this was made."""
         return object_id[:16] in self._forgotten
 
     def keep(
-        self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes]
+        self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes], items: int = 0
     ) -> list[Remembered]:
         """A task has ended, perhaps anew, and these of its results are stored and held. `needs` must be of remembered
         tasks. Returns those that are forgotten for it."""
         wanted = tuple(needs)
         former = self.tasks.pop(task_id, None)
-        made = self.tasks[task_id] = Remembered(task_id, task, size, wanted)
+        made = self.tasks[task_id] = Remembered(task_id, task, size, wanted, items)
         made.held.update(results)
         self._bytes += size
         for object_id in wanted:
@@ -80,8 +85,9 @@ class Lineage:
             self._bytes -= former.size
             made.needed_by = former.needed_by
             made.held |= former.held
+            makers = {object_id[:16] for object_id in wanted}
             for object_id in former.needs:
-                if object_id not in wanted:
+                if object_id[:16] not in makers:
                     self._unneeded(task_id, object_id, gone)
         while self._bytes > self.bytes_max and self.tasks:
             oldest = next(iter(self.tasks.values()))
@@ -105,7 +111,7 @@ class Lineage:
         found = self.tasks.get(task_id)
         gone: list[Remembered] = []
         if found is not None:
-            found.runs, found.awaited = False, None
+            found.runs = False
             self._look(found, gone)
         return gone
 

@@ -1,14 +1,20 @@
-"""The references that reconstruction holds, and how a reconstruction is undone.
+"""The references that lineage and reconstruction hold.
 
-Role: pure, between `Lineage` and the reference table. A remembered task holds the arguments that cannot be rebuilt.
-While it runs again it holds the others too. A rebuilt input is also held for its other lost consumers, which may be
-asked for one at a time: otherwise one lost node would cost that input a run, and a retry, for each of them.
+Role: pure, between `Lineage` and the reference table.
+
+Rules
+- The lineage has its own copy of a task's record, which holds the arguments that cannot be reconstructed.
+- Each `Rerun` has a new copy, which holds all arguments and is released like any task. So evicting lineage never takes
+  an argument from a running task, and the end of a rerun never takes one from the lineage.
+- An argument that was freed is *revived*: it gets a new, pending entry under its old id.
+- A reconstructed input is also held for its other lost consumers, which may be needed one at a time. Otherwise one lost
+  node would cost that input a run, and a retry, for each of them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -16,111 +22,146 @@ from ftray.ownership.lineage import Lineage, Remembered
 from ftray.ownership.references import Entry, ReferenceTable
 from ftray.ownership.tasks import TaskRecord
 
+TASK_BYTES = 600
+"""The size of a task in the lineage, without its arguments."""
+
+
+class Rerun:
+    """A finished task that runs again, from its resubmission to its end. It may take several attempts."""
+
+    __slots__ = ("items", "passed", "provisional", "submitted", "task")
+
+    def __init__(self, task: TaskRecord, found: Remembered, provisional: bytes | None) -> None:
+        self.task = task
+        self.provisional = provisional
+        """The suspect node for whose objects it was started, until that node is dead."""
+        self.submitted = False
+        self.items = found.items
+        self.passed = 0
+        """How many results it has yielded."""
+
 
 class Loss:
     """The reconstruction of the objects of one suspect or dead node."""
 
-    __slots__ = ("failed", "inputs", "provisional", "retained")
+    __slots__ = ("failed", "inputs", "objects", "retained")
 
     def __init__(self) -> None:
+        self.objects: set[bytes] = set()
+        """The objects that were on the node and have not been freed."""
         self.inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
         """See `Lineage.inputs_at_risk`."""
         self.retained: dict[Remembered, list[bytes]] = {}
-        """The rebuilt inputs that each consumer holds."""
-        self.provisional: set[bytes] = set()
-        """Tasks that run again while the node is only suspect."""
+        """The inputs that each consumer holds because of this loss."""
         self.failed: set[bytes] = set()
-        """Those that failed, and are not tried again until it is dead."""
+        """Tasks whose reruns failed while the node was suspect. They are not tried again until it is dead."""
 
 
 class Rebuilds:
-    """Keeps the reference table in step with the tasks that run again."""
+    """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
-    __slots__ = ("_is_pending", "_lineage", "_table", "losses")
+    __slots__ = ("_lineage", "_on_revived", "_table", "losses", "runs")
 
-    def __init__(self, lineage: Lineage, table: ReferenceTable, is_pending: Callable[[bytes], bool]) -> None:
+    def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
         self._lineage = lineage
         self._table = table
-        self._is_pending = is_pending
+        self._on_revived = on_revived
+        self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
 
-    def begin(self, found: Remembered) -> None:
-        """Prepares a remembered task to run again."""
-        found.runs = True
-        self._hold(found, found.needs)
-        found.task.spend_node_retry()
-        found.task.pushed, found.task.deps_left = False, 0
+    # --- lineage -----------------------------------------------------------------------------------------------------
 
-    def retain_results(self, makers: Iterable[Remembered]) -> None:
-        """Holds the results of tasks that run again for the lost consumers that nobody has asked for yet."""
-        running = [maker.task_id for maker in makers if maker.runs]
-        for loss in self.losses.values():
-            wanted: dict[Remembered, list[bytes]] = {}
-            for task_id in running:
-                for object_id, consumer in loss.inputs.pop(task_id, ()):
-                    if self._is_current(consumer) and not consumer.runs:
-                        wanted.setdefault(consumer, []).append(object_id)
-            for consumer, inputs in wanted.items():
-                self._hold(consumer, inputs)
-                loss.retained.setdefault(consumer, []).extend(inputs)
+    def remember(self, task: TaskRecord, results: Sequence[bytes], items: int) -> int:
+        """Records a task that has ended and still holds its arguments. Returns how many of these can be rebuilt."""
+        needs: dict[bytes, None] = {}
+        kept: list[bytes] = []
+        for object_id in task.holds:
+            if self._can_rebuild(object_id):
+                needs[object_id] = None
+            else:
+                kept.append(object_id)
+        self._table.add_submitted(kept)
+        record = task.for_lineage(tuple(kept))
+        former = self._lineage.tasks.get(task.task_id)
+        size = TASK_BYTES + len(record.frame) + len(record.args)
+        gone = self._lineage.keep(task.task_id, record, size, results, needs, items)
+        self.forget(gone if former is None else (former, *gone))
+        return len(needs)
 
-    def on_reachable(self, node_id: bytes) -> list[Remembered]:
-        """A suspect node is back. Returns the tasks that were started to replace its objects."""
-        loss = self.losses.pop(node_id, None) or Loss()
-        makers = set(loss.provisional)
-        for consumer, inputs in loss.retained.items():
-            if self._is_current(consumer):
-                self._release(consumer, inputs)
-                makers.update(object_id[:16] for object_id in inputs)
-        return [self._lineage.tasks[task_id] for task_id in sorted(makers) if task_id in self._lineage.tasks]
-
-    def is_needed(self, found: Remembered, restored: Collection[bytes] = ()) -> bool:
-        """Whether a result of the task is pending, other than the `restored` ones."""
-        return any(x not in restored and self._is_pending(x) for x in (*found.held, *(found.awaited or ())))
-
-    def undo_unneeded(self, tasks: Iterable[Remembered], restored: Collection[bytes] = ()) -> list[TaskRecord]:
-        """Undoes the reconstructions among these, and of their inputs, for which nothing waits. Returns the records
-        that have to be stopped."""
-        left, stopped = list(tasks), []
-        while left:
-            found = left.pop()
-            if found.runs and found.task.actor is None and not self.is_needed(found, restored):
-                stopped.append(found.task)
-                left += [maker for x in found.needs if (maker := self._lineage.of(x)) is not None]
-                self.detach(found)
-                if not found.task.pushed:
-                    found.task.refund_node_retry()
-                self.forget(self._lineage.ran(found.task_id))
-        return stopped
-
-    def detach(self, found: Remembered) -> None:
-        """Gives the lineage a record of its own, which holds only what it held before the task ran again."""
-        task, found.task = found.task, replace(found.task, cancelled=False)
-        task.holds = ()
-        self._release(found, found.needs)
+    def _can_rebuild(self, object_id: bytes) -> bool:
+        return self._lineage.maker(object_id) is not None
 
     def forget(self, gone: Iterable[Remembered]) -> None:
-        """Releases the arguments of tasks that are no longer remembered."""
+        """Releases the arguments of tasks that have left the lineage."""
         for each in gone:
             holds, each.task.holds = each.task.holds, ()
             self._table.remove_submitted(holds)
 
-    def _is_current(self, found: Remembered) -> bool:
-        return self._lineage.tasks.get(found.task_id) is found
+    # --- reruns ------------------------------------------------------------------------------------------------------
 
-    def _hold(self, consumer: Remembered, inputs: Sequence[bytes]) -> None:
-        """Inputs that were freed are pending until their tasks have run again."""
-        for object_id in inputs:
+    def begin(self, found: Remembered, provisional: bytes | None) -> TaskRecord:
+        """Returns the record to submit. The makers of its freed arguments must be running."""
+        task: TaskRecord = replace(found.task, holds=(*found.task.holds, *found.needs), rerun=True)
+        task.spend_node_retry()
+        found.runs = True
+        self.runs[task.task_id] = Rerun(task, found, provisional)
+        self._hold(task.holds)
+        return task
+
+    def end(self, run: Rerun) -> None:
+        """The lineage takes over the retry budgets and attempt numbers."""
+        task = run.task
+        del self.runs[task.task_id]
+        if (found := self._lineage.tasks.get(task.task_id)) is not None:
+            found.task = task.for_lineage(found.task.holds)
+            self.forget(self._lineage.ran(task.task_id))
+
+    def undo(self, run: Rerun) -> None:
+        """Ends a rerun that is not needed, and releases its arguments. It is free if it has not been sent."""
+        task = run.task
+        if not task.pushed:
+            task.refund_node_retry()
+        self.end(run)
+        holds, task.holds = task.holds, ()
+        self._table.remove_submitted(holds)
+
+    def _hold(self, object_ids: Sequence[bytes]) -> None:
+        for object_id in object_ids:
             if object_id not in self._table.entries:
                 self._table.entries[object_id] = Entry(None, "")
-                if (maker := self._lineage.of(object_id)) is not None:
-                    maker.awaited = maker.awaited or set()
-                    maker.awaited.add(object_id)
-        self._table.add_submitted(inputs)
-        consumer.task.holds = (*consumer.task.holds, *inputs)
+                self._lineage.tasks[object_id[:16]].held.add(object_id)
+                self._on_revived(object_id)
+        self._table.add_submitted(object_ids)
 
-    def _release(self, consumer: Remembered, inputs: Iterable[bytes]) -> None:
-        held = Counter(consumer.task.holds)
-        released = held & Counter(inputs)
-        consumer.task.holds = tuple((held - released).elements())
-        self._table.remove_submitted(list(released.elements()))
+    # --- inputs of lost objects --------------------------------------------------------------------------------------
+
+    def on_lost(self, node_id: bytes, object_ids: Sequence[bytes]) -> None:
+        """These objects are on a node that is suspect or dead."""
+        loss = self.losses.setdefault(node_id, Loss())
+        loss.objects = set(object_ids)
+        loss.inputs = self._lineage.inputs_at_risk(object_ids)
+
+    def retain_results(self, task_ids: Sequence[bytes]) -> None:
+        """Holds the results of these reruns for the lost consumers that nothing has needed yet."""
+        for loss in self.losses.values():
+            self._retain(loss, [pair for task_id in task_ids for pair in loss.inputs.pop(task_id, ())])
+
+    def _retain(self, loss: Loss, inputs: Iterable[tuple[bytes, Remembered]]) -> None:
+        wanted: dict[Remembered, list[bytes]] = {}
+        for object_id, consumer in inputs:
+            if self._is_current(consumer) and not consumer.runs:
+                wanted.setdefault(consumer, []).append(object_id)
+        for consumer, object_ids in wanted.items():
+            self._hold(object_ids)
+            consumer.task.holds = (*consumer.task.holds, *object_ids)
+            loss.retained.setdefault(consumer, []).extend(object_ids)
+
+    def on_reachable(self, node_id: bytes) -> None:
+        """A suspect node is back: releases the inputs that were held for its objects."""
+        for consumer, inputs in self.losses.pop(node_id, Loss()).retained.items():
+            if self._is_current(consumer):
+                consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(inputs)).elements())
+                self._table.remove_submitted(inputs)
+
+    def _is_current(self, found: Remembered) -> bool:
+        return self._lineage.tasks.get(found.task_id) is found

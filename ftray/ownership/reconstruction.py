@@ -15,6 +15,8 @@ Rules
 - A reconstructed object gets a spare copy on the owner's node. Otherwise a job would repeat the same work for ever
   where nodes live for less time than it takes. For `WARY_MS` after a loss so does a result that was made from several
   others: in a shuffle, the whole previous stage would run again for it.
+- Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
+  object that it has not delivered fails or is recovered anew. So no object stays pending for ever.
 - A running generator that has passed a lost item is restarted. An actor's generator first runs to its end.
 """
 
@@ -27,8 +29,8 @@ from typing import NamedTuple
 from ftray.exceptions import FtrayError, ObjectReconstructionFailedError
 from ftray.ids import short
 from ftray.ownership.lineage import Lineage
-from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectState, ObjectTable, location_of
-from ftray.ownership.rebuilds import Loss, Rebuilds
+from ftray.ownership.objects import IN_STORE, Location, ObjectTable, location_of
+from ftray.ownership.rebuilds import Rebuilds, Rerun
 from ftray.ownership.recovery_effects import (
     Abandon,
     CopyToOwner,
@@ -43,11 +45,9 @@ from ftray.ownership.recovery_effects import (
 )
 from ftray.ownership.recovery_errors import no_lineage_error, retry_error
 from ftray.ownership.references import ReferenceTable
-from ftray.ownership.streams import item_id
+from ftray.ownership.streams import item_id, item_index
 from ftray.ownership.tasks import TaskRecord
 
-TASK_BYTES = 600
-"""The size of a task in the lineage, without its arguments."""
 WARY_MS = 60_000.0
 
 
@@ -75,14 +75,14 @@ class Reconstruction:
         """Objects that may have copies on any node, because their primary copy was lost or has moved."""
         self.stranded: dict[bytes, Missing] = {}
         """Objects on dead or suspect nodes that nothing has needed yet."""
-        self.awaited: dict[bytes, set[bytes]] = {}
-        """By running generator: its lost items."""
+        self.awaited: dict[bytes, dict[bytes, None]] = {}
+        """By unfinished task: the lost or revived objects that it is expected to make again."""
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
         """By unfinished task: results that moved before they were reported, each with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
-        self._rebuilds = Rebuilds(self.lineage, table, states.is_pending)
+        self._rebuilds = Rebuilds(self.lineage, table, self._on_revived)
         self._wary_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
@@ -92,10 +92,19 @@ class Reconstruction:
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
-    def is_rerun(self, task: TaskRecord) -> bool:
-        """Whether a task had finished, and runs again for its lost results."""
-        found = self.lineage.tasks.get(task.task_id)
-        return found is not None and found.runs
+    def is_lost(self, object_id: bytes) -> bool:
+        """Whether an object is pending because it was lost, and not because it has yet to be made."""
+        return object_id in self._missing and self._states.is_pending(object_id)
+
+    def is_provisional(self, task: TaskRecord) -> bool:
+        """Whether a task was resubmitted for the objects of a node that is only suspect."""
+        run = self._run_of(task)
+        return run is not None and run.provisional is not None
+
+    def _run_of(self, task: TaskRecord) -> Rerun | None:
+        """None for a first run, and for a rerun that was abandoned."""
+        run = self._rebuilds.runs.get(task.task_id)
+        return run if run is not None and run.task is (task.original or task) else None
 
     def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
         """Whether this node's copy may be the primary. If so, it is freed with the object."""
@@ -110,103 +119,107 @@ class Reconstruction:
             if (missing := self.stranded.pop(object_id, None)) is not None:
                 self.on_unreadable(object_id, missing.location.node_id, missing.why)
 
-    def on_yielded_again(self, object_id: bytes) -> None:
-        """A later attempt has yielded an item. If the old copy is unreachable, the item becomes pending to take the new
-        value. Otherwise both copies are freed with the object."""
+    def on_submitting(self, task: TaskRecord) -> bool:
+        """The shell is about to carry out `Resubmit`. False if the rerun has been abandoned meanwhile."""
+        run = self._run_of(task)
+        if run is not None:
+            run.submitted = True
+        return run is not None
+
+    def on_made_again(self, task: TaskRecord, index: int) -> None:
+        """A later attempt is about to deliver a result. If the old copy is unreachable, the object becomes pending to
+        take the new value. Otherwise both copies are freed with the object."""
+        if (run := self._run_of(task)) is not None:
+            run.passed = index + 1
+        object_id = item_id(task.task_id, task.num_returns, index)
         location = self._states.location(object_id)
         if location is not None:
             self.moved.add(object_id)
             if object_id in self.stranded or location.node_id in self.suspects:
                 self._mark_lost(object_id, "its node is dead or unreachable")
 
-    def on_finished(self, task: TaskRecord, yielded: int, now_ms: float) -> bool:
-        """A task has returned, after `yielded` items if it is a generator. True if the lineage keeps its arguments."""
-        pending = self._results(task, yielded, PENDING) if self._missing else []
-        passed = {x: self._missing[x] for x in pending if x in self._missing}
-        for object_id, missing in passed.items():  # lost while it ran: treat them as lost just after its end
-            self._states.resolve(object_id, self._entries[object_id], missing.location, wake=False)
-        remembered = self._remember(task, yielded, now_ms)
-        for object_id, missing in passed.items():
-            self.awaited.get(task.task_id, set()).discard(object_id)
-            self.on_unreadable(object_id, missing.location.node_id, missing.why)
-        return remembered
-
-    def on_failing(self, task: TaskRecord) -> bool:
-        """A task is about to fail. True if it must not, because it only ran to replace unreachable objects."""
-        found = self.lineage.tasks.get(task.task_id)
-        losses = {x: loss for x, loss in self._rebuilds.losses.items() if task.task_id in loss.provisional}
-        if found is None or not found.runs or not losses:
-            return False
-        for node_id, loss in losses.items():
-            loss.failed.add(task.task_id)
-            for object_id in sorted(x for x in found.held if self._is_missing_on(x, node_id)):
-                self._restore(object_id)
-        if self._rebuilds.is_needed(found):
-            return False
-        task.cancelled = True
-        self.effects.extend(map(Abandon, self._rebuilds.undo_unneeded([found])))
-        return True
-
-    def on_released(self, task: TaskRecord) -> None:
-        """A task has ended, in any way, and is about to release its arguments."""
-        self._fail_pending(self.awaited.pop(task.task_id, ()), "its task ran again, and did not yield it")
-        for move in self.early_moves.pop(task.task_id, ()):
-            self._on_moved(*move)
-        found = self.lineage.tasks.get(task.task_id)
-        if task.attempt and found is not None and found.runs:
-            if found.task is task:
-                self._rebuilds.detach(found)
-            self._end_rerun(task)
-
-    def _remember(self, task: TaskRecord, yielded: int, now_ms: float) -> bool:
-        rerun = task.attempt and self.is_rerun(task)
-        if rerun:
-            self._end_rerun(task)
-        results = self._results(task, yielded, IN_STORE) if self.enabled else []
-        if not results:
-            return False
-        needs: list[bytes] = []
-        kept: list[bytes] = []
-        for object_id in task.holds:
-            (needs if self._can_reconstruct(object_id) else kept).append(object_id)
-        if rerun or (len(needs) > 1 and now_ms < self._wary_until_ms):
+    def on_ended(self, task: TaskRecord, now_ms: float, items: int = 0, error: object = None) -> None:
+        """A task has returned, or has failed with `error`, and is about to release its arguments. A generator has
+        yielded so many `items`. A rerun leaves its pending results to this method."""
+        if task.rerun:
+            if (run := self._run_of(task)) is not None:
+                self._end_rerun(run, items, error)
+            return
+        results = self._results(task, items) if self.enabled and error is None else []
+        if results and self._rebuilds.remember(task, results, items) > 1 and now_ms < self._wary_until_ms:
             self.effects.append(CopyToOwner(tuple(results)))
-        size = TASK_BYTES + len(task.frame) + len(task.args)
-        gone = self.lineage.keep(task.task_id, task, size, results, dict.fromkeys(needs))
-        task.holds = tuple(kept)
-        self._table.remove_submitted(needs)
-        self._rebuilds.forget(gone)
-        return True
+        for object_id in self._take_awaited(task.task_id):
+            self._recover(object_id)
 
-    def _can_reconstruct(self, object_id: bytes) -> bool:
-        entry = self._entries[object_id]
-        return entry.owner is None and entry.state is IN_STORE and self.lineage.of(object_id) is not None
-
-    def _results(self, task: TaskRecord, yielded: int, state: ObjectState) -> list[bytes]:
-        count = task.num_returns if task.num_returns >= 0 else yielded
+    def _results(self, task: TaskRecord, items: int) -> list[bytes]:
+        """The results that are stored or lost."""
+        count = task.num_returns if task.num_returns >= 0 else items
         ids = (item_id(task.task_id, task.num_returns, index) for index in range(count))
-        return [x for x in ids if (entry := self._entries.get(x)) is not None and entry.state is state]
+        return [x for x in ids if self._states.location(x) is not None or self.is_lost(x)]
 
-    def _end_rerun(self, task: TaskRecord) -> None:
-        found = self.lineage.tasks[task.task_id]
-        self._fail_pending(sorted(found.held), "its task ran again, and did not make it")
-        found.held -= {x for x in found.held if x not in self._entries}
-        self._rebuilds.forget(self.lineage.ran(task.task_id))
+    def _end_rerun(self, run: Rerun, items: int, error: object) -> None:
+        task = run.task
+        if error is None:
+            run.passed = items if task.num_returns < 0 else task.num_returns
+            results = self._results(task, run.items)
+            self._rebuilds.remember(task, results, run.items)
+            self.effects.append(CopyToOwner(tuple(results)))
+        self._rebuilds.end(run)
+        for object_id in self._take_awaited(task.task_id):
+            if item_index(object_id, task.num_returns) < run.passed:
+                self._recover(object_id)  # it was needed only after the task had passed it
+            else:
+                why = "its task ran again, and did not yield it"
+                self._give_up(object_id, error or ObjectReconstructionFailedError(object_id.hex(), why))
+        if run.provisional is not None:
+            holds, task.holds = task.holds, ()
+            self._table.remove_submitted(holds)
+            self._abandon_unneeded(object_id[:16] for object_id in holds)
+
+    def _await(self, object_id: bytes) -> None:
+        self.awaited.setdefault(object_id[:16], {})[object_id] = None
+
+    def _take_awaited(self, task_id: bytes) -> list[bytes]:
+        return [x for x in self.awaited.pop(task_id, ()) if self._states.is_pending(x)]
+
+    def _abandon_unneeded(self, task_ids: Iterable[bytes]) -> None:
+        """Stops the provisional reruns among these, and those of their inputs, from which no result is awaited."""
+        left = list(task_ids)
+        while left:
+            task_id = left.pop()
+            run = self._rebuilds.runs.get(task_id)
+            if run is None or run.provisional is None:
+                continue
+            if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
+                self.awaited.pop(task_id, None)
+                left += [object_id[:16] for object_id in run.task.holds]
+                self._rebuilds.undo(run)
+                if run.submitted:
+                    self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
 
     # --- objects -----------------------------------------------------------------------------------------------------
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         """An object that was stored on this node, or is in `moved`, has no references left."""
+        self.effects.append(FreeCopies(object_id, None if object_id in self.moved else node_id))
+        if object_id in self._entries:
+            return  # it has been revived since
         if object_id in self.moved:
             self.moved.discard(object_id)
             self.stranded.pop(object_id, None)
             self._missing.pop(object_id, None)
-            node_id = None
-            if self._rebuilds.losses and not self.stranded:
-                self._prune_losses()
-        self.effects.append(FreeCopies(object_id, node_id))
+            for lost_node, loss in list(self._rebuilds.losses.items()):
+                loss.objects.discard(object_id)
+                if not loss.objects and lost_node not in self.suspects:
+                    del self._rebuilds.losses[lost_node]
         if self.enabled:
             self._rebuilds.forget(self.lineage.freed(object_id))
+
+    def _on_revived(self, object_id: bytes) -> None:
+        self.stranded.pop(object_id, None)
+        self._missing.pop(object_id, None)
+        self.moved.add(object_id)
+        self._await(object_id)
 
     def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
         """A draining node has transferred primary copies. This news may overtake the reply that reports an object."""
@@ -233,9 +246,16 @@ class Reconstruction:
         location = location_of(entry)
         if entry is not None and entry.owner is None and location is not None and location.node_id == node_id:
             self._mark_lost(object_id, why)
+            self._recover(object_id)
+
+    def _recover(self, object_id: bytes) -> None:
+        """Starts the recovery of a pending object. A revived one has no copies to search for."""
+        if object_id in self._missing:
             if not self._to_search:
                 self.effects.append(ScheduleSearch())
             self._to_search[object_id] = None
+        elif (error := self._reconstruct(object_id, b"", "it is an input of a lost object")) is not None:
+            self._fail(object_id, error)
 
     def _mark_lost(self, object_id: bytes, why: str) -> None:
         self._missing[object_id] = Missing(self._states.mark_lost(object_id, self._entries[object_id]), why)
@@ -256,25 +276,32 @@ class Reconstruction:
         if self._states.is_pending(object_id):
             self._resolve(object_id, self._missing[object_id].location)
 
-    def _fail(self, object_id: bytes, error: FtrayError) -> None:
+    def _fail(self, object_id: bytes, error: object) -> None:
         if object_id in self.moved:
             self.effects.append(FreeCopies(object_id, None))
         entry = self._entries[object_id]
         self._states.fail(object_id, entry, error, wake=False)
         self.effects.append(Wake(object_id, entry))
 
-    def _fail_pending(self, object_ids: Iterable[bytes], why: str) -> None:
-        for object_id in sorted(filter(self._states.is_pending, object_ids)):
-            self._fail(object_id, ObjectReconstructionFailedError(object_id.hex(), why))
+    def _give_up(self, object_id: bytes, error: object) -> None:
+        """A rerun has not made the object. It fails unless its node may come back."""
+        missing = self._missing.get(object_id)
+        if missing is not None and missing.location.node_id in self.suspects:
+            self._rebuilds.losses[missing.location.node_id].failed.add(object_id[:16])
+            self._restore(object_id)
+        else:
+            self._fail(object_id, error)
 
     # --- nodes -------------------------------------------------------------------------------------------------------
 
     def on_node_dead(self, node_id: bytes, why: str, now_ms: float) -> int:
         """Returns the number of owned objects that were on the node."""
         self.suspects -= {node_id}
-        self._rebuilds.losses.pop(node_id, None)
-        self._prune_losses()
+        for run in self._rebuilds.runs.values():
+            if run.provisional == node_id:
+                run.provisional = None
         count = self._strand(node_id, why)
+        self._prune_losses()
         if count:
             self._wary_until_ms = now_ms + WARY_MS
         return count
@@ -293,24 +320,26 @@ class Reconstruction:
                 self.stranded[object_id] = Missing(entry.value, why)
                 self.moved.add(object_id)
                 there.append(object_id)
-        if inputs := self.lineage.inputs_at_risk(there):
-            self._rebuilds.losses.setdefault(node_id, Loss()).inputs = inputs
+        self._rebuilds.on_lost(node_id, there)
         return len(there)
 
     def _prune_losses(self) -> None:
         """Forgets the dead nodes whose objects have all been reconstructed or freed."""
-        needed = self.suspects.union(missing.location.node_id for missing in self.stranded.values())
-        self._rebuilds.losses = {x: loss for x, loss in self._rebuilds.losses.items() if x in needed}
+        for node_id, loss in list(self._rebuilds.losses.items()):
+            if node_id not in self.suspects and not any(x in self.stranded or self.is_lost(x) for x in loss.objects):
+                del self._rebuilds.losses[node_id]
 
     def _on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back, with its objects."""
         self.stranded = {x: each for x, each in self.stranded.items() if each.location.node_id != node_id}
-        rebuilding = self._rebuilds.on_reachable(node_id)
-        missing = {x for found in rebuilding for x in found.held if self._is_missing_on(x, node_id)}
-        # Stop the tasks first: restored arguments would start some of them.
-        self.effects.extend(map(Abandon, self._rebuilds.undo_unneeded(rebuilding, missing)))
-        for object_id in sorted(missing):
-            self._restore(object_id)
+        self._rebuilds.on_reachable(node_id)
+        for task_id, object_ids in self.awaited.items():
+            for object_id in filter(self.is_lost, object_ids):
+                if self._is_missing_on(object_id, node_id):
+                    self._restore(object_id)
+                elif task_id not in self._rebuilds.runs:
+                    self._recover(object_id)  # the generator's backup, which was to yield it, may have lost its race
+        self._abandon_unneeded(self._rebuilds.runs)
 
     # --- searching for copies ----------------------------------------------------------------------------------------
 
@@ -347,36 +376,30 @@ class Reconstruction:
 
     # --- running tasks again -----------------------------------------------------------------------------------------
 
-    def _reconstruct(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
-        """Starts the reconstruction of a lost object, or returns why it is impossible."""
-        if self.lineage.of(object_id) is None:
-            return self._await_item(object_id, node_id, why)
-        plan = self.lineage.plan(object_id, self._entries.__contains__)
-        for found in plan:
-            if (error := retry_error(object_id, found.task, node_id, why)) is not None:
-                return error
-        for found in plan:
-            for result in sorted(found.held):  # the results of one task come back together
-                location = self._states.location(result)
-                if location is not None and location.node_id == node_id:
-                    self._mark_lost(result, why)
-            self._rebuilds.begin(found)
-        self._rebuilds.retain_results(plan)
-        if plan:
-            self.effects.append(Resubmit(tuple(found.task for found in plan)))
+    def _reconstruct(self, object_id: bytes, node_id: bytes, why: str, provisional: bool = False) -> FtrayError | None:
+        """Starts the reconstruction of a pending object, or returns why it is impossible."""
+        if object_id[:16] not in self._rebuilds.runs:
+            if self.lineage.maker(object_id) is None:
+                return self._await_item(object_id, node_id, why)
+            plan = self.lineage.plan(object_id, self._entries.__contains__)
+            for found in plan:
+                if (error := retry_error(object_id, found.task, node_id, why)) is not None:
+                    return error
+            for found in plan:
+                self.effects.append(Resubmit(self._rebuilds.begin(found, node_id if provisional else None)))
+            self._rebuilds.retain_results([found.task_id for found in plan])
+        self._await(object_id)
         return None
 
     def _reconstruct_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
         """Starts to reconstruct an object whose node may be alive. False if its readers have to wait for that node."""
-        found = self.lineage.of(object_id)
-        if found is None or node_id not in self.suspects:
+        found = self.lineage.maker(object_id)
+        if found is None or node_id not in self.suspects or found.task_id in self._rebuilds.losses[node_id].failed:
             return False
-        loss = self._rebuilds.losses.setdefault(node_id, Loss())
         tasks = (found, *self.lineage.plan(object_id, self._entries.__contains__))
-        if found.task_id in loss.failed or any(each.task.actor is not None for each in tasks):
+        if any(each.task.actor is not None for each in tasks):
             return False
-        loss.provisional.add(found.task_id)
-        return self._reconstruct(object_id, node_id, why) is None
+        return self._reconstruct(object_id, node_id, why, provisional=True) is None
 
     def _await_item(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
         """For an object without lineage: its task may be a generator that has not ended."""
@@ -387,5 +410,5 @@ class Reconstruction:
             if (error := retry_error(object_id, task, node_id, why)) is not None:
                 return error
             self.effects.append(RestartGenerator(task, task.attempt))
-        self.awaited.setdefault(task.task_id, set()).add(object_id)
+        self._await(object_id)
         return None

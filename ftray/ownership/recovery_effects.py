@@ -45,9 +45,9 @@ class FreeCopies(NamedTuple):
 
 
 class Resubmit(NamedTuple):
-    """Run finished tasks again. Each comes after those that make its arguments."""
+    """Run a finished task again, if `Reconstruction.on_submitting` agrees."""
 
-    tasks: tuple[TaskRecord, ...]
+    task: TaskRecord
 
 
 class RestartGenerator(NamedTuple):
@@ -58,7 +58,7 @@ class RestartGenerator(NamedTuple):
 
 
 class Abandon(NamedTuple):
-    """Stop a resubmitted task without resolving its results."""
+    """Stop a rerun without resolving its results. It holds no arguments any more, so this goes to the front."""
 
     task: TaskRecord
 
@@ -77,8 +77,8 @@ class TaskResubmitter(Protocol):
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the current attempt of a generator has yet to reach an item that an earlier attempt yielded."""
 
-    def resubmit(self, tasks: tuple[TaskRecord, ...]) -> None:
-        """Queues the tasks. Their arguments are held already, and may be pending."""
+    def resubmit(self, task: TaskRecord) -> None:
+        """Queues a task. Its arguments are held already, and may be pending."""
 
     def restart_generator(self, task: TaskRecord, attempt: int) -> None:
         """Restarts a generator if this attempt still runs, or else lets it run to its end without a reader."""

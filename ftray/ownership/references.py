@@ -269,12 +269,13 @@ class ReferenceTable:
                 self.release(object_id, entry)
 
     def receive_contained(
-        self, outer_id: bytes, inner: Sequence[tuple[bytes, bytes, str]], token: Token | None
+        self, outer_id: bytes, inner: Sequence[tuple[bytes, bytes, str]], token: Token | None, extend: bool = False
     ) -> None:
         """The value of `outer_id` is here and contains the references `inner` (object id, owner, owner's endpoint).
 
-        They are held while the outer entry lives, and replace what was said of it before. With a token, the sender of
-        the reply keeps them until `AckReturns`; without one they are covered by the outer, as in `note_from_outer`.
+        They are held while the outer entry lives. They replace what was said of it before, unless they `extend` that
+        because a copy of an earlier value may still be read. With a token, the sender of the reply keeps them until
+        `AckReturns`; without one they are covered by the outer, as in `note_from_outer`.
         """
         outer = self.entries.get(outer_id)
         wait = None if token is None else Wait(AckReturns(token))
@@ -287,7 +288,11 @@ class ReferenceTable:
                     if entry.owner is not None and entry.registration < REGISTERED:
                         self._register(object_id, entry, wait)
                 entry.contained += 1
-            self._replace_contains(outer, [item[0] for item in inner])
+            inner_ids = [item[0] for item in inner]
+            if extend and outer.contains is not None:
+                outer.contains += tuple(inner_ids)
+            else:
+                self._replace_contains(outer, inner_ids)
         if wait is not None and not wait.remaining:
             self.effects.append(wait.effect)
 

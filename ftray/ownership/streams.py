@@ -37,6 +37,11 @@ def item_id(task_id: bytes, num_returns: int, index: int) -> bytes:
     return return_id(task_id, index + 1 if num_returns == DYNAMIC else index)
 
 
+def item_index(object_id: bytes, num_returns: int) -> int:
+    """The inverse of `item_id`."""
+    return int.from_bytes(object_id[16:], "little") - (num_returns == DYNAMIC)
+
+
 class Verdict(Enum):
     """What becomes of an item."""
 

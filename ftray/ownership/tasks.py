@@ -63,8 +63,10 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """The highest attempt number so far: an earlier attempt may have won a race."""
     original: TaskRecord | None = None
     """Set in the copy that stands for one of several concurrent attempts (`backups.py`)."""
+    rerun: bool = False
+    """The task had ended, and this record runs it again for its lost results (`rebuilds.py`)."""
     pushed: bool = False
-    """Of a reconstruction: it has been sent to a worker."""
+    """Of a rerun: it has been sent to a worker."""
     full_nodes: tuple[bytes, ...] = ()
     """Nodes that had no space for its arguments or results."""
     expect_us: float = 0.0
@@ -77,6 +79,10 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Of a generator task: how many items may wait unread; 0 is no bound of its own."""
     group: str = ""
     """The concurrency group of an actor call."""
+
+    def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
+        """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
+        return msgspec.structs.replace(self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False)
 
     def spend_retry(self) -> bool:
         """Takes one retry; False when there is none left."""

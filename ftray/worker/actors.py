@@ -221,10 +221,23 @@ class ActorClient:
             if core.table.effects or core.objects.resolving:
                 core.settle()
 
+    def resubmit(self, task: TaskRecord) -> None:
+        """Makes a finished call again, because its results are lost."""
+        calls: ActorCalls = task.actor
+        if calls.state == DEAD:
+            self.core.outcomes.fail(task, self._death_error(calls))
+        elif task.deps and (failed := self._hang(task, task.args)) is not None:
+            self.core.outcomes.fail(task, failed.value)
+        else:
+            calls.resubmit(task)
+            self.pump(calls)
+
     def _hang(self, task: TaskRecord, payload: bytes) -> Entry | None:
         """Hangs a call on its pending arguments; returns one that has failed, if there is any."""
         core = self.core
         task.args = payload
+        if core.reconstruction.stranded:
+            core.recovery.on_arguments_needed(task)
         waiter = DependencyWaiter(core, task)
         task.deps_left, failed = core.objects.hang_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:

@@ -154,7 +154,7 @@ class ObjectPlane(StoreClient):
         for index in range(num_returns):
             object_id = return_id(task_id, index)
             entry = self.core.entries.get(object_id)
-            if entry is None or entry.state is not IN_STORE:
+            if entry is None or not (entry.state is IN_STORE or self.core.reconstruction.is_lost(object_id)):
                 self.free_in_store(object_id)
 
     # --- lost objects ------------------------------------------------------------------------------------------------

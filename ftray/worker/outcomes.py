@@ -41,6 +41,8 @@ class Outcomes:
         if entry is not None and entry.state is PENDING:
             core.states.resolve(object_id, entry, payload)
         if task.holds or task.attempt:
+            if task.rerun:
+                core.recovery.on_ended(task)
             self.release(task)
 
     def yielded(
@@ -50,8 +52,8 @@ class Outcomes:
         whatever becomes of the task."""
         core = self.core
         if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
-            core.reconstruction.on_yielded_again(item_id(task.task_id, task.num_returns, message.index))
-        again = task is not None and task.num_returns < 0 and core.reconstruction.is_rerun(task)
+            core.reconstruction.on_made_again(task, message.index)
+        again = task is not None and task.num_returns < 0 and task.rerun
         if task is None or (task.num_returns < 0 and not again):
             core.streams.item(message, payload, worker_id, endpoint)
             return
@@ -74,7 +76,7 @@ class Outcomes:
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
             token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-            self.core.table.receive_contained(object_id, inner, token)
+            self.core.table.receive_contained(object_id, inner, token, extend=True)
         self.core.objects.take_value(object_id, message.value, payload)
 
     def yields(self, task: TaskRecord) -> bool:
@@ -86,7 +88,7 @@ class Outcomes:
         core = self.core
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
-            core.reconstruction.on_yielded_again(object_id)
+            core.reconstruction.on_made_again(attempt, message.index)
         core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
         entry = core.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
@@ -129,6 +131,9 @@ class Outcomes:
         offset = 0
         entries, resolve, task_id = core.entries, core.states.resolve, task.task_id
         payload = bytes(payload)
+        if task.rerun:
+            for index in range(len(message.sizes) + len(message.returns)):
+                core.reconstruction.on_made_again(task, index)
         for object_id, size in zip(return_ids(task_id, len(message.sizes)), message.sizes):
             end = offset + size
             entry = entries.get(object_id)
@@ -139,7 +144,7 @@ class Outcomes:
             if value.refs:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
-                core.table.receive_contained(object_id, inner, token)
+                core.table.receive_contained(object_id, inner, token, extend=True)
             if value.kind == kinds.IN_STORE:
                 core.objects.take_value(object_id, value, b"")
             else:
@@ -147,7 +152,9 @@ class Outcomes:
                 offset += value.size
         if task.num_returns < 0:
             core.streams.ended(task, message.yielded)
-        self.release(task, core.recovery.on_finished(task, message.yielded))
+        if core.reconstruction.enabled or core.reconstruction.awaited:
+            core.recovery.on_ended(task, message.yielded)
+        self.release(task)
 
     def failed(self, task: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
         """An actor's method raised: the call is retried if that is allowed."""
@@ -167,37 +174,35 @@ class Outcomes:
         if task.original is not None:  # a backup that never started
             core.submitter.backups.lose(task, final=True)
             return
-        if task.attempt and core.recovery.on_failing(task):
-            return
         if task.cancelled:
             error = core.canceller.error(task)
         if task.deps:
             core.submitter.unfinished.pop(task.task_id, None)
-        for index in range(task.num_returns):
+        for index in range(0 if task.rerun else task.num_returns):
             object_id = return_id(task.task_id, index)
             entry = core.entries.get(object_id)
+            if entry is not None and (entry.state is IN_STORE or core.reconstruction.is_lost(object_id)):
+                continue  # yielded before
             if entry is not None and entry.state is PENDING:
                 core.states.fail(object_id, entry, error)
-            elif entry is not None and entry.state is IN_STORE:
-                continue  # yielded before
             if isinstance(error, Exception) or task.num_returns > 1:
                 core.objects.free_in_store(object_id)  # it may have been written before what failed the task
         if task.num_returns < 0:
             core.streams.failed(task, error)
+        if core.reconstruction.enabled or core.reconstruction.awaited:
+            core.recovery.on_ended(task, error=error)
         self.release(task)
 
-    def release(self, task: TaskRecord, keep_arguments: bool = False) -> None:
+    def release(self, task: TaskRecord) -> None:
         """A task is over, one way or the other."""
         core = self.core
         if core.submitter.oom.spent:
             core.submitter.oom.ended(task.task_id)
         if self.partial:
             self.partial.pop(task.task_id, None)
-        if task.attempt or core.reconstruction.awaited or core.reconstruction.early_moves:
-            core.recovery.on_released(task)
         if task.attempt:
             core.objects.free_leftovers(task.task_id, task.num_returns)
-        if task.holds and not keep_arguments:
+        if task.holds:
             holds, task.holds = task.holds, ()
             core.table.remove_submitted(holds)
         if core.table.effects:

@@ -3,7 +3,8 @@
 Role: shell around `ownership/reconstruction.py`, which has the rules. All methods run under the core's lock.
 
 Effects never nest: an event that arrives while one is carried out only queues its own. So the logic is never
-interrupted by a waiter, and a loop over tasks is never interrupted by a resubmission.
+interrupted by a waiter, and a loop over tasks is never interrupted by a resubmission. The exception is `Abandon`,
+which causes no event and cannot wait, because the task's arguments are gone.
 """
 
 from __future__ import annotations
@@ -69,18 +70,8 @@ class Recovery:
         self._logic.on_arguments_needed(task)
         self._run_effects()
 
-    def on_finished(self, task: TaskRecord, yielded: int) -> bool:
-        remembered = self._logic.on_finished(task, yielded, self._reactor.now_ms())
-        self._run_effects()
-        return remembered
-
-    def on_failing(self, task: TaskRecord) -> bool:
-        absorbed = self._logic.on_failing(task)
-        self._run_effects()
-        return absorbed
-
-    def on_released(self, task: TaskRecord) -> None:
-        self._logic.on_released(task)
+    def on_ended(self, task: TaskRecord, items: int = 0, error: object = None) -> None:
+        self._logic.on_ended(task, self._reactor.now_ms(), items, error)
         self._run_effects()
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
@@ -122,6 +113,8 @@ class Recovery:
 
     def _run_effects(self) -> None:
         effects = self._logic.effects
+        while effects and type(effects[0]) is Abandon:
+            self._carry_out(effects.popleft())
         if effects and not self._busy:
             self._busy = True
             try:
@@ -142,9 +135,9 @@ class Recovery:
         elif isinstance(effect, CopyToOwner):
             self._copy_here(effect.object_ids)
         elif isinstance(effect, Resubmit):
-            for task in effect.tasks:
-                log.debug("%s runs again, because its result is lost", task.function.name)
-            self._tasks.resubmit(effect.tasks)
+            if self._logic.on_submitting(effect.task):
+                log.debug("%s runs again, because its result is lost", effect.task.function.name)
+                self._tasks.resubmit(effect.task)
         elif isinstance(effect, RestartGenerator):
             self._tasks.restart_generator(effect.task, effect.attempt)
         elif isinstance(effect, Abandon):

@@ -36,20 +36,13 @@ class Resubmitter:
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         return self._outcomes.is_to_come(task, object_id)
 
-    def resubmit(self, tasks: tuple[TaskRecord, ...]) -> None:
+    def resubmit(self, task: TaskRecord) -> None:
         submitter = self._submitter
-        for task in tasks:
-            if task.cancelled:
-                continue
-            if task.deps and submitter.waits(task, task.args):
-                if task.actor is not None and task.task_id in submitter.unfinished:
-                    task.actor.submit(task)
-            elif task.actor is not None:
-                task.actor.again(task)
-                self._actors.pump(task.actor)
-            else:
-                submitter.dispatcher.enqueue(task)
-        submitter.after()
+        if task.actor is not None:
+            self._actors.resubmit(task)
+        elif not (task.deps and submitter.waits(task, task.args)):
+            submitter.dispatcher.enqueue(task)
+            submitter.after()
 
     def restart_generator(self, task: TaskRecord, attempt: int) -> None:
         running, lease = self._canceller.find(task.task_id) or (None, None)
@@ -61,5 +54,6 @@ class Resubmitter:
             self._streams.lift(task)
 
     def abandon(self, task: TaskRecord) -> None:
-        self._outcomes.partial.pop(task.task_id, None)
-        self._submitter.abandon(task)
+        if self.find(task.task_id) is task:
+            self._outcomes.partial.pop(task.task_id, None)
+            self._submitter.abandon(task)

@@ -184,7 +184,7 @@ class Streams:
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
             core.table.receive_contained(
-                object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index)
+                object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index), extend=True
             )
             core.run_effects()
         core.objects.take_value(object_id, message.value, payload)

@@ -713,7 +713,9 @@ class Submitter:
                 failing = [running]
         if self.core.groups.is_gone(lease.cls):
             self.core.groups.end(lease.cls)
-        failing = [task for task in failing if not self.core.recovery.on_failing(task)]
+        for task in [task for task in failing if self.core.reconstruction.is_provisional(task)]:
+            failing.remove(task)  # at once: it could not be abandoned while it waits for the cause of death
+            self.core.outcomes.fail(task, WorkerCrashedError(reason))
         if failing and lease.cls.group:
             self.core.groups.after_deaths(failing, lambda left: self._crashed(left, lease.worker_id, reason))
         elif failing:

@@ -1,0 +1,74 @@
+"""Single scenarios of the recovery logic, in the model of `property_tests/recovery_world.py`."""
+
+from __future__ import annotations
+
+from ftray.ownership.rebuilds import TASK_BYTES
+from property_tests.recovery_world import World
+
+A, B, C = b"a", b"b", b"c"
+
+
+def start_rerun(world, object_id):
+    """Reads a lost object, and returns the rerun of its task."""
+    assert not world.read(object_id)
+    world.answer_search()
+    return world.tasks[object_id[:16]]
+
+
+def test_lineage_keeps_its_arguments_when_a_rerun_makes_nothing_that_is_held():
+    world = World()
+    put = world.put()
+    first, second = world.call(A, put, returns=2)
+    (last,) = world.call(B, second)
+    world.drop(put, second)
+    world.kill(A)
+    rerun = start_rerun(world, first)
+    world.drop(first)
+    world.run(rerun, C)
+    world.kill(B)
+    assert world.get(last) is None
+    world.check_nothing_is_left()
+
+
+def test_a_rerun_keeps_its_arguments_when_its_lineage_is_evicted():
+    world = World(lineage_bytes_max=TASK_BYTES)
+    put = world.put()
+    (result,) = world.call(A, put)
+    world.drop(put)
+    world.kill(A)
+    start_rerun(world, result)
+    world.call(B)
+    world.check()
+    assert world.get(result) is None
+    world.check_nothing_is_left()
+
+
+def test_a_result_that_is_needed_after_its_rerun_has_passed_it_gets_another_rerun():
+    world = World()
+    first, second = world.call(A, returns=2)
+    (last,) = world.call(B, first)
+    world.drop(first)
+    world.kill(A)
+    rerun = start_rerun(world, second)
+    world.store(rerun, 0, C)
+    world.kill(B)
+    start_rerun(world, last)
+    world.store(rerun, 1, C)
+    del world.tasks[rerun.task_id]
+    world.end(rerun)
+    assert world.get(last) is None
+    world.check_nothing_is_left()
+
+
+def test_a_failed_rerun_leaves_an_object_on_its_suspect_node():
+    world = World()
+    (source,) = world.call(A)
+    (result,) = world.call(A, source)
+    world.drop(source)
+    world.suspect(A)
+    world.fail(start_rerun(world, result))
+    assert not world.tasks, "the rerun of its input is abandoned"
+    world.suspect()
+    assert world.get(result) is None
+    assert set(world.runs.values()) == {1}
+    world.check_nothing_is_left()
