@@ -85,6 +85,7 @@ class Recovering(RuleBasedStateMachine):
 
     def check_outcomes(self, errors):
         assert not any(errors)
+        assert max(self.world.runs.values(), default=0) <= 1 + self.faults
 
 
 class Failing(Recovering):

@@ -7,8 +7,8 @@ Rules
 - Each `Rerun` has a new copy, which holds all arguments and is released like any task. So evicting lineage never takes
   an argument from a running task, and the end of a rerun never takes one from the lineage.
 - An argument that was freed is *revived*: it gets a new, pending entry under its old id.
-- A reconstructed input is also held for its other lost consumers, which may be needed one at a time. Otherwise one lost
-  node would cost that input a run, and a retry, for each of them.
+- Lost objects may be needed one at a time. So from the loss on, each input that exists or is reconstructed is held for
+  all of its lost consumers. Otherwise one lost node would cost that input a run, and a retry, for each of them.
 """
 
 from __future__ import annotations
@@ -136,10 +136,18 @@ class Rebuilds:
     # --- inputs of lost objects --------------------------------------------------------------------------------------
 
     def on_lost(self, node_id: bytes, object_ids: Sequence[bytes]) -> None:
-        """These objects are on a node that is suspect or dead."""
+        """These objects are on a node that is suspect or dead: holds those of their inputs that exist or are coming."""
         loss = self.losses.setdefault(node_id, Loss())
         loss.objects = set(object_ids)
-        loss.inputs = self._lineage.inputs_at_risk(object_ids)
+        loss.inputs = {}
+        present: list[tuple[bytes, Remembered]] = []
+        for task_id, inputs in self._lineage.inputs_at_risk(object_ids).items():
+            for pair in inputs:
+                if task_id in self.runs or pair[0] in self._table.entries:
+                    present.append(pair)
+                else:
+                    loss.inputs.setdefault(task_id, []).append(pair)
+        self._retain(loss, present)
 
     def retain_results(self, task_ids: Sequence[bytes]) -> None:
         """Holds the results of these reruns for the lost consumers that nothing has needed yet."""

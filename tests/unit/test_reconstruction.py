@@ -72,3 +72,28 @@ def test_a_failed_rerun_leaves_an_object_on_its_suspect_node():
     assert world.get(result) is None
     assert set(world.runs.values()) == {1}
     world.check_nothing_is_left()
+
+
+def test_a_shared_input_runs_once_for_consumers_that_are_read_one_by_one():
+    world = World()
+    (book,) = world.call(A, retries=1)
+    chapters = [world.call(A, book)[0] for _ in range(4)]
+    world.drop(book)
+    world.kill(A)
+    assert [world.get(chapter) for chapter in chapters] == [None] * 4
+    assert book not in world.entries
+    world.check_nothing_is_left()
+
+
+def test_an_input_that_is_dropped_after_a_death_is_kept_for_its_lost_consumer():
+    world = World()
+    (source,) = world.call(A, retries=1)
+    (middle,) = world.call(B, source)
+    (first,), (second,) = world.call(A, source), world.call(A, middle)
+    world.drop(source)
+    world.kill(A)
+    assert world.get(first) is None
+    world.drop(middle)
+    assert world.get(second) is None
+    assert world.runs[middle[:16]] == 1
+    world.check_nothing_is_left()
