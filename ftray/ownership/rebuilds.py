@@ -3,7 +3,9 @@
 Role: pure, between `Lineage` and the reference table.
 
 Rules
-- The lineage has its own copy of a task's record, which holds the arguments that cannot be reconstructed.
+- The lineage has its own copy of a task's record, which holds the arguments that cannot be reconstructed: those
+  from `put`, from other owners, and from tasks that may not run again. Such a task holds nothing; it is remembered only
+  to explain a loss.
 - Each `Rerun` has a new copy, which holds all arguments and is released like any task. So evicting lineage never takes
   an argument from a running task, and the end of a rerun never takes one from the lineage.
 - An argument that was freed is *revived*: it gets a new, pending entry under its old id.
@@ -19,6 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.references import Entry, ReferenceTable
 from ftray.ownership.tasks import TaskRecord
 
@@ -75,13 +78,16 @@ class Rebuilds:
         """Records a task that has ended and still holds its arguments. Returns how many of these can be rebuilt."""
         needs: dict[bytes, None] = {}
         kept: list[bytes] = []
-        for object_id in task.holds:
+        repeatable = may_rerun(record := task.for_lineage(()))
+        for object_id in task.holds if repeatable else ():
             if self._can_rebuild(object_id):
                 needs[object_id] = None
             else:
                 kept.append(object_id)
         self._table.add_submitted(kept)
-        record = task.for_lineage(tuple(kept))
+        record.holds = tuple(kept)
+        if not repeatable:
+            record.frame = record.args = b""
         former = self._lineage.tasks.get(task.task_id)
         size = TASK_BYTES + len(record.frame) + len(record.args)
         gone = self._lineage.keep(task.task_id, record, size, results, needs, items)
@@ -89,7 +95,8 @@ class Rebuilds:
         return len(needs)
 
     def _can_rebuild(self, object_id: bytes) -> bool:
-        return self._lineage.maker(object_id) is not None
+        found, run = self._lineage.maker(object_id), self.runs.get(object_id[:16])
+        return found is not None and may_rerun(found.task if run is None else run.task)
 
     def forget(self, gone: Iterable[Remembered]) -> None:
         """Releases the arguments of tasks that have left the lineage."""

@@ -33,6 +33,11 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
     return ObjectReconstructionFailedError(name, f"{why}; how it was made was not remembered", node_id=node)
 
 
+def may_rerun(task: TaskRecord) -> bool:
+    """Whether `retry_error` would be None."""
+    return task.has_node_retry and (task.actor is None or task.actor.state != DEAD)
+
+
 def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) -> FtrayError | None:
     """The error for an object that needs another run of `task`; None if the task may run again."""
     name, node, what = object_id.hex(), node_id.hex(), task.function.name

@@ -97,3 +97,15 @@ def test_an_input_that_is_dropped_after_a_death_is_kept_for_its_lost_consumer():
     assert world.get(second) is None
     assert world.runs[middle[:16]] == 1
     world.check_nothing_is_left()
+
+
+def test_an_input_whose_task_may_not_run_again_is_kept_but_its_own_inputs_are_not():
+    world = World()
+    put = world.put()
+    (download,) = world.call(A, put, retries=0)
+    (converted,) = world.call(B, download)
+    world.drop(put, download)
+    assert put not in world.entries
+    world.kill(B)
+    assert world.get(converted) is None
+    world.check_nothing_is_left()
