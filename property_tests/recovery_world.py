@@ -16,6 +16,7 @@ from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectT
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.wire.messages import STREAMING
 
 HOME = b"home"
 """The owner's node, which never fails."""
@@ -34,6 +35,8 @@ class World:
         """The references that the program holds."""
         self.tasks = {}
         """Unfinished tasks."""
+        self.items = {}
+        """How many items each generator yields."""
         self.searches = []
         self.runs = Counter()
         self._numbers = count()
@@ -41,8 +44,11 @@ class World:
     # --- the program -------------------------------------------------------------------------------------------------
 
     def submit(self, *arguments, returns=1, retries=-1):
+        """Negative `returns` make a generator of so many items."""
         task_id = next(self._numbers).to_bytes(16, "big")
-        task = TaskRecord(task_id, FunctionInfo(b"", "f"), returns, retries, holds=arguments)
+        task = TaskRecord(task_id, FunctionInfo(b"", "f"), STREAMING if returns < 0 else returns, retries)
+        self.items[task_id] = abs(returns)
+        task.holds = arguments
         task.deps = tuple(enumerate(arguments))
         self.tasks[task_id] = task
         self.table.add_submitted(arguments)
@@ -64,7 +70,7 @@ class World:
         """Runs a new task on a node, and returns its results."""
         task = self.submit(*arguments, **options)
         self.run(task, node)
-        return list(return_ids(task.task_id, task.num_returns))
+        return list(return_ids(task.task_id, self.items[task.task_id]))
 
     def drop(self, *object_ids):
         for object_id in object_ids:
@@ -131,10 +137,30 @@ class World:
         return True
 
     def finish(self, task, node):
+        if task.num_returns < 0:
+            self.run_generator(task, node)
+            return
         del self.tasks[task.task_id]
         for index in range(task.num_returns):
             self.store(task, index, node)
         self.end(task)
+
+    def run_generator(self, task, node):
+        """The program reads every item of a first run."""
+        items = 0
+        while items < self.items[task.task_id]:
+            object_id = return_id(task.task_id, items)
+            if not task.rerun:
+                self.table.add_owned(object_id)
+                self.refs.append(object_id)
+                self.store(task, items, node)
+            elif self.logic.wants_item(task, items):
+                self.copies[node].add(object_id)
+            items += 1
+            if task.rerun and not self.logic.on_replayed(task, items - 1, Location(node, 1)):
+                break
+        del self.tasks[task.task_id]
+        self.end(task, items=items)
 
     def store(self, task, index, node):
         object_id = return_id(task.task_id, index)
@@ -147,7 +173,7 @@ class World:
     def fail(self, task, error=None):
         del self.tasks[task.task_id]
         error = error or WorkerCrashedError("crashed")
-        returns = () if task.rerun else return_ids(task.task_id, task.num_returns)
+        returns = () if task.rerun else return_ids(task.task_id, max(task.num_returns, 0))
         for object_id in filter(self.states.is_pending, returns):
             self.states.fail(object_id, self.entries[object_id], error)
         self.end(task, error=error)

@@ -13,6 +13,7 @@ from ftray.ownership.rebuilds import TASK_BYTES
 from property_tests.recovery_world import World
 
 picks = st.integers(0, 1_000)
+shapes = st.sampled_from([1, 2, -3])
 
 
 def pick(items, number):
@@ -28,7 +29,7 @@ class Recovering(RuleBasedStateMachine):
         self.nodes = [b"node0", b"node1", b"node2"]
         self.faults = 0
 
-    @initialize(calls=st.lists(st.tuples(st.lists(picks, max_size=3), st.integers(1, 2), picks, picks), max_size=8))
+    @initialize(calls=st.lists(st.tuples(st.lists(picks, max_size=3), shapes, picks, picks), max_size=8))
     def finished_graph(self, calls):
         """Starts where recovery has work to do: with lineage, some of it for objects that nothing holds."""
         self.world.put()
@@ -37,7 +38,7 @@ class Recovering(RuleBasedStateMachine):
         for *_, number in calls[1:]:
             self.drop(number)
 
-    @rule(arguments=st.lists(picks, max_size=3), returns=st.integers(1, 2))
+    @rule(arguments=st.lists(picks, max_size=3), returns=shapes)
     def submit(self, arguments, returns):
         refs = self.world.refs
         self.world.submit(*(pick(refs, x) for x in arguments if refs), returns=returns)

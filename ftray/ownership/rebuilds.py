@@ -20,7 +20,9 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from ftray.exceptions import FtrayError
 from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.objects import Resolution
 from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.references import Entry, ReferenceTable
 from ftray.ownership.tasks import TaskRecord
@@ -32,7 +34,7 @@ TASK_BYTES = 600
 class Rerun:
     """A finished task that runs again, from its resubmission to its end. It may take several attempts."""
 
-    __slots__ = ("items", "passed", "provisional", "submitted", "task")
+    __slots__ = ("error", "items", "passed", "provisional", "staged", "submitted", "task")
 
     def __init__(self, task: TaskRecord, found: Remembered, provisional: bytes | None) -> None:
         self.task = task
@@ -42,6 +44,10 @@ class Rerun:
         self.items = found.items
         self.passed = 0
         """How many results it has yielded."""
+        self.staged: dict[bytes, Resolution] = {}
+        """A generator's items, until it has ended with as many as before."""
+        self.error: FtrayError | None = None
+        """Set when a generator has yielded another number of items than before."""
 
 
 class Loss:

@@ -17,6 +17,8 @@ Rules
   others: in a shuffle, the whole previous stage would run again for it.
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
   object that it has not delivered fails or is recovered anew. So no object stays pending for ever.
+- The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
+  has divided its data differently, and a mix of old and new items would be wrong without any error.
 - A running generator that has passed a lost item is restarted. An actor's generator first runs to its end.
 """
 
@@ -26,10 +28,10 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from ftray.exceptions import FtrayError, ObjectReconstructionFailedError
+from ftray.exceptions import FtrayError
 from ftray.ids import short
 from ftray.ownership.lineage import Lineage
-from ftray.ownership.objects import IN_STORE, Location, ObjectTable, location_of
+from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
 from ftray.ownership.rebuilds import Rebuilds, Rerun
 from ftray.ownership.recovery_effects import (
     Abandon,
@@ -43,7 +45,7 @@ from ftray.ownership.recovery_effects import (
     TaskResubmitter,
     Wake,
 )
-from ftray.ownership.recovery_errors import no_lineage_error, retry_error
+from ftray.ownership.recovery_errors import no_lineage_error, replay_error, retry_error
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.streams import item_id, item_index
 from ftray.ownership.tasks import TaskRecord
@@ -131,12 +133,38 @@ class Reconstruction:
         take the new value. Otherwise both copies are freed with the object."""
         if (run := self._run_of(task)) is not None:
             run.passed = index + 1
-        object_id = item_id(task.task_id, task.num_returns, index)
+        self._prepare_for_value(item_id(task.task_id, task.num_returns, index))
+
+    def _prepare_for_value(self, object_id: bytes) -> bool:
+        """Returns whether the object takes a new value."""
         location = self._states.location(object_id)
         if location is not None:
             self.moved.add(object_id)
             if object_id in self.stranded or location.node_id in self.suspects:
                 self._mark_lost(object_id, "its node is dead or unreachable")
+        return self._states.is_pending(object_id)
+
+    def wants_item(self, task: TaskRecord, index: int) -> bool:
+        """Whether `on_replayed` would keep this item."""
+        run = self._run_of(task)
+        object_id = item_id(task.task_id, task.num_returns, index)
+        if run is None or run.error is not None or index >= run.items:
+            return False
+        return self._states.is_pending(object_id) or self._states.location(object_id) is not None
+
+    def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
+        """The rerun of a streaming or dynamic generator has yielded an item. False if the generator is to be closed."""
+        run = self._run_of(task)
+        if run is None:
+            return False
+        run.passed = index + 1
+        if index >= run.items:
+            run.error = replay_error(task, run.items, index + 1)
+        elif self.wants_item(task, index):
+            object_id = item_id(task.task_id, task.num_returns, index)
+            run.staged[object_id] = value
+            self.moved.add(object_id)
+        return run.error is None
 
     def on_ended(self, task: TaskRecord, now_ms: float, items: int = 0, error: object = None) -> None:
         """A task has returned, or has failed with `error`, and is about to release its arguments. A generator has
@@ -159,22 +187,43 @@ class Reconstruction:
 
     def _end_rerun(self, run: Rerun, items: int, error: object) -> None:
         task = run.task
+        if task.num_returns < 0:
+            error = self._end_replay(run, items, error)
         if error is None:
-            run.passed = items if task.num_returns < 0 else task.num_returns
             results = self._results(task, run.items)
             self._rebuilds.remember(task, results, run.items)
             self.effects.append(CopyToOwner(tuple(results)))
         self._rebuilds.end(run)
         for object_id in self._take_awaited(task.task_id):
-            if item_index(object_id, task.num_returns) < run.passed:
+            if error is None or item_index(object_id, task.num_returns) < run.passed:
                 self._recover(object_id)  # it was needed only after the task had passed it
             else:
-                why = "its task ran again, and did not yield it"
-                self._give_up(object_id, error or ObjectReconstructionFailedError(object_id.hex(), why))
+                self._give_up(object_id, error)
         if run.provisional is not None:
             holds, task.holds = task.holds, ()
             self._table.remove_submitted(holds)
             self._abandon_unneeded(object_id[:16] for object_id in holds)
+
+    def _end_replay(self, run: Rerun, items: int, error: object) -> object:
+        """Accepts the staged items, or else returns the error for them."""
+        if error is None and items != run.items:
+            error = replay_error(run.task, run.items, items)
+        error = run.error or error
+        if error is not None:
+            self._discard_staged(run)
+            run.passed = 0
+        for object_id, value in run.staged.items():
+            if self._prepare_for_value(object_id):
+                self._resolve(object_id, value)
+        return error
+
+    def _discard_staged(self, run: Rerun) -> None:
+        """Frees the items of a replay that does not count, so that no search finds them."""
+        staged, run.staged = run.staged, {}
+        for object_id, value in staged.items():
+            old = self._states.location(object_id)
+            if isinstance(value, Location) and (old is None or object_id in self.stranded):
+                self.effects.append(FreeCopies(object_id, value.node_id))
 
     def _await(self, object_id: bytes) -> None:
         self.awaited.setdefault(object_id[:16], {})[object_id] = None
@@ -193,6 +242,7 @@ class Reconstruction:
             if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
                 self.awaited.pop(task_id, None)
                 left += [object_id[:16] for object_id in run.task.holds]
+                self._discard_staged(run)
                 self._rebuilds.undo(run)
                 if run.submitted:
                     self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
@@ -202,6 +252,8 @@ class Reconstruction:
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         """An object that was stored on this node, or is in `moved`, has no references left."""
         self.effects.append(FreeCopies(object_id, None if object_id in self.moved else node_id))
+        if self._rebuilds.runs and (run := self._rebuilds.runs.get(object_id[:16])) is not None:
+            run.staged.pop(object_id, None)
         if object_id in self._entries:
             return  # it has been revived since
         if object_id in self.moved:
@@ -266,9 +318,9 @@ class Reconstruction:
         missing = self._missing.get(object_id)
         return missing is not None and missing.location.node_id == node_id and self._states.is_pending(object_id)
 
-    def _resolve(self, object_id: bytes, location: Location) -> None:
+    def _resolve(self, object_id: bytes, value: Resolution) -> None:
         entry = self._entries[object_id]
-        self._states.resolve(object_id, entry, location, wake=False)
+        self._states.resolve(object_id, entry, value, wake=False)
         self.effects.append(Wake(object_id, entry))
 
     def _restore(self, object_id: bytes) -> None:
@@ -357,6 +409,9 @@ class Reconstruction:
             if missing is None or not self._states.is_pending(object_id):
                 continue
             node_id = found.get(position)
+            run = self._rebuilds.runs.get(object_id[:16])
+            if run is not None and run.task.num_returns < 0 and node_id != missing.location.node_id:
+                node_id = None  # it may be an item of the replay, which does not count yet
             if node_id is None:
                 self._on_no_copy(object_id, missing.location.node_id, missing.why, unanswered)
                 continue

@@ -16,6 +16,7 @@ from ftray.exceptions import (
 from ftray.ids import PUT_INDEX
 from ftray.ownership.calls import DEAD
 from ftray.ownership.lineage import Lineage
+from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
 
 
@@ -56,3 +57,13 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     text = f"{why}; {what} made it, which has run {task.last_attempt + 1} times"
     text += "" if task.node_retries_left is None else " (the limit is the setting task_node_retries)"
     return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)
+
+
+def replay_error(task: TaskRecord, before: int, now: int) -> FtrayError:
+    """The error for a generator that had yielded `before` items, and `now` when it ran again."""
+    count = "more" if now > before else f"only {now}"
+    text = (
+        f"{task.function.name} had yielded {before} items, but yielded {count} when it ran again, so the new items "
+        "cannot replace the lost ones. Make the generator deterministic"
+    )
+    return ObjectReconstructionFailedError(item_id(task.task_id, task.num_returns, 0).hex(), text)

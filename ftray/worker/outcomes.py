@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.ids import RETURN_INDEX, return_id, return_ids
 from ftray.ownership.dispatch import Lease
-from ftray.ownership.objects import IN_STORE, PENDING
+from ftray.ownership.objects import IN_STORE, PENDING, Location
 from ftray.ownership.retries import is_retriable
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
@@ -51,33 +51,52 @@ class Outcomes:
         """A generator has yielded: an item of a stream, or one of a fixed number of returns, which stays what it is
         whatever becomes of the task."""
         core = self.core
+        if task is not None and task.rerun and task.num_returns < 0:
+            self._replay_item(task, message, payload, worker_id, endpoint)
+            return
         if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
             core.reconstruction.on_made_again(task, message.index)
-        again = task is not None and task.num_returns < 0 and task.rerun
-        if task is None or (task.num_returns < 0 and not again):
+        if task is None or task.num_returns < 0:
             core.streams.item(message, payload, worker_id, endpoint)
             return
-        object_id, value = item_id(task.task_id, task.num_returns, message.index), message.value
-        entry = core.entries.get(object_id)
-        wanted = entry is not None and entry.state is PENDING
-        if not again and not task.cancelled and message.attempt == task.attempt:
+        object_id = item_id(task.task_id, task.num_returns, message.index)
+        current = not task.cancelled and message.attempt == task.attempt
+        if current:
             self.partial[task.task_id] = (message.attempt, message.index)
-        if wanted and not task.cancelled and message.attempt == task.attempt:
+        if current and core.states.is_pending(object_id):
             self._take_item(object_id, message, payload, worker_id, endpoint)
         else:  # nobody wants it, or an earlier attempt has delivered it
-            if value.refs:
-                core.peers.ack_returns((worker_id, endpoint, task.task_id, message.attempt, message.index))
-            core.objects.unwanted(object_id, value)
-        if again:  # nobody reads the stream itself any more
-            core.streams.read_all(task, message, worker_id, endpoint)
+            self._refuse_item(object_id, message, worker_id, endpoint)
+        core.run_effects()
+
+    def _replay_item(self, task: TaskRecord, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
+        """An item of a stream that has no reader: it runs again for its lost items."""
+        core, value = self.core, message.value
+        object_id = item_id(task.task_id, task.num_returns, message.index)
+        current = not task.cancelled and message.attempt == task.attempt
+        if current and core.reconstruction.wants_item(task, message.index):
+            self._hold_contained(object_id, message, worker_id, endpoint)
+        else:
+            self._refuse_item(object_id, message, worker_id, endpoint)
+        item = Location(value.node_id, value.size) if value.kind == kinds.IN_STORE else payload
+        goes_on = current and core.recovery.on_replayed(task, message.index, item)
+        core.streams.read_all(message, worker_id, endpoint, close=not goes_on)
         core.run_effects()
 
     def _take_item(self, object_id: bytes, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
+        self._hold_contained(object_id, message, worker_id, endpoint)
+        self.core.objects.take_value(object_id, message.value, payload)
+
+    def _hold_contained(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
             token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
             self.core.table.receive_contained(object_id, inner, token, extend=True)
-        self.core.objects.take_value(object_id, message.value, payload)
+
+    def _refuse_item(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
+        if message.value.refs:
+            self.core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
+        self.core.objects.unwanted(object_id, message.value)
 
     def yields(self, task: TaskRecord) -> bool:
         """Whether the task delivers its results one by one."""
@@ -89,7 +108,7 @@ class Outcomes:
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
             core.reconstruction.on_made_again(attempt, message.index)
-        core.streams.read_all(attempt, message, lease.worker_id, lease.endpoint)
+        core.streams.read_all(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
         entry = core.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
             self._take_item(object_id, message, payload, lease.worker_id, lease.endpoint)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
 from ftray.ids import short, short_object
-from ftray.ownership.objects import ObjectTable, location_of
+from ftray.ownership.objects import ObjectTable, Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_effects import (
     Abandon,
@@ -69,6 +69,11 @@ class Recovery:
     def on_arguments_needed(self, task: TaskRecord) -> None:
         self._logic.on_arguments_needed(task)
         self._run_effects()
+
+    def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
+        goes_on = self._logic.on_replayed(task, index, value)
+        self._run_effects()
+        return goes_on
 
     def on_ended(self, task: TaskRecord, items: int = 0, error: object = None) -> None:
         self._logic.on_ended(task, self._reactor.now_ms(), items, error)

@@ -229,12 +229,12 @@ class Streams:
         task.forbid_retries()
         self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
 
-    def read_all(self, task: TaskRecord, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
-        """An item of a task that runs again for what is lost of it: it may go on. A cancelled one is closed, since
-        its cancellation may have reached the worker before the task did."""
+    def read_all(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
+        """Answers an item of an attempt that has no reader: its generator goes on, or is closed. A cancelled one must
+        be closed, since its cancellation may have reached the worker before the task did."""
         link = self.core.peers.link_to(worker_id, endpoint)
         if link is not None:
-            link.send(StreamRead(task.task_id, message.attempt, DROPPED if task.cancelled else message.index + 1))
+            link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
 
     # --- the task ends -----------------------------------------------------------------------------------------------
 
@@ -293,6 +293,8 @@ class Streams:
 
     def kept(self, task: TaskRecord) -> int:
         """How many of the first values of a task that runs again have come from earlier attempts, one by one."""
+        if task.num_returns < 0 and task.rerun:
+            return HANDLE_INDEX  # all
         if task.num_returns < 0:
             record = self.records.get(task.task_id)
             return record.state.arrived if record is not None else 0

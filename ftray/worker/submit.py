@@ -538,7 +538,8 @@ class Submitter:
         elif isinstance(message, TaskYield):
             task = lease.inflight.get(message.task_id)
             if task is not None and task.original is not None:
-                if task.cancelled or message.index < self.core.streams.kept(task):
+                replay = task.rerun and task.num_returns < 0  # wins with its first item, since none counts yet
+                if task.cancelled or (not replay and message.index < self.core.streams.kept(task)):
                     self.core.outcomes.replayed(lease, task, message, payload)
                     return
                 task = self.backups.win(task)  # the next tick cancels the others

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from ftray.exceptions import ObjectReconstructionFailedError
 from ftray.ownership.rebuilds import TASK_BYTES
 from property_tests.recovery_world import World
 
@@ -108,4 +111,17 @@ def test_an_input_whose_task_may_not_run_again_is_kept_but_its_own_inputs_are_no
     assert put not in world.entries
     world.kill(B)
     assert world.get(converted) is None
+    world.check_nothing_is_left()
+
+
+@pytest.mark.parametrize(("count", "words"), [(2, "yielded only 2"), (4, "yielded more")])
+def test_a_replay_with_another_number_of_items_gives_none_of_them(count, words):
+    world = World()
+    items = world.call(A, returns=-3)
+    world.items[items[0][:16]] = count
+    world.kill(A)
+    for item in items:
+        error = world.get(item)
+        assert isinstance(error, ObjectReconstructionFailedError)
+        assert words in str(error)
     world.check_nothing_is_left()
