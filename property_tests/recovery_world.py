@@ -12,6 +12,7 @@ from itertools import count
 from ftray.exceptions import WorkerCrashedError
 from ftray.ids import PUT_INDEX, return_id, return_ids
 from ftray.ownership import recovery_effects as effects
+from ftray.ownership.lineage import Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import ReferenceTable
@@ -37,6 +38,7 @@ class World:
         """Unfinished tasks."""
         self.items = {}
         """How many items each generator yields."""
+        self.read_max = None
         self.searches = []
         self.runs = Counter()
         self._numbers = count()
@@ -70,7 +72,7 @@ class World:
         """Runs a new task on a node, and returns its results."""
         task = self.submit(*arguments, **options)
         self.run(task, node)
-        return list(return_ids(task.task_id, self.items[task.task_id]))
+        return [x for x in self.refs if x[:16] == task.task_id]
 
     def drop(self, *object_ids):
         for object_id in object_ids:
@@ -146,9 +148,9 @@ class World:
         self.end(task)
 
     def run_generator(self, task, node):
-        """The program reads every item of a first run."""
+        """The program reads `read_max` items of a first run, and then drops the generator."""
         items = 0
-        while items < self.items[task.task_id]:
+        while items < self.items[task.task_id] and (task.rerun or items != self.read_max):
             object_id = return_id(task.task_id, items)
             if not task.rerun:
                 self.table.add_owned(object_id)
@@ -159,8 +161,10 @@ class World:
             items += 1
             if task.rerun and not self.logic.on_replayed(task, items - 1, Location(node, 1)):
                 break
+        if not task.rerun and items == self.read_max:
+            task.forbid_retries()
         del self.tasks[task.task_id]
-        self.end(task, items=items)
+        self.end(task, yielded=Yielded(items, items == self.items[task.task_id]))
 
     def store(self, task, index, node):
         object_id = return_id(task.task_id, index)
@@ -176,7 +180,7 @@ class World:
         returns = () if task.rerun else return_ids(task.task_id, max(task.num_returns, 0))
         for object_id in filter(self.states.is_pending, returns):
             self.states.fail(object_id, self.entries[object_id], error)
-        self.end(task, error=error)
+        self.end(task, yielded=Yielded(0, False), error=error)
 
     def end(self, task, **outcome):
         self.logic.on_ended(task, 0.0, **outcome)

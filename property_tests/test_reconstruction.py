@@ -13,7 +13,7 @@ from ftray.ownership.rebuilds import TASK_BYTES
 from property_tests.recovery_world import World
 
 picks = st.integers(0, 1_000)
-shapes = st.sampled_from([1, 2, -3])
+shapes = st.sampled_from([1, 2, -2, -5])
 
 
 def pick(items, number):
@@ -26,6 +26,7 @@ class Recovering(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.world = World(self.lineage_bytes_max)
+        self.world.read_max = 3
         self.nodes = [b"node0", b"node1", b"node2"]
         self.faults = 0
 

@@ -17,18 +17,30 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 FORGOTTEN_MAX = 100_000
 """Of so many tasks it is known that they were forgotten for want of room."""
 
 
+class Yielded(NamedTuple):
+    """How far a generator has got."""
+
+    items: int = 0
+    complete: bool = True
+    """False if it was closed or has failed, so that a replay may yield more."""
+
+
+ALL_RETURNS = Yielded()
+"""Of a task with a fixed number of returns."""
+
+
 class Remembered:
     """A task that has ended."""
 
-    __slots__ = ("held", "items", "needed_by", "needs", "runs", "size", "task", "task_id")
+    __slots__ = ("held", "needed_by", "needs", "runs", "size", "task", "task_id", "yielded")
 
-    def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...], items: int) -> None:
+    def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...], yielded: Yielded) -> None:
         self.task_id = task_id
         self.task = task
         self.size = size
@@ -40,8 +52,7 @@ class Remembered:
         """Remembered tasks that need one of its results."""
         self.runs = False
         """It runs again."""
-        self.items = items
-        """Of a generator: how many items it has yielded."""
+        self.yielded = yielded
 
 
 class Lineage:
@@ -69,13 +80,14 @@ class Lineage:
         return object_id[:16] in self._forgotten
 
     def keep(
-        self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes], items: int = 0
-    ) -> list[Remembered]:
+        self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes],
+        yielded: Yielded = ALL_RETURNS,
+    ) -> list[Remembered]:  # fmt: skip
         """A task has ended, perhaps anew, and these of its results are stored and held. `needs` must be of remembered
         tasks. Returns those that are forgotten for it."""
         wanted = tuple(needs)
         former = self.tasks.pop(task_id, None)
-        made = self.tasks[task_id] = Remembered(task_id, task, size, wanted, items)
+        made = self.tasks[task_id] = Remembered(task_id, task, size, wanted, yielded)
         made.held.update(results)
         self._bytes += size
         for object_id in wanted:

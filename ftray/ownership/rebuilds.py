@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
-from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.lineage import Lineage, Remembered, Yielded
 from ftray.ownership.objects import Resolution
 from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.references import Entry, ReferenceTable
@@ -34,20 +34,29 @@ TASK_BYTES = 600
 class Rerun:
     """A finished task that runs again, from its resubmission to its end. It may take several attempts."""
 
-    __slots__ = ("error", "items", "passed", "provisional", "staged", "submitted", "task")
+    __slots__ = ("closed", "error", "last_needed", "passed", "provisional", "staged", "submitted", "task", "yielded")
 
     def __init__(self, task: TaskRecord, found: Remembered, provisional: bytes | None) -> None:
         self.task = task
         self.provisional = provisional
         """The suspect node for whose objects it was started, until that node is dead."""
         self.submitted = False
-        self.items = found.items
+        self.yielded = found.yielded
+        """By its first run."""
+        self.last_needed = 0
+        self.closed = False
+        """The generator was told to stop, because nothing more was needed."""
         self.passed = 0
         """How many results it has yielded."""
         self.staged: dict[bytes, Resolution] = {}
         """A generator's items, until it has ended with as many as before."""
         self.error: FtrayError | None = None
         """Set when a generator has yielded another number of items than before."""
+
+    @property
+    def is_staging(self) -> bool:
+        """Whether its results count only at its end."""
+        return self.task.num_returns < 0 and self.yielded.complete
 
 
 class Loss:
@@ -80,7 +89,7 @@ class Rebuilds:
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
-    def remember(self, task: TaskRecord, results: Sequence[bytes], items: int) -> int:
+    def remember(self, task: TaskRecord, results: Sequence[bytes], yielded: Yielded) -> int:
         """Records a task that has ended and still holds its arguments. Returns how many of these can be rebuilt."""
         needs: dict[bytes, None] = {}
         kept: list[bytes] = []
@@ -96,7 +105,7 @@ class Rebuilds:
             record.frame = record.args = b""
         former = self._lineage.tasks.get(task.task_id)
         size = TASK_BYTES + len(record.frame) + len(record.args)
-        gone = self._lineage.keep(task.task_id, record, size, results, needs, items)
+        gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded)
         self.forget(gone if former is None else (former, *gone))
         return len(needs)
 

@@ -18,7 +18,8 @@ Rules
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
   object that it has not delivered fails or is recovered anew. So no object stays pending for ever.
 - The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
-  has divided its data differently, and a mix of old and new items would be wrong without any error.
+  has divided its data differently, and a mix of old and new items would be wrong without any error. A generator that
+  was closed or had failed has no such number: its items count at once, and it is closed after the last lost one.
 - A running generator that has passed a lost item is restarted. An actor's generator first runs to its end.
 """
 
@@ -30,7 +31,7 @@ from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
 from ftray.ids import short
-from ftray.ownership.lineage import Lineage
+from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
 from ftray.ownership.rebuilds import Rebuilds, Rerun
 from ftray.ownership.recovery_effects import (
@@ -148,7 +149,7 @@ class Reconstruction:
         """Whether `on_replayed` would keep this item."""
         run = self._run_of(task)
         object_id = item_id(task.task_id, task.num_returns, index)
-        if run is None or run.error is not None or index >= run.items:
+        if run is None or run.error is not None or index >= run.yielded.items:
             return False
         return self._states.is_pending(object_id) or self._states.location(object_id) is not None
 
@@ -158,23 +159,37 @@ class Reconstruction:
         if run is None:
             return False
         run.passed = index + 1
-        if index >= run.items:
-            run.error = replay_error(task, run.items, index + 1)
-        elif self.wants_item(task, index):
-            object_id = item_id(task.task_id, task.num_returns, index)
-            run.staged[object_id] = value
+        object_id = item_id(task.task_id, task.num_returns, index)
+        if self.wants_item(task, index):
             self.moved.add(object_id)
-        return run.error is None
+            if run.yielded.complete:
+                run.staged[object_id] = value
+            elif self._prepare_for_value(object_id):
+                self._resolve(object_id, value)
+        if not run.yielded.complete:
+            run.closed = run.closed or not self._needs_items_after(run, index)
+        elif index >= run.yielded.items:
+            run.error = replay_error(task, run.yielded.items, index + 1)
+        return run.error is None and not run.closed
 
-    def on_ended(self, task: TaskRecord, now_ms: float, items: int = 0, error: object = None) -> None:
-        """A task has returned, or has failed with `error`, and is about to release its arguments. A generator has
-        yielded so many `items`. A rerun leaves its pending results to this method."""
+    def _needs_items_after(self, run: Rerun, index: int) -> bool:
+        """Also for stranded items, so that one lost node costs one replay."""
+        if index >= run.last_needed:
+            found, returns = self.lineage.tasks.get(run.task.task_id), run.task.num_returns
+            stranded = [x for x in found.held if x in self.stranded] if found is not None else []
+            needed = (*stranded, *filter(self._states.is_pending, self.awaited.get(run.task.task_id, ())))
+            run.last_needed = max((item_index(x, returns) for x in needed), default=0)
+        return index < run.last_needed
+
+    def on_ended(self, task: TaskRecord, now_ms: float, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
+        """A task has returned, or has failed with `error`, and is about to release its arguments. A rerun
+        leaves its pending results to this method."""
         if task.rerun:
             if (run := self._run_of(task)) is not None:
-                self._end_rerun(run, items, error)
+                self._end_rerun(run, yielded.items, error)
             return
-        results = self._results(task, items) if self.enabled and error is None else []
-        if results and self._rebuilds.remember(task, results, items) > 1 and now_ms < self._wary_until_ms:
+        results = self._results(task, yielded.items) if self.enabled and not task.cancelled else []
+        if results and self._rebuilds.remember(task, results, yielded) > 1 and now_ms < self._wary_until_ms:
             self.effects.append(CopyToOwner(tuple(results)))
         for object_id in self._take_awaited(task.task_id):
             self._recover(object_id)
@@ -190,8 +205,8 @@ class Reconstruction:
         if task.num_returns < 0:
             error = self._end_replay(run, items, error)
         if error is None:
-            results = self._results(task, run.items)
-            self._rebuilds.remember(task, results, run.items)
+            results = self._results(task, run.yielded.items)
+            self._rebuilds.remember(task, results, run.yielded)
             self.effects.append(CopyToOwner(tuple(results)))
         self._rebuilds.end(run)
         for object_id in self._take_awaited(task.task_id):
@@ -206,10 +221,13 @@ class Reconstruction:
 
     def _end_replay(self, run: Rerun, items: int, error: object) -> object:
         """Accepts the staged items, or else returns the error for them."""
-        if error is None and items != run.items:
-            error = replay_error(run.task, run.items, items)
+        before, complete = run.yielded
+        if run.closed and not run.task.cancelled:
+            return None  # it has made all that was needed, whatever it did afterwards
+        if error is None and (items < before or (complete and items > before)):
+            error = replay_error(run.task, before, items)
         error = run.error or error
-        if error is not None:
+        if error is not None and complete:
             self._discard_staged(run)
             run.passed = 0
         for object_id, value in run.staged.items():
@@ -410,7 +428,7 @@ class Reconstruction:
                 continue
             node_id = found.get(position)
             run = self._rebuilds.runs.get(object_id[:16])
-            if run is not None and run.task.num_returns < 0 and node_id != missing.location.node_id:
+            if run is not None and run.is_staging and node_id != missing.location.node_id:
                 node_id = None  # it may be an item of the replay, which does not count yet
             if node_id is None:
                 self._on_no_copy(object_id, missing.location.node_id, missing.why, unanswered)
@@ -461,7 +479,7 @@ class Reconstruction:
         task = self._tasks.find(object_id[:16])
         if task is None or task.cancelled:
             return no_lineage_error(object_id, self.lineage if self.enabled else None, node_id, why)
-        if not self._tasks.will_yield(task, object_id):
+        if task.saved_retries is None and not self._tasks.will_yield(task, object_id):  # a dropped one ends soon
             if (error := retry_error(object_id, task, node_id, why)) is not None:
                 return error
             self.effects.append(RestartGenerator(task, task.attempt))

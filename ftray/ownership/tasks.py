@@ -79,10 +79,15 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Of a generator task: how many items may wait unread; 0 is no bound of its own."""
     group: str = ""
     """The concurrency group of an actor call."""
+    saved_retries: tuple[int, int | None] | None = None
+    """Of a generator that its reader has dropped: its two budgets, which are now only for reconstructing its items."""
 
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
-        return msgspec.structs.replace(self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False)
+        copy = msgspec.structs.replace(self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False)
+        if self.saved_retries is not None:
+            (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None
+        return copy
 
     def spend_retry(self) -> bool:
         """Takes one retry; False when there is none left."""
@@ -119,6 +124,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             self.node_retries_left += self.node_retries_left >= 0
 
     def forbid_retries(self) -> None:
+        """Nobody reads the generator any more, so this run is not retried."""
+        self.saved_retries = self.saved_retries or (self.retries_left, self.node_retries_left)
         self.retries_left, self.node_retries_left = 0, None
 
     def next_attempt(self) -> None:

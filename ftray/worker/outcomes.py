@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.ids import RETURN_INDEX, return_id, return_ids
 from ftray.ownership.dispatch import Lease
+from ftray.ownership.lineage import ALL_RETURNS
 from ftray.ownership.objects import IN_STORE, PENDING, Location
 from ftray.ownership.retries import is_retriable
 from ftray.ownership.streams import item_id
@@ -169,10 +170,12 @@ class Outcomes:
             else:
                 core.objects.take_value(object_id, value, payload[offset : offset + value.size])
                 offset += value.size
+        yielded = ALL_RETURNS
         if task.num_returns < 0:
+            yielded = core.streams.yielded(task, message.yielded)
             core.streams.ended(task, message.yielded)
         if core.reconstruction.enabled or core.reconstruction.awaited:
-            core.recovery.on_ended(task, message.yielded)
+            core.recovery.on_ended(task, yielded)
         self.release(task)
 
     def failed(self, task: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
@@ -206,10 +209,12 @@ class Outcomes:
                 core.states.fail(object_id, entry, error)
             if isinstance(error, Exception) or task.num_returns > 1:
                 core.objects.free_in_store(object_id)  # it may have been written before what failed the task
+        yielded = ALL_RETURNS
         if task.num_returns < 0:
+            yielded = core.streams.yielded(task, None)
             core.streams.failed(task, error)
         if core.reconstruction.enabled or core.reconstruction.awaited:
-            core.recovery.on_ended(task, error=error)
+            core.recovery.on_ended(task, yielded, error)
         self.release(task)
 
     def release(self, task: TaskRecord) -> None:

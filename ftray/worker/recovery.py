@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
 from ftray.ids import short, short_object
+from ftray.ownership.lineage import ALL_RETURNS, Yielded
 from ftray.ownership.objects import ObjectTable, Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_effects import (
@@ -75,8 +76,8 @@ class Recovery:
         self._run_effects()
         return goes_on
 
-    def on_ended(self, task: TaskRecord, items: int = 0, error: object = None) -> None:
-        self._logic.on_ended(task, self._reactor.now_ms(), items, error)
+    def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
+        self._logic.on_ended(task, self._reactor.now_ms(), yielded, error)
         self._run_effects()
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:

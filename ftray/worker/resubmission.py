@@ -31,7 +31,7 @@ class Resubmitter:
 
     def find(self, task_id: bytes) -> TaskRecord | None:
         found = self._canceller.find(task_id)
-        return found[0] if found is not None else None
+        return found[0] if found is not None else self._streams.unfinished(task_id)
 
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         return self._outcomes.is_to_come(task, object_id)

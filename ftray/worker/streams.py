@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
+from ftray.ownership.lineage import Yielded
 from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
@@ -237,6 +238,18 @@ class Streams:
             link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
 
     # --- the task ends -----------------------------------------------------------------------------------------------
+
+    def unfinished(self, task_id: bytes) -> TaskRecord | None:
+        """The task of a stream, until it has ended."""
+        record = self.records.get(task_id)
+        return record.task if record is not None else None
+
+    def yielded(self, task: TaskRecord, count: int | None) -> Yielded:
+        """How far a task has got that is about to end, after `count` items of its last attempt. None if it fails."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return Yielded(count or 0, False)
+        return Yielded(record.state.arrived, count == record.state.arrived and not record.state.dropped)
 
     def ended(self, task: TaskRecord, yielded: int) -> None:
         """The generator has come to its end."""

@@ -125,3 +125,12 @@ def test_a_replay_with_another_number_of_items_gives_none_of_them(count, words):
         assert isinstance(error, ObjectReconstructionFailedError)
         assert words in str(error)
     world.check_nothing_is_left()
+
+
+def test_items_of_a_dropped_generator_come_back_from_one_replay_that_is_closed():
+    world = World()
+    world.read_max = 3
+    items = world.call(A, returns=-(10**9), retries=1)
+    world.kill(A)
+    assert [world.get(item) for item in items] == [None] * 3
+    world.check_nothing_is_left()
