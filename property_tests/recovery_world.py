@@ -239,9 +239,9 @@ class World:
             assert object_id in searched or object_id[:16] in self.tasks, "nothing will resolve a pending object"
 
     def check_nothing_is_left(self):
-        self.drop(*self.refs)
         for _ in range(100):
-            if self.tasks or self.searches:
+            if self.refs or self.tasks or self.searches:
+                self.drop(*self.refs)
                 self.step(b"spare")
         logic = self.logic
         assert not (self.tasks or self.entries or logic.lineage.tasks or logic.moved or logic.stranded or logic.awaited)

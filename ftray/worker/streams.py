@@ -261,11 +261,15 @@ class Streams:
             state.over = False
             error = f"{yielded} items were sent, but only {state.arrived} arrived"
             return self.failed(task, FtrayError(f"{task.function.name} failed: {error}"))
+        if yielded < state.arrived and not state.left:
+            state.over = False
+            error = f"its retry yielded {yielded} items, but the first {state.arrived} came from an earlier attempt"
+            return self.failed(task, FtrayError(f"{task.function.name} failed: {error}. Make it deterministic"))
         record.task = None
         if task.attempt:
             self._free_untold(record)
         if record.offset and not state.left:
-            self._list(record, yielded)
+            self._list(record)
             return
         self._drop_head(record)
         self._complete(record, NONE_PICKLED)
@@ -290,7 +294,7 @@ class Streams:
             state.fail()
             entry = core.table.add_owned(lost_id)
             core.states.fail(lost_id, entry, error)
-            self._list(record, last + 1)
+            self._list(record)
             return
         if record.offset:
             state.end(last)
@@ -356,11 +360,10 @@ class Streams:
 
     # --- dynamic: the list of all ------------------------------------------------------------------------------------
 
-    def _list(self, record: StreamRecord, count: int) -> None:
+    def _list(self, record: StreamRecord) -> None:
         """Hands the items to a thread that makes the list of their references."""
         unread = record.state.leave()  # the thread takes over their holds
-        self._let_go(record, unread[count:])  # which only an attempt before has yielded
-        ids = [record.item_id(index) for index in unread[:count]]
+        ids = [record.item_id(index) for index in unread]
         self.core.callbacks.submit(partial(self._make_list, record, ids))
         self.core.run_effects()
 

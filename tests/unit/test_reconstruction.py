@@ -79,11 +79,12 @@ def test_a_failed_rerun_leaves_an_object_on_its_suspect_node():
 
 def test_a_shared_input_runs_once_for_consumers_that_are_read_one_by_one():
     world = World()
-    (book,) = world.call(A, retries=1)
+    (book,) = world.call(A)
     chapters = [world.call(A, book)[0] for _ in range(4)]
     world.drop(book)
     world.kill(A)
     assert [world.get(chapter) for chapter in chapters] == [None] * 4
+    assert world.runs[book[:16]] == 2
     assert book not in world.entries
     world.check_nothing_is_left()
 
