@@ -5,7 +5,7 @@ fetch an object reports it, and the object is pending again. All nodes are asked
 becomes the primary. Without a copy the task is resubmitted, after the tasks of its arguments that are gone too.
 
 Rules
-- No lineage is recorded until an owned object is on another node: the owner's own node fails only with the owner.
+- No lineage is recorded until the cluster has another node: the owner's own node fails only with the owner.
 - A resubmitted task is a new attempt, and spends a node retry. Its results keep their ids, and those that are not lost
   keep their values.
 - An object fails only when no node that may have it is alive. Until then it keeps its location, and readers retry.

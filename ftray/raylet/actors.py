@@ -7,6 +7,8 @@ Role: shell, under the reactor's lock.
                      └───────── stop, or the worker's death, in any state ───────┴──► reported (ActorDied), forgotten
 
 One with a runtime environment is QUEUED while its packages are fetched, and CREATING while its worker applies it.
+One whose arguments are being reconstructed goes from CREATING back to QUEUED, since that may need its resources. Its
+worker waits for the arguments and then exits, and only then are the resources requested again.
 
 Rules: everything is told apart by actor and incarnation, so what the GCS repeats does no harm; what is said of an
 earlier incarnation is answered `ActorDied` (nothing runs of it). Resources are free as soon as the worker is gone;
@@ -94,6 +96,8 @@ class Actors:
         self._lives: dict[bytes, dict[int, Hosted]] = {}
         """The same by actor and incarnation."""
         self._in_worker: dict[bytes, Hosted] = {}
+        self._awaiting_arguments: dict[bytes, Hosted] = {}
+        """By the worker that waits for them."""
 
     def in_worker(self, worker_id: bytes) -> Hosted | None:
         """The actor that this worker is or is becoming."""
@@ -267,6 +271,9 @@ class Actors:
             return
         if actor.stage is not Stage.CREATING:
             return
+        if message.waits:
+            self._await_arguments(actor, client)
+            return
         actor.creation = b""
         if message.ok:
             actor.stage = Stage.ALIVE
@@ -280,9 +287,19 @@ class Actors:
         self.raylet.leases.pool.retire(client.worker_id)  # it leaves by itself, and its lease ends with it
         self._forget(actor, with_lease=False)
 
+    def _await_arguments(self, actor: Hosted, client: Client) -> None:
+        self._awaiting_arguments[client.worker_id] = self._in_worker.pop(client.worker_id)
+        self.raylet.leases.pool.retire(client.worker_id)
+        self.raylet.leases.scheduler.end_lease(actor.lease_id)
+        self.raylet.leases.settle_soon()
+        actor.stage, actor.worker_id, actor.gpus = Stage.QUEUED, b"", ()
+        actor.lease_id = client.lease_id = 0
+
     def worker_gone(self, client: Client) -> int:
         """The link of a worker has closed: if it was an actor, that is over. Returns how many ms its exit status is
         waited for at most."""
+        if (waiting := self._awaiting_arguments.pop(client.worker_id, None)) is not None:
+            self._allocate(waiting)
         actor = self._in_worker.pop(client.worker_id, None)
         if actor is None:
             return CAUSE_WAIT_MS
@@ -321,6 +338,9 @@ class Actors:
             actor.environment = None
         if self._in_worker.get(actor.worker_id) is actor:
             del self._in_worker[actor.worker_id]
+        for worker_id in [x for x, each in self._awaiting_arguments.items() if each is actor]:
+            del self._awaiting_arguments[worker_id]
+            self.raylet.processes.kill(worker_id, "the actor does not start here any more")
         if with_lease:
             scheduler = self.raylet.leases.scheduler
             lease_id = scheduler.cancel_dedicated(actor.token)

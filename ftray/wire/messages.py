@@ -144,6 +144,8 @@ class ActorReady(Message, tag=33):
     actor_id: bytes
     incarnation: int
     ok: bool
+    waits: bool = False
+    """The constructor has not run, because an argument is being reconstructed. The worker ends when that is over."""
 
 
 class Unregister(Message, tag=35):

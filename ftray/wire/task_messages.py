@@ -98,6 +98,8 @@ class TasksReturned(Message, tag=7):
     blocked: bool = False
     owns: bool = False
     """The worker owns something now that others hold: let it run no other function, if there is another worker."""
+    lost: tuple[bytes, ...] = ()
+    """Arguments that are being reconstructed: the task is to wait for them without a worker."""
 
 
 class CallsReturned(Message, tag=121):

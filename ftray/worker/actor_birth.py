@@ -16,6 +16,7 @@ from ftray.worker.actor_modes import ActorMode, SerialMode, ThreadMode
 from ftray.worker.core import current_task, task_context
 from ftray.worker.failures import remote_traceback
 from ftray.worker.printing import name_of_actor
+from ftray.worker.store_client import ArgumentsPendingError
 from ftray.worker.waiting import block
 
 if TYPE_CHECKING:
@@ -79,10 +80,13 @@ class Birth:
             )
             with core.lock:
                 core.table.begin_task(token)
-            args, kwargs = executor.arguments(push, spec.args + b"".join(spec.inline))
+            args, kwargs = executor.arguments(push, spec.args + b"".join(spec.inline), patient=False)
             mode = make(cls, args, kwargs)
             del args, kwargs
             executor.prints.become(name_of_actor(mode.instance, spec.class_name))
+        except ArgumentsPendingError as pending:
+            self._wait_without_resources(pending.object_ids)
+            return
         except BaseException as error:
             text = remote_traceback(error).encode("utf-8", "replace")
             BaseException.with_traceback(error, None)
@@ -102,3 +106,12 @@ class Birth:
             core.settle()
         if mode is None:
             executor.exiting = "the actor's constructor raised"
+
+    def _wait_without_resources(self, object_ids: tuple[bytes, ...]) -> None:
+        """Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends."""
+        executor, core = self.executor, self.executor.core
+        with core.lock:
+            executor.actor = None
+            core.raylet.send(ActorReady(self.message.actor_id, self.message.incarnation, False, waits=True))
+        core.objects.wait_while_pending(object_ids)
+        executor.exiting = "the actor's arguments have been recovered, and it starts in another worker"

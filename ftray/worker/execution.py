@@ -55,6 +55,7 @@ from ftray.worker.objects import Answer
 from ftray.worker.printing import Prints
 from ftray.worker.replies import Replies
 from ftray.worker.serialization import deserialize, deserialize_args, loading_refs
+from ftray.worker.store_client import ArgumentsPendingError
 from ftray.worker.task_events import TaskEvents
 from ftray.worker.waiting import block
 
@@ -388,7 +389,7 @@ class Executor:
                 held = True
                 with core.lock:
                     core.table.begin_task((task_id, message.attempt))
-                args, kwargs = self.arguments(message, payload)
+                args, kwargs = self.arguments(message, payload, patient=False)
                 result = function(*args, **kwargs)
                 args = kwargs = None
             elif message.args_bytes:
@@ -401,6 +402,9 @@ class Executor:
                 end_child()
             self.replies.succeed(link, message, result, started, held)
             result = None
+        except ArgumentsPendingError as pending:
+            pending.__traceback__ = pending.__context__ = None  # its frames hold references of the arguments
+            self.replies.reply(link, message, TasksReturned((task_id,), lost=pending.object_ids), b"", held)
         except BaseException as error:
             args = kwargs = result = None
             self.replies.fail(link, message, error, started, held, context.function_name)
@@ -428,8 +432,11 @@ class Executor:
         self.calls[message.function_id] = count
         self.replies.exits = count >= message.max_calls
 
-    def arguments(self, message: PushTask | PushActorTask, payload: Any) -> tuple[list[Any], dict[str, Any]]:
-        """The arguments of a task with references: loaded, and top-level ones replaced by their values."""
+    def arguments(
+        self, message: PushTask | PushActorTask, payload: Any, patient: bool = True
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """The arguments of a task with references: loaded, and top-level ones replaced by their values. Raises
+        ArgumentsPendingError unless the caller is `patient`."""
         core = self.core
         token = (message.task_id, message.attempt)
         offset = message.args_bytes
@@ -460,9 +467,8 @@ class Executor:
             else:
                 kwargs[dep.position] = value
         if stored:
-            for (position, _), value in zip(
-                stored, core.objects.load_stored([object_id for _, object_id in stored], arguments=True), strict=True
-            ):
+            values = core.objects.load_stored([object_id for _, object_id in stored], arguments=True, patient=patient)
+            for (position, _), value in zip(stored, values, strict=True):
                 if isinstance(position, int):
                     args[position] = value
                 else:

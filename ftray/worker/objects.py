@@ -38,7 +38,7 @@ from ftray.worker.explaining import describe
 from ftray.worker.failures import load_task_error
 from ftray.worker.lending import Lending
 from ftray.worker.serialization import PACKED, PLAIN, Serialized, deserialize, loading_refs
-from ftray.worker.store_client import StoreClient
+from ftray.worker.store_client import ARGUMENT_PATIENCE_S, ArgumentsPendingError, StoreClient
 from ftray.worker.waiting import Callback, GetWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
@@ -176,10 +176,11 @@ class ObjectPlane(StoreClient):
         if line is not None:
             line.send(ObjectsLost((object_id,), location.node_id, why))
 
-    def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int) -> None:
+    def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int, patient: bool) -> None:
         """Waits until these objects can be read again, or have failed. Not under the lock.
 
-        `lost` says why each could not be read, `tries` how often that has happened in a row. Raises GetTimeoutError.
+        `lost` says why each could not be read, `tries` how often that has happened in a row. Raises GetTimeoutError,
+        or ArgumentsPendingError unless the caller is `patient`.
         """
         core = self.core
         if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
@@ -200,8 +201,19 @@ class ObjectPlane(StoreClient):
                     self.hang(object_id, entry, waiter)
             waiter.remaining += len(hung)
             core.settle()
-        if hung and not self.block(waiter, timeout_s, hung):
+        if hung and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, hung):
+            self._unhang(hung, waiter)
+            if not patient:
+                raise ArgumentsPendingError(hung) from None
             raise GetTimeoutError(self.describe_pending(hung, timeout_s)) from None
+
+    def wait_while_pending(self, object_ids: Sequence[bytes]) -> None:
+        """Waits until all of these objects are ready, or one had failed already. Not under the lock."""
+        waiter = Waiter(0)
+        with self.core.lock:
+            waiter.remaining, _ = self.hang_all(object_ids, waiter)
+            self.core.settle()
+        self.block(waiter, None)
 
     # --- put ---------------------------------------------------------------------------------------------------------
 
@@ -447,7 +459,7 @@ class ObjectPlane(StoreClient):
         with loading_refs(self.core.peers.ref_loader(object_id)):
             return deserialize(data)
 
-    def load_ready(self, object_id: bytes, timeout_s: float | None) -> Any:
+    def load_ready(self, object_id: bytes, timeout_s: float | None, patient: bool = True) -> Any:
         """The value of an object that is ready, whatever it has become. Not under the lock. Raises its error."""
         entry = self.core.entries.get(object_id)
         if entry is None:
@@ -456,7 +468,7 @@ class ObjectPlane(StoreClient):
             return self.load(object_id, entry.value)
         if entry.state is FAILED:
             raise self.error_of(entry)
-        return self.load_stored([object_id], timeout_s)[0]
+        return self.load_stored([object_id], timeout_s, patient=patient)[0]
 
     def error_of(self, entry: Entry) -> BaseException:
         """The exception that a failed object stands for; a new one each time, since raising adds a traceback."""

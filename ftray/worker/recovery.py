@@ -63,9 +63,8 @@ class Recovery:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def enable(self) -> None:
-        """An owned object is on another node: lineage is recorded from now on."""
-        if not self._logic.enabled:
-            self._logic.enable(self._lineage_bytes_max())
+        """The cluster has other nodes: lineage is recorded from now on."""
+        self._logic.enable(self._lineage_bytes_max())
 
     def on_arguments_needed(self, task: TaskRecord) -> None:
         self._logic.on_arguments_needed(task)

@@ -24,6 +24,7 @@ from ftray.wire.messages import (
     TaskDone,
     TaskFailed,
     TaskReturns,
+    TasksReturned,
     Value,
 )
 from ftray.wire.reactor import Link
@@ -227,7 +228,7 @@ class Replies:
 
     def reply(self, link: Link, message: PushTask | PushActorTask, answer: Message, payload: bytes, held: bool) -> None:
         """Queues a reply; one that must wait for registrations is sent by `may_reply`."""
-        if self.keeps_events:
+        if self.keeps_events and type(answer) is not TasksReturned:
             kept = bare(message) if message.deps else message
             failed = type(answer) is TaskFailed
             self.note_event((kept, answer.work_us, failed, system.perf_counter(), system.get_ident()))  # type: ignore[attr-defined]

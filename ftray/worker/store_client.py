@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 
+ARGUMENT_PATIENCE_S = 0.25
+"""How long a task or a constructor keeps its resources while it waits for lost arguments."""
 TRIES_MAX = 12
 """So often in a row an object may be found and then not be readable. An unreachable node is tried without limit."""
 
@@ -60,6 +62,15 @@ class UnreadableError(Exception):
         """Which, and what is known of the reason."""
         self.codes: dict[bytes, int] = {}
         """Why their pulls failed; see `wire.store_messages.NO_COPY`."""
+
+
+class ArgumentsPendingError(Exception):
+    """Lost arguments were not recovered within the caller's patience. It should give up its resources while it waits,
+    because their reconstruction may need them."""
+
+    def __init__(self, object_ids: list[bytes]) -> None:
+        super().__init__("arguments are being reconstructed")
+        self.object_ids = tuple(object_ids)
 
 
 class Pin:
@@ -234,10 +245,11 @@ class StoreClient:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def load_stored(
-        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
+        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
     ) -> list[Any]:
         """Maps (or reads from files) and deserialises objects of the stores; what is on another node is fetched.
-        `arguments`: for a task that is about to run. Raises ObjectLostError."""
+        `arguments`: for a task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the
+        caller is `patient`."""
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
         tries = failures = 0
         while True:
@@ -253,14 +265,14 @@ class StoreClient:
                 failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
                 if failures > TRIES_MAX or not self.core.objects.may_recover(error.why):
                     raise error.error from None
-                self.core.objects.wait_for_recovery(error.why, timeout_s, tries)
+                self.core.objects.wait_for_recovery(error.why, timeout_s, tries, patient)
                 if deadline is not None:
                     timeout_s = deadline - system.monotonic()
                     if timeout_s <= 0:
                         raise _late(error) from None
                 entries = self.core.entries
                 if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
-                    return [self.core.objects.load_ready(object_id, timeout_s) for object_id in object_ids]
+                    return [self.core.objects.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
         views.reverse()
         load: Callable[..., Any] = loads
         if system.get_ident() in self.core.callbacks.threads:  # an event loop may be waiting for this one

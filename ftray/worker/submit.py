@@ -572,6 +572,10 @@ class Submitter:
         elif isinstance(message, TasksReturned):
             if message.owns:
                 self.dispatcher.owns(lease)
+            for object_id in message.lost:  # a borrower does not know yet
+                entry = self.core.entries.get(object_id)
+                if entry is not None and entry.owner is not None and entry.state is IN_STORE:
+                    self.core.objects.report_unreadable(object_id, entry, "a worker could not read it")
             self.dispatcher.handed_back(lease, message.task_ids, message.blocked)
             self.after()
         else:
@@ -625,6 +629,7 @@ class Submitter:
     def on_suspects(self, suspects: frozenset[bytes]) -> None:
         """The cluster has other nodes, and these are suspect."""
         self.retries.has_peers = True
+        self.core.recovery.enable()
         self.backups.on_suspects(suspects)
         if self.core.recovery.on_suspects(suspects):
             self._wait_for_lost()

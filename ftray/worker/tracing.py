@@ -112,8 +112,8 @@ class Tracer:
             name: str = message.name or getattr(message, "method", "") or executor.function_name(message.function_id)
             return name
 
-        def traced_arguments(message: Any, payload: Any) -> Any:
-            found = arguments(message, payload)
+        def traced_arguments(message: Any, payload: Any, patient: bool = True) -> Any:
+            found = arguments(message, payload, patient)
             self.note("arguments_read", task=name_of(message), id=short_object(message.task_id))
             return found
 
