@@ -109,6 +109,20 @@ class Lineage:
             self._forget(oldest, gone)
         return gone
 
+    def restore(self, tasks: Iterable[Remembered]) -> None:
+        """Fills an empty lineage with that of a former process."""
+        self.tasks.update((found.task_id, found) for found in tasks)
+        for found in self.tasks.values():
+            self._bytes += found.size
+            for object_id in found.needs:
+                self.tasks[object_id[:16]].needed_by.add(found.task_id)
+
+    def evict(self, found: Remembered) -> list[Remembered]:
+        """Forgets a task. Returns all that are forgotten with it."""
+        gone: list[Remembered] = []
+        self._forget(found, gone)
+        return gone
+
     def freed(self, object_id: bytes) -> list[Remembered]:
         """Nobody holds this result any more. Returns the tasks that need not be remembered for it."""
         found = self.tasks.get(object_id[:16])

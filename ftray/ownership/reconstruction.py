@@ -26,7 +26,7 @@ Rules
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
@@ -92,6 +92,24 @@ class Reconstruction:
         """Starts to record lineage."""
         self.enabled = True
         self.lineage.bytes_max = lineage_bytes_max
+
+    def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
+        """The owner exits: undoes all recovery that is under way, which its successor starts anew when it is needed.
+        Returns the nodes whose objects are lost, and why."""
+        lost = {**self.stranded, **{x: each for x, each in self._missing.items() if self.is_lost(x)}}
+        for run in list(self._rebuilds.runs.values()):
+            self._undo(run)
+        for node_id in list(self._rebuilds.losses):
+            self._rebuilds.on_reachable(node_id)
+        for object_id in filter(self.is_lost, lost):
+            self._states.resolve(object_id, self._entries[object_id], lost[object_id].location, wake=False)
+        self.awaited.clear()
+        self._to_search.clear()
+        for found in list(self.lineage.tasks.values()):
+            if not can_transfer(found.task):
+                self._rebuilds.forget(self.lineage.evict(found))
+        self.suspects = frozenset()
+        return {missing.location.node_id: missing.why for missing in self.stranded.values()}
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
@@ -260,10 +278,13 @@ class Reconstruction:
             if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
                 self.awaited.pop(task_id, None)
                 left += [object_id[:16] for object_id in run.task.holds]
-                self._discard_staged(run)
-                self._rebuilds.undo(run)
-                if run.submitted:
-                    self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
+                self._undo(run)
+
+    def _undo(self, run: Rerun) -> None:
+        self._discard_staged(run)
+        self._rebuilds.undo(run)
+        if run.submitted:
+            self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
 
     # --- objects -----------------------------------------------------------------------------------------------------
 

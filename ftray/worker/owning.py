@@ -11,8 +11,8 @@ Rules:
 - An object that was pickled out of band may be held by somebody or not. Workers stay for these as well, but the node
   asks the oldest to leave when there are many.
 
-Rejected: handing what is owned to another process while this one can stay (`succession.py`: how it was made would be
-forgotten); a message for each change (as dear as the task).
+Rejected: handing what is owned to another process while this one can stay (`succession.py`: that costs a new
+process); a message for each change (as dear as the task).
 """
 
 from __future__ import annotations

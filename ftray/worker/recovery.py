@@ -66,6 +66,11 @@ class Recovery:
         """The cluster has other nodes: lineage is recorded from now on."""
         self._logic.enable(self._lineage_bytes_max())
 
+    def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
+        lost_nodes = self._logic.prepare_transfer(can_transfer)
+        self._run_effects()
+        return lost_nodes
+
     def on_arguments_needed(self, task: TaskRecord) -> None:
         self._logic.on_arguments_needed(task)
         self._run_effects()

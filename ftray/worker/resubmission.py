@@ -54,6 +54,12 @@ class Resubmitter:
             self._streams.lift(task)
 
     def abandon(self, task: TaskRecord) -> None:
-        if self.find(task.task_id) is task:
-            self._outcomes.partial.pop(task.task_id, None)
+        if self.find(task.task_id) is not task:
+            return
+        self._outcomes.partial.pop(task.task_id, None)
+        if task.actor is None:
             self._submitter.abandon(task)
+        else:
+            task.cancelled = True
+            task.actor.take_out(task)
+            self._submitter.unfinished.pop(task.task_id, None)

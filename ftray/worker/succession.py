@@ -7,7 +7,8 @@ connections, and stays until nobody holds anything of it (`owning.py`).
 Rules
 - What is still being made when its owner ends has failed: its tasks were the owner's. Workers wait for them before, and
   actors for those whose results others hold, unless they leave of their own. An interrupted owner waits only briefly.
-- How results were made is not handed over: one whose node dies later can't be made again.
+- The lineage goes along (`ownership/lineage_transfer.py`), with its functions. It follows the pickled `Will`, where a
+  successor of the previous release ignores it.
 - Who is not connected when it happens asks its node, and learns where the heir is.
 - The heir hears nobody before it knows everything: it would say that the objects are not there.
 
@@ -16,12 +17,14 @@ Rejected: the heir in a process that runs other things (it would have two ids).
 
 from __future__ import annotations
 
+import io
 import logging
 import pickle
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.exceptions import OwnerDiedError
+from ftray.ownership.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
 from ftray.ownership.succession import Estate, estate_of, inherit, let_go
 from ftray.wire.messages import Bequeath, ExitWorker, Inherited, decode, encode
@@ -72,7 +75,11 @@ def _bequeath(core: Core, link: Link) -> None:
         for actor_id, calls in core.actors.calls.items()
         if (actor_id in creation.owned or actor_id in creation.holds) and actor_id not in ends
     }
-    let_go(core.table, Counter(x for _, _, holds in actors.values() for x in holds))
+    lineage = core.reconstruction.lineage
+    functions = _functions_of(core)
+    lost_nodes = core.recovery.prepare_transfer(lambda x: x.actor is not None or x.function.function_id in functions)
+    held = Counter(x for _, _, holds in actors.values() for x in holds)
+    let_go(core.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds))
     core.run_effects()
     repeats = core.actors.creation.may_repeat()
     holders = sorted(core.table.holders())
@@ -91,7 +98,25 @@ def _bequeath(core: Core, link: Link) -> None:
         actors,
     )
     core.peers.leave()
-    link.send(Bequeath(tuple(holders), repeats), pickle.dumps(will, 5))
+    link.send(Bequeath(tuple(holders), repeats), pickle.dumps(will, 5) + pack(lineage, functions, lost_nodes))
+
+
+def _functions_of(core: Core) -> dict[bytes, bytes]:
+    """The serialized functions of the lineage, as far as this process still has them."""
+    ids = {found.task.function.function_id for found in core.reconstruction.lineage.tasks.values()}
+    return {x: data for x in ids if (data := core.exports.get(x)) is not None}
+
+
+def _take_up_lineage(core: Core, packed: PackedLineage) -> None:
+    classes = make_classes(packed, core.submitter.dispatcher)
+    for cls in classes.values():
+        if cls.group:
+            core.groups.use(cls)
+    for function_id, data in packed.functions.items():
+        core.exports.add(function_id, data)
+    core.reconstruction.lineage.restore(make_tasks(packed, classes, core.actors.watch))
+    for node_id, why in packed.lost_nodes.items():
+        core.recovery.on_node_dead(node_id, why)
 
 
 def _is_known(entry: Any) -> bool:
@@ -109,7 +134,8 @@ def _value(object_id: bytes, entry: Any, core: Core) -> tuple[int, Any]:
 
 def take_up(core: Core, payload: bytes) -> None:
     """This new worker goes on in place of one that has ended. Under the core's lock."""
-    will: Will = pickle.loads(payload)
+    stream = io.BytesIO(payload)
+    will: Will = pickle.load(stream)
     core.peers.absent, core.peers.is_successor = False, True
     inherit(core.table, will.estate)
     for object_id, (state, value) in will.values.items():
@@ -119,6 +145,10 @@ def take_up(core: Core, payload: bytes) -> None:
         elif entry is not None:
             core.states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
     core.recovery.enable()
+    own = (x for x, entry in core.entries.items() if entry.owner is None)
+    core.reconstruction.moved.update(filter(core.states.location, own))  # their copies may be anywhere
+    if rest := stream.read():
+        _take_up_lineage(core, unpack(rest))
     for actor_id, (name, owned, holds) in will.actors.items():
         calls = core.actors.watch(actor_id, name)
         calls.unowned = calls.handle_id not in core.entries

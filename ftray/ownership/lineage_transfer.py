@@ -1,0 +1,143 @@
+"""An owner's lineage as it travels to its successor.
+
+Role: pure. Task records point to scheduling classes, functions and actors of their process, so these are sent as plain
+data and made anew. The references that the lineage holds travel with the reference table (`succession.py`).
+
+Consecutive releases share a cluster: the structures here may only grow by trailing fields with defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from ftray.ownership.calls import ActorCalls
+from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
+from ftray.ownership.lineage import Lineage, Remembered, Yielded
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.wire.where import Where
+
+
+class _Class(msgspec.Struct, array_like=True):
+    resources: dict[str, float]
+    name: str
+    retriable: bool
+    environment: str
+    spread: bool
+    where: Where | None
+    group: bytes
+    want_max: int
+
+
+class _Function(msgspec.Struct, array_like=True, frozen=True):
+    function_id: bytes
+    name: str
+    given: str
+    max_calls: int
+    place: bytes
+
+
+class _Task(msgspec.Struct, array_like=True):
+    task_id: bytes
+    function: _Function
+    class_id: int | None
+    actor: tuple[bytes, str] | None
+    """Its id and class name."""
+    retry_exceptions: bool | tuple[str, ...]
+    size: int
+    needs: tuple[bytes, ...]
+    held: tuple[bytes, ...]
+    yielded: Yielded
+    # The rest are `_COPIED`.
+    num_returns: int
+    retries_left: int
+    node_retries_left: int | None
+    holds: tuple[bytes, ...]
+    args: bytes
+    deps: tuple[tuple[int | str, bytes], ...]
+    frame: bytes
+    solo: bool
+    attempt: int
+    last_attempt: int
+    method: str
+    ahead_max: int
+    group: str
+
+
+_COPIED = (
+    "num_returns", "retries_left", "node_retries_left", "holds", "args", "deps", "frame", "solo", "attempt",
+    "last_attempt", "method", "ahead_max", "group",
+)  # fmt: skip
+
+
+class PackedLineage(msgspec.Struct, array_like=True):
+    """Oldest task first."""
+
+    tasks: list[_Task]
+    classes: dict[int, _Class]
+    functions: dict[bytes, bytes]
+    """Serialized, by id. The GCS forgets them when their job ends, which a successor may outlive."""
+    lost_nodes: dict[bytes, str]
+    """The nodes that have taken objects with them, and why."""
+
+
+def pack(lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str]) -> bytes:
+    """No task of the lineage may be running."""
+    packed = PackedLineage([], {}, {}, dict(lost_nodes))
+    for found in lineage.tasks.values():
+        task: TaskRecord = found.task
+        info, cls = task.function, task.cls.family if task.actor is None else None
+        if cls is not None:
+            packed.functions[info.function_id] = functions[info.function_id]
+            packed.classes[cls.class_id] = _Class(
+                cls.resources, cls.name, cls.retriable, cls.environment, cls.spread, cls.where, cls.group, cls.want_max
+            )
+        exceptions = task.retry_exceptions
+        packed.tasks.append(
+            _Task(
+                task.task_id, _Function(info.function_id, info.name, info.given, info.max_calls, info.place),
+                cls.class_id if cls is not None else None,
+                (task.actor.actor_id, task.actor.name) if cls is None else None,
+                exceptions if exceptions is True else tuple(sorted(exceptions or ())),
+                found.size, found.needs, tuple(sorted(found.held)), found.yielded,
+                **{name: getattr(task, name) for name in _COPIED},
+            )
+        )  # fmt: skip
+    return msgspec.msgpack.encode(packed)
+
+
+def unpack(data: bytes) -> PackedLineage:
+    """The inverse of `pack`."""
+    return msgspec.msgpack.decode(data, type=PackedLineage)
+
+
+def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int, ClassQueue]:
+    """The successor's scheduling classes, by their former ids."""
+    classes = {}
+    for class_id, each in packed.classes.items():
+        cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
+        cls.environment, cls.spread, cls.where = each.environment, each.spread, each.where
+        cls.group, cls.want_max = each.group, each.want_max
+    return classes
+
+
+def make_tasks(
+    packed: PackedLineage, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
+) -> Iterable[Remembered]:
+    """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
+    functions: dict[_Function, FunctionInfo] = {}
+    for each in packed.tasks:
+        function = each.function
+        if (info := functions.get(function)) is None:
+            info = functions[function] = FunctionInfo(function.function_id, function.name, function.given)
+            info.max_calls, info.place = function.max_calls, function.place
+        task = TaskRecord(
+            each.task_id, info, retry_exceptions=each.retry_exceptions,
+            cls=classes[each.class_id] if each.class_id is not None else None,
+            actor=actor(*each.actor) if each.actor is not None else None,
+            **{name: getattr(each, name) for name in _COPIED},
+        )  # fmt: skip
+        found = Remembered(each.task_id, task, each.size, each.needs, each.yielded)
+        found.held.update(each.held)
+        yield found
