@@ -202,10 +202,13 @@ class Reconstruction:
     def on_ended(self, task: TaskRecord, now_ms: float, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
         """A task has returned, or has failed with `error`, and is about to release its arguments. A rerun
         leaves its pending results to this method."""
-        if task.rerun:
-            if (run := self._run_of(task)) is not None:
-                self._end_rerun(run, yielded.items, error)
-            return
+        if not task.rerun:
+            self._end_first_run(task, now_ms, yielded)
+        elif (run := self._run_of(task)) is not None:
+            self._end_rerun(run, yielded.items, error)
+        self._apply_early_moves(task.task_id)
+
+    def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded) -> None:
         results = self._results(task, yielded.items) if self.enabled and not task.cancelled else []
         if results and self._rebuilds.remember(task, results, yielded) > 1 and now_ms < self._wary_until_ms:
             self.effects.append(CopyToOwner(tuple(results)))
@@ -283,6 +286,7 @@ class Reconstruction:
     def _undo(self, run: Rerun) -> None:
         self._discard_staged(run)
         self._rebuilds.undo(run)
+        self._apply_early_moves(run.task.task_id)
         if run.submitted:
             self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
 
@@ -320,6 +324,10 @@ class Reconstruction:
                 self.moved.add(object_id)
             else:
                 self._on_moved(object_id, from_node, to_node)
+
+    def _apply_early_moves(self, task_id: bytes) -> None:
+        for move in self.early_moves.pop(task_id, ()):
+            self._on_moved(*move)
 
     def _on_moved(self, object_id: bytes, from_node: bytes, to_node: bytes) -> None:
         entry = self._entries.get(object_id)

@@ -42,7 +42,7 @@ class Outcomes:
         if entry is not None and entry.state is PENDING:
             core.states.resolve(object_id, entry, payload)
         if task.holds or task.attempt:
-            if task.rerun:
+            if task.attempt:
                 core.recovery.on_ended(task)
             self.release(task)
 
