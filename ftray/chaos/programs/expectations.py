@@ -180,8 +180,8 @@ class Expectations:
         planned = self._planned(call)
         if to_end or items.stop > call.count // 2:
             parts.append(planned)
-        if planned.errors and stored and self._losses:  # a task that has failed is not run again for its first items
-            parts.append(_may(PLANNED, NOT_REBUILT, EXHAUSTED))
+        if planned.errors and stored and self._losses and call.retry_exceptions != "no":
+            parts.append(_may(EXHAUSTED))  # its exceptions have spent the retries
         if call.recut and (self._faults.total or self.planned_retries(call) or self._restarts(call.actor)):
             parts.append(_may(NOT_REBUILT))
         return _all_of(parts)
@@ -276,8 +276,8 @@ class Expectations:
                 parts.append(_may(OWNER_DIED))
             if faults.drains and call.children and owner.where.place != "driver":
                 parts.append(_may(UNFINISHED))
-            if self._losses and (faults.drains or call.actor):  # a successor of the owner has no lineage
-                parts.append(_may(LOST, NOT_REBUILT))
+            if self._losses and call.kind == "put_box" and (faults.drains or call.actor):
+                parts.append(_may(LOST))  # a drain has moved the object or its owner, so they may die apart
         return _all_of(parts)
 
     # --- actors -------------------------------------------------------------------------------------------------------
