@@ -207,11 +207,12 @@ class Stream:
 
     # --- to the worker -----------------------------------------------------------------------------------------------
 
-    def say(self, hungry: bool) -> int | None:
-        """What the worker of the present attempt has to hear next; None for nothing. `hungry`: the reader waits."""
+    def say(self, hungry: bool, keep_open: bool = False) -> int | None:
+        """What the worker of the present attempt has to hear next; None for nothing. `hungry`: the reader waits.
+        `keep_open`: a dropped generator is not to be closed yet."""
         if self.over or self.attempt < 0:
             return None
-        if self.dropped:
+        if self.dropped and not keep_open:
             if self._special == DROPPED:
                 return None
             self._special = DROPPED

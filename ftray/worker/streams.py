@@ -74,7 +74,10 @@ class CompletionWaiters(list[Any]):
 class StreamRecord:
     """One streaming task, from its submission until it has ended and its generator is gone."""
 
-    __slots__ = ("endpoint", "head", "head_id", "newest", "offset", "orphan", "state", "task", "task_id", "worker_id")
+    __slots__ = (
+        "endpoint", "head", "head_id", "last_lost", "newest", "offset", "orphan", "state", "task", "task_id",
+        "worker_id",
+    )  # fmt: skip
 
     def __init__(self, task: TaskRecord, state: Stream) -> None:
         self.task: TaskRecord | None = task
@@ -88,6 +91,7 @@ class StreamRecord:
         """Where the newest item came from."""
         self.newest = -1
         """The newest item of this attempt."""
+        self.last_lost = -1
         self.head_id = b""
         self.head: Entry | None = None
         self.orphan = -1
@@ -436,10 +440,19 @@ class Streams:
 
     def tell(self, record: StreamRecord, hungry: bool) -> None:
         """Says to the worker what it has to hear, if anything."""
-        while (read := record.state.say(hungry)) is not None:
+        keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
+        while (read := record.state.say(hungry, keep_open)) is not None:
             link = self.core.peers.link_to(record.worker_id, record.endpoint)
             if link is not None:
                 link.send(StreamRead(record.task_id, record.state.attempt, read))
+
+    def _has_lost_items_ahead(self, record: StreamRecord) -> bool:
+        """Whether a retry has yet to reach items that are lost. Closing it now would cost these another run."""
+        if record.newest >= record.last_lost:
+            lost, stranded = self.core.reconstruction.is_lost, self.core.reconstruction.stranded
+            ahead = reversed(range(record.newest + 1, record.state.arrived))
+            record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
+        return record.newest < record.last_lost
 
     # --- nobody reads ------------------------------------------------------------------------------------------------
 

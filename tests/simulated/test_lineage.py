@@ -1,0 +1,202 @@
+"""Reconstruction of generator items, of inputs that cannot be made again, with scarce resources, and by successors."""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+import pytest
+from integration.harness import wait_until
+from simulated.harness import id_of, simulated
+
+import ftray
+from ftray.exceptions import FtrayError, ObjectReconstructionFailedError
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+LIMIT_S = 30.0
+SIZE = 240_000
+SPOT = {"resources": {"spot": 1}, "num_cpus": 0}
+
+
+def add_spot(cluster, count=1):
+    return cluster.add_node(2, resources={"spot": count})
+
+
+def replace(cluster, node, count=1):
+    cluster.kill_node(node)
+    return add_spot(cluster, count)
+
+
+def get(refs):
+    return ftray.get(refs, timeout=LIMIT_S)
+
+
+def finished(ref):
+    assert ftray.wait([ref], fetch_local=False, timeout=LIMIT_S)[0]
+    return ref
+
+
+def attempt():
+    return ftray.get_runtime_context().get_attempt_number()
+
+
+@ftray.remote(**SPOT)
+def make(letter=b"a"):
+    return letter * SIZE
+
+
+@ftray.remote(**SPOT)
+def upper(data):
+    return data.upper()
+
+
+@pytest.mark.parametrize("num_returns", ["streaming", "dynamic"])
+@pytest.mark.parametrize("again", [2, 4])
+@simulated()
+def test_a_replay_that_divides_its_data_differently_is_an_error(cluster, num_returns, again):
+    @ftray.remote(**SPOT, num_returns=num_returns)
+    def chunks():
+        count = again if attempt() else 3
+        yield from [bytes(3 * SIZE // count)] * count
+
+    node = add_spot(cluster)
+    refs = list(chunks.remote() if num_returns == "streaming" else get(chunks.remote()))
+    replace(cluster, node)
+    for ref in refs:
+        with pytest.raises(ObjectReconstructionFailedError, match="had yielded 3 items"):
+            get(ref)
+
+
+@simulated()
+def test_a_retry_that_ends_before_the_items_that_have_arrived_is_an_error(cluster):
+    @ftray.remote(retry_exceptions=True)
+    def shrinking():
+        yield from range(1 if attempt() else 3)
+        if not attempt():
+            raise ConnectionError
+
+    *items, last = shrinking.remote()
+    assert get(items) == [0, 1, 2]
+    with pytest.raises(FtrayError, match="its retry yielded 1 items"):
+        get(last)
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 1.0])
+@simulated()
+def test_items_of_a_dropped_generator_are_reconstructed(cluster, pause_s):
+    @ftray.remote(**SPOT, max_retries=1, generator_backpressure_num_objects=2)
+    def endless():
+        for number in itertools.count():
+            yield bytes([number]) * SIZE
+
+    node = add_spot(cluster)
+    refs = list(itertools.islice(endless.remote(), 3))
+    time.sleep(pause_s)
+    replace(cluster, node)
+    assert [get(ref)[0] for ref in refs] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("num_returns", ["streaming", 3])
+@simulated()
+def test_items_of_a_failed_generator_are_reconstructed(cluster, num_returns):
+    @ftray.remote(**SPOT, num_returns=num_returns)
+    def failing():
+        yield b"a" * SIZE
+        yield b"b" * SIZE
+        raise KeyError
+
+    node = add_spot(cluster)
+    first, second, last = failing.remote()
+    finished(last)
+    replace(cluster, node)
+    assert (get(first)[:1], get(second)[:1]) == (b"a", b"b")
+
+
+@simulated()
+def test_an_input_made_without_retries_is_kept_for_its_consumer(cluster):
+    cluster.add_node(1, resources={"steady": 1})
+    node = add_spot(cluster)
+    ref = finished(upper.remote(make.options(max_retries=0, resources={"steady": 1}).remote()))
+    replace(cluster, node)
+    assert get(ref)[:1] == b"A"
+
+
+@simulated()
+def test_a_restarting_actor_gives_up_the_resource_that_its_argument_needs(cluster):
+    @ftray.remote(**SPOT, max_restarts=1, max_task_retries=1)
+    class Model:
+        def __init__(self, weights):
+            self.weights = weights
+
+        def size(self):
+            return len(self.weights)
+
+    node = add_spot(cluster)
+    model = Model.remote(make.remote())
+    assert get(model.size.remote()) == SIZE
+    replace(cluster, node)
+    assert get(model.size.remote()) == SIZE
+
+
+@simulated()
+def test_a_borrowers_task_gives_up_the_resource_that_its_argument_needs(cluster):
+    @ftray.remote
+    class Borrower:
+        def keep(self, refs):
+            self.ref = finished(refs[0])
+
+        def use(self):
+            return get(upper.remote(self.ref))[:1]
+
+    borrower = Borrower.remote()
+    get(borrower.keep.remote([ftray.put(0)]))
+    node = add_spot(cluster)
+    get(borrower.keep.remote([make.remote()]))
+    replace(cluster, node)
+    assert get(borrower.use.remote()) == b"A"
+
+
+@simulated()
+def test_a_rerun_of_an_actor_call_goes_before_a_call_that_waits_for_it(cluster):
+    @ftray.remote(**SPOT, max_restarts=1, max_task_retries=2)
+    class Stage:
+        def upper(self, data):
+            return data.upper()
+
+    node = add_spot(cluster, 2)
+    stage = Stage.remote()
+    ref = finished(stage.upper.remote(make.remote()))
+    replace(cluster, node, 2)
+    assert get(stage.upper.remote(ref))[:1] == b"A"
+
+
+@pytest.mark.parametrize("ending", ["exit", "drain"])
+@simulated()
+def test_a_successor_reconstructs_what_its_predecessor_had_submitted(cluster, ending):
+    @ftray.remote(**SPOT, max_restarts=1, max_task_retries=1)
+    class Stage:
+        def swap(self, data):
+            return data.swapcase()
+
+    @ftray.remote
+    class Owner:
+        def submit(self, stage):
+            chain = upper.remote(make.remote(ftray.put(b"x")))
+            return [finished(chain), finished(stage.swap.remote(chain))]
+
+        def leave(self):
+            ftray.actor.exit_actor()
+
+    home = cluster.add_node(1)
+    node = add_spot(cluster, 2)
+    owner = Owner.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(home), soft=False)).remote()
+    refs = get(owner.submit.remote(Stage.remote()))
+    if ending == "exit":
+        finished(owner.leave.remote())
+        wait_until(home.node.raylet.heirs.here, LIMIT_S, "the successor starts")
+    else:
+        del owner
+        wait_until(home.node.raylet.heirs.here, LIMIT_S, "the successor starts")
+        cluster.drain(home)
+    replace(cluster, node, 2)
+    assert [value[:1] for value in get(refs)] == [b"X", b"x"]
