@@ -3,7 +3,8 @@
 Role: logic; the source of randomness is an argument.
 
 Swarm testing: each program enables a random subset of the moves and options, with random weights, so that combinations
-that would be rare in a uniform mix are common in some programs.
+that would be rare in a uniform mix are common in some programs. Some are *focused*: they repeat only two moves, and use
+each enabled option often.
 
 No program can deadlock by its own fault, even while its results are reconstructed:
 - Actors and groups together hold at most one CPU for each node, and never all CPUs.
@@ -16,6 +17,7 @@ No program can deadlock by its own fault, even while its results are reconstruct
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
@@ -68,6 +70,7 @@ BROADCAST_BYTES = (4 << 20) + 1000
 """From this size on, nodes relay an object to each other while they receive it."""
 SMALL_STORE_BYTES = 4 << 20
 ACTORS_MAX = 4
+FOCUSED_SHARE = 0.35
 
 
 def draw_program(rng: Random, shape: Shape) -> Program:
@@ -134,6 +137,10 @@ class _Drawer:
             self._broadcast: 0.25,
         }  # fmt: skip
         self._move = _Swarm(rng, moves, self._task, self._pause)
+        self._focused = self._chance(FOCUSED_SHARE)
+        if self._focused:
+            focus = rng.choices(list(moves), [math.sqrt(weight) for weight in moves.values()], k=2)
+            self._move = _Swarm(rng, {self._task: 0.5, **dict.fromkeys(focus, 2.0)}, self._task, *focus)
         self._size_class = _Swarm(rng, {"stored": 6, "tiny": 2, "small": 1, "edge": 1, "large": 0.4}, "stored")
         places: dict[Place, float] = {
             "default": 2, "remote": 4 * bool(shape.remote), "spread": 2, "node": 3, "driver": 0.7,
@@ -197,6 +204,8 @@ class _Drawer:
 
     def _rate(self, enabled: float, most: float) -> float:
         """The odds of an option in this program: 0 unless it is enabled."""
+        if self._focused:
+            return most if self._chance(max(enabled, 0.5)) else 0.0
         return most * self._rng.uniform(0.3, 1.0) if self._chance(enabled) else 0.0
 
     def _has(self, option: str) -> bool:

@@ -18,9 +18,11 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from ftray.chaos.programs import Program, Shape, draw_program
-from ftray.chaos.programs.steps import Actor, Call
+from ftray.chaos.programs.steps import Actor, Call, Pause, Read
 
 VERSION = 1
+LOSS_SHARE = 0.35
+"""So many scenarios also lose a node when that costs most: few other faults lead to any reconstruction."""
 INVOLVED = -1
 """As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
 
@@ -153,7 +155,24 @@ def _draw_faults(rng: random.Random, program: Program, groups: Sequence[str]) ->
         target = INVOLVED if rng.random() < 0.6 else rng.randrange(8)
         duration_ms = _draw_duration(rng, kind)
         faults.append(Fault(kind, after, step, delay_ms, target, rng.randrange(8), duration_ms, rng.random() < 0.4))
+    if "kill_node" in weights and program.pauses and rng.random() < LOSS_SHARE:
+        loss = Fault("kill_node", "pause", _most_exposed_pause(program), duration_ms=_draw_duration(rng, "kill_node"))
+        faults.insert(rng.randrange(len(faults) + 1) if rng.random() < 0.3 else 0, loss)
     return tuple(faults)
+
+
+def _most_exposed_pause(program: Program) -> int:
+    """The pause at which most variables exist that have not been read, and so have no copy on the driver's node."""
+    unread: set[str] = set()
+    exposed: dict[int, int] = {}
+    for step in program.steps:
+        if isinstance(step, Pause):
+            exposed[step.id] = len(unread)
+        elif isinstance(step, Read):
+            unread.difference_update(step.refs)
+        else:
+            unread.update(step.defines)
+    return max(exposed, key=exposed.__getitem__)
 
 
 def _draw_event(
