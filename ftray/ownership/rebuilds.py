@@ -71,8 +71,8 @@ class Loss:
         """See `Lineage.inputs_at_risk`."""
         self.retained: dict[Remembered, list[bytes]] = {}
         """The inputs that each consumer holds because of this loss."""
-        self.failed: set[bytes] = set()
-        """Tasks whose reruns failed while the node was suspect. They are not tried again until it is dead."""
+        self.failed: dict[bytes, object] = {}
+        """The errors of reruns, by task. These are not tried again for this loss, unless a suspect node then dies."""
 
 
 class Rebuilds:
@@ -160,7 +160,7 @@ class Rebuilds:
     def on_lost(self, node_id: bytes, object_ids: Sequence[bytes]) -> None:
         """These objects are on a node that is suspect or dead: holds those of their inputs that exist or are coming."""
         loss = self.losses.setdefault(node_id, Loss())
-        loss.objects = set(object_ids)
+        loss.objects, loss.failed = set(object_ids), {}
         loss.inputs = {}
         present: list[tuple[bytes, Remembered]] = []
         for task_id, inputs in self._lineage.inputs_at_risk(object_ids).items():

@@ -229,6 +229,9 @@ class Reconstruction:
             results = self._results(task, run.yielded.items)
             self._rebuilds.remember(task, results, run.yielded)
             self.effects.append(CopyToOwner(tuple(results)))
+        elif not task.cancelled and not run.passed:
+            for loss in self._rebuilds.losses.values():
+                loss.failed[task.task_id] = error
         self._rebuilds.end(run)
         for object_id in self._take_awaited(task.task_id):
             if error is None or item_index(object_id, task.num_returns) < run.passed:
@@ -386,7 +389,6 @@ class Reconstruction:
         """A rerun has not made the object. It fails unless its node may come back."""
         missing = self._missing.get(object_id)
         if missing is not None and missing.location.node_id in self.suspects:
-            self._rebuilds.losses[missing.location.node_id].failed.add(object_id[:16])
             self._restore(object_id)
         else:
             self._fail(object_id, error)
@@ -478,14 +480,16 @@ class Reconstruction:
 
     # --- running tasks again -----------------------------------------------------------------------------------------
 
-    def _reconstruct(self, object_id: bytes, node_id: bytes, why: str, provisional: bool = False) -> FtrayError | None:
-        """Starts the reconstruction of a pending object, or returns why it is impossible."""
+    def _reconstruct(self, object_id: bytes, node_id: bytes, why: str, provisional: bool = False) -> object:
+        """Starts the reconstruction of a pending object, or returns the error why it is impossible."""
         if object_id[:16] not in self._rebuilds.runs:
             if self.lineage.maker(object_id) is None:
                 return self._await_item(object_id, node_id, why)
             plan = self.lineage.plan(object_id, self._entries.__contains__)
+            failed = loss.failed if (loss := self._rebuilds.losses.get(node_id)) is not None else {}
             for found in plan:
-                if (error := retry_error(object_id, found.task, node_id, why)) is not None:
+                error = failed.get(found.task_id, retry_error(object_id, found.task, node_id, why))
+                if error is not None:
                     return error
             for found in plan:
                 self.effects.append(Resubmit(self._rebuilds.begin(found, node_id if provisional else None)))
@@ -496,7 +500,7 @@ class Reconstruction:
     def _reconstruct_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
         """Starts to reconstruct an object whose node may be alive. False if its readers have to wait for that node."""
         found = self.lineage.maker(object_id)
-        if found is None or node_id not in self.suspects or found.task_id in self._rebuilds.losses[node_id].failed:
+        if found is None or node_id not in self.suspects:
             return False
         tasks = (found, *self.lineage.plan(object_id, self._entries.__contains__))
         if any(each.task.actor is not None for each in tasks):

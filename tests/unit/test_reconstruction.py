@@ -135,3 +135,13 @@ def test_items_of_a_dropped_generator_come_back_from_one_replay_that_is_closed()
     world.kill(A)
     assert [world.get(item) for item in items] == [None] * 3
     world.check_nothing_is_left()
+
+
+def test_a_rerun_that_has_failed_is_not_repeated_for_each_lost_result():
+    world = World()
+    first, second = world.call(A, returns=2)
+    world.kill(A)
+    world.fail(start_rerun(world, first), error := KeyError())
+    assert world.get(first) is world.get(second) is error
+    assert world.runs[first[:16]] == 1
+    world.check_nothing_is_left()
