@@ -63,7 +63,7 @@ def replay_error(task: TaskRecord, before: int, now: int) -> FtrayError:
     """The error for a generator that had yielded `before` items, and `now` when it ran again."""
     count = "more" if now > before else f"only {now}"
     text = (
-        f"{task.function.name} had yielded {before} items, but yielded {count} when it ran again, so the new items "
-        "cannot replace the lost ones. Make the generator deterministic"
+        f"{task.function.name} had yielded {before} items, but yielded {count} when it ran again, so the old and the "
+        "new items do not belong together. Make the generator deterministic"
     )
     return ObjectReconstructionFailedError(item_id(task.task_id, task.num_returns, 0).hex(), text)

@@ -24,6 +24,7 @@ from ftray.exceptions import FtrayError
 from ftray.ids import return_id
 from ftray.ownership.lineage import Yielded
 from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
+from ftray.ownership.recovery_errors import replay_error
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
 from ftray.ownership.tasks import TaskRecord
@@ -267,8 +268,7 @@ class Streams:
             return self.failed(task, FtrayError(f"{task.function.name} failed: {error}"))
         if yielded < state.arrived and not state.left:
             state.over = False
-            error = f"its retry yielded {yielded} items, but the first {state.arrived} came from an earlier attempt"
-            return self.failed(task, FtrayError(f"{task.function.name} failed: {error}. Make it deterministic"))
+            return self.failed(task, replay_error(task, state.arrived, yielded))
         record.task = None
         if task.attempt:
             self._free_untold(record)

@@ -10,7 +10,7 @@ from integration.harness import wait_until
 from simulated.harness import id_of, simulated
 
 import ftray
-from ftray.exceptions import FtrayError, ObjectReconstructionFailedError
+from ftray.exceptions import ObjectReconstructionFailedError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LIMIT_S = 30.0
@@ -77,7 +77,7 @@ def test_a_retry_that_ends_before_the_items_that_have_arrived_is_an_error(cluste
 
     *items, last = shrinking.remote()
     assert get(items) == [0, 1, 2]
-    with pytest.raises(FtrayError, match="its retry yielded 1 items"):
+    with pytest.raises(ObjectReconstructionFailedError, match="yielded only 1"):
         get(last)
 
 

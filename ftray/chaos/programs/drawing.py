@@ -316,6 +316,9 @@ class _Drawer:
         if call.kind == "stream":
             self._streams.append(_Stream(call, from_actor))
             return []
+        if call.recut:  # a retry may change its value, which only a read of it may show
+            self._unread += call.defines
+            return []
         doomed = any(ref.doomed for ref in inputs) or call.fails > (0 if call.retry_exceptions == "no" else 2)
         origin: Literal["method", "task"] = "method" if call.actor else "task"
         made = [_Ref(name, origin, is_box(call), from_actor, doomed) for name in call.defines]

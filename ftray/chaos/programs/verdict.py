@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from ftray.chaos.programs.expectations import OWNER_DIED, UNFINISHED, Expectations, Expected
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read
+from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read, Take
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -66,7 +66,7 @@ class _Case:
                 yield Violation("value", step, f"{what} gave a value; allowed is {allowed}")
             elif step not in values:
                 yield from self._check_history(read, outcome)
-            elif outcome.value != values[step]:
+            elif outcome.value != values[step] and not self._is_spliced(read, outcome.value, values[step]):
                 yield Violation("value", step, f"{what} gave {outcome.value}, not {values[step]} (length:checksum)")
             else:
                 seen.update(name for name in read.refs if self._expectations.is_permanent(name))
@@ -75,6 +75,19 @@ class _Case:
         for step in expectations:
             if step not in recorded and (end is None or step < end):
                 yield Violation("missing", step, "the read has no outcome")
+
+    def _is_spliced(self, read: Read, value: str, expected: str) -> bool:
+        """Whether a generator that cuts its data differently in each attempt was retried before its end.
+
+        A retry skips as many items as have arrived, so it repeats data if its items are smaller, and else omits some.
+        Items that are wrongly taken from a reconstruction have the opposite effect.
+        """
+        call = self._makers[read.refs[0]]
+        call = self._makers[call.target] if isinstance(call, Take) else call
+        size, right = value.partition(":")[0], expected.partition(":")[0]
+        if not (isinstance(call, Call) and self._counts[call.id] > 1 and size.isdigit()):
+            return False
+        return call.recut * (int(size) - int(right)) > 0
 
     def _check_ran(self, read: Read) -> Iterator[Violation]:
         for name in read.refs:
