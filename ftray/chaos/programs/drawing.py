@@ -150,6 +150,8 @@ class _Drawer:
         self._retries = _Swarm[int | None](
             rng, {None: 4, -1: 3, 0: 0.7, 1: 1.5, 2: 0.5, 4: 0.5} if limits else {None: 1, -1: 1}
         )
+        if self._focused and limits:
+            self._retries = _Swarm[int | None](rng, {None: 1, rng.choice((0, 0, 1)): 1}, None, 0, 1)
         self._restarts = _Swarm(rng, {-1: 2, 0: 1, 1: 1.5, 3: 1} if limits else {-1: 1})
         self._method_retries = _Swarm(rng, {-1: 2, 0: 1.5, 1: 1, 3: 1} if limits else {-1: 1})
         self._style = _Swarm[Style](rng, {"plain": 2, "threaded": 1, "async": 1, "trio": 0.6})

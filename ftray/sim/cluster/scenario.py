@@ -23,6 +23,7 @@ from ftray.chaos.programs.steps import Actor, Call, Pause, Read
 VERSION = 1
 LOSS_SHARE = 0.35
 """So many scenarios also lose a node when that costs most: few other faults lead to any reconstruction."""
+AFTER_DRAIN_MS = 1_000.0
 INVOLVED = -1
 """As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
 
@@ -134,6 +135,8 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         layout = replace(layout, settings={"lineage_bytes_max": shape.lineage_bytes})
     program = draw_program(random.Random(f"{seed}/program"), shape)
     faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
+    if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
+        layout = replace(layout, pause_ms=AFTER_DRAIN_MS + 1.0)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
 
 
@@ -156,9 +159,18 @@ def _draw_faults(rng: random.Random, program: Program, groups: Sequence[str]) ->
         duration_ms = _draw_duration(rng, kind)
         faults.append(Fault(kind, after, step, delay_ms, target, rng.randrange(8), duration_ms, rng.random() < 0.4))
     if "kill_node" in weights and program.pauses and rng.random() < LOSS_SHARE:
-        loss = Fault("kill_node", "pause", _most_exposed_pause(program), duration_ms=_draw_duration(rng, "kill_node"))
-        faults.insert(rng.randrange(len(faults) + 1) if rng.random() < 0.3 else 0, loss)
+        position = rng.randrange(len(faults) + 1) if rng.random() < 0.3 else 0
+        faults[position:position] = _draw_loss(rng, _most_exposed_pause(program), "drain" in weights)
     return tuple(faults)
+
+
+def _draw_loss(rng: random.Random, pause: int, may_drain: bool) -> list[Fault]:
+    """A node's death, sometimes after a drain that has had the time to move objects and their owners."""
+    target = INVOLVED if rng.random() < 0.7 else rng.randrange(8)
+    loss = Fault("kill_node", "pause", pause, target=target, duration_ms=_draw_duration(rng, "kill_node"))
+    if may_drain and rng.random() < 0.3:
+        return [Fault("drain", "pause", pause, other=5), replace(loss, delay_ms=AFTER_DRAIN_MS)]
+    return [loss]
 
 
 def _most_exposed_pause(program: Program) -> int:
