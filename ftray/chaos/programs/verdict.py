@@ -102,7 +102,8 @@ class _Case:
         for step in self._program.steps:
             limits: list[tuple[int, int | None]] = []
             if isinstance(step, Actor):
-                limits.append((step.id, self._limit(step.restarts, self._restarts(step.defines[0]))))
+                budget = step.restarts + (self._unfinished_starts(step) if step.restarts >= 0 else 0)
+                limits.append((step.id, self._limit(budget, self._restarts(step.defines[0]))))
             elif isinstance(step, Exit):
                 limits.append((step.id, self._call_limit(Call(step.id, actor=step.target))))
             elif isinstance(step, Call):
@@ -125,6 +126,13 @@ class _Case:
 
     def _restarts(self, actor: str) -> int:
         return sum(isinstance(step, Kill) and step.target == actor and step.restart for step in self._program.steps)
+
+    def _unfinished_starts(self, actor: Actor) -> int:
+        """The most runs of its constructor whose node died before the actor was known to be alive: these are free."""
+        served = {worker for _, _, worker in self._lives}
+        dead = self._faults.dead_nodes
+        unused = [run for run in self._runs if run.step == actor.id and run.worker not in served]
+        return min(self._faults.node_deaths, sum(dead is None or run.node in dead for run in unused))
 
     def _call_limit(self, call: Call) -> int | None:
         explicit = call.actor or call.retries is not None
