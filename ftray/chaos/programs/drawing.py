@@ -162,7 +162,7 @@ class _Drawer:
             "consume": self._rate(0.7, 0.7), "recent": self._rate(0.7, 0.9), "recut": self._rate(0.2, 0.7),
             "endless": self._rate(0.5, 0.4), "backpressure": self._rate(0.5, 0.7), "actor_stream": self._rate(0.4, 0.6),
             "actor_box": self._rate(0.3, 0.5), "cpus": self._rate(0.3, 0.6), "override": self._rate(0.2, 0.3),
-            "max_calls": self._rate(0.2, 0.8),
+            "max_calls": self._rate(0.2, 0.8), "lend": self._rate(0.6, 0.8),
         }  # fmt: skip
 
     def draw(self) -> Program:
@@ -264,7 +264,7 @@ class _Drawer:
         for ref in inputs:
             may_wait = not (in_actor and ref.from_actor)
             if may_wait or not ref.box:
-                args.append(Arg(ref.name, nested=may_wait and self._has("nested")))
+                args.append(Arg(ref.name, nested=may_wait and self._has("lend" if in_actor else "nested")))
         if self._has("literal"):
             args.append(Arg(size=self._size()))
         return tuple(args)

@@ -168,6 +168,7 @@ class {name}:
 METHODS = {
     "task": """\
     def task(self, step, size, *args, **how):
+        self.borrowed = [each for each in args if isinstance(each, list)]  # outlives the call  #? unbox
         return compute(step, self.begin(step), size, [self.base, *args], **how)
 """,
     "put_box": """\
@@ -193,6 +194,7 @@ METHODS = {
 ASYNC_METHODS = {
     "task": """\
     async def task(self, step, size, *args, sleep=0, **how):
+        self.borrowed = [each for each in args if isinstance(each, list)]  # outlives the call  #? unbox
         attempt = await self.begin(step)
         args = [await each[0] if isinstance(each, list) else each for each in args]  #? unbox
         await {loop}.sleep(sleep)

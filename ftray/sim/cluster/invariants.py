@@ -11,7 +11,7 @@ from typing import Any
 from ftray.ownership.reference_types import REGISTERED
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
-from ftray.sim.kernel.processes import Machine
+from ftray.sim.kernel.processes import Machine, Process
 from ftray.worker.core import Core
 
 
@@ -45,6 +45,17 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
                 check()
         except AssertionError as error:
             yield f"a table of {where} is inconsistent: {error}"
+
+
+def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int) -> Iterator[str]:
+    """When a node sends from its shared memory: the object there is pinned, so that its space cannot be reused."""
+    for host in cluster.hosts:
+        node = host.running if host.process is process else None
+        if node is not None and fd == node.raylet.store.arena.fd and _is_free(node.reactor.lock):
+            for row in node.raylet.store.table.rows():
+                is_sent = row.state == "sealed" and 0 <= row.offset <= offset < row.offset + row.size
+                if is_sent and not row.pins and node.raylet.pulls.asked_for(row.object_id):
+                    yield f"{host.name} sends object {row.object_id.hex()} without a pin"
 
 
 def _is_free(lock: Any) -> bool:

@@ -181,7 +181,12 @@ class World:
 
     def _watch(self, machine: Machine) -> None:
         machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
-        machine.on_sendfile = self.injector.on_transfer
+        machine.on_sendfile = self._on_sendfile
+
+    def _on_sendfile(self, process: Process, fd: int, offset: int, count: int) -> None:
+        self.injector.on_transfer(process, count)
+        for message in invariants.sent_without_pin(self.cluster, process, fd, offset):
+            self.fail(SAFETY, message)
 
     def _on_exit(self, process: Process) -> None:
         self.sim.note(f"{process} has ended with status {process.status}")

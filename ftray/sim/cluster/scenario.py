@@ -204,7 +204,7 @@ def _draw_event(
 def _draw_duration(rng: random.Random, kind: Kind) -> float:
     if kind in ("drain", "sigterm", "kill_node", "kill_head", "power_loss"):
         return rng.choice((0.0, _log_uniform(rng, 1.0, 1_500.0)))
-    if kind in ("freeze_node", "outage", "partition") and rng.random() < 0.15:
+    if kind in ("freeze_node", "outage", "partition") and rng.random() < 0.35:
         return float(rng.randrange(9_000, 14_000))  # Around the timeout after which a node is declared dead.
     return _log_uniform(rng, 200.0, 6_000.0)
 

@@ -68,7 +68,7 @@ class Machine:
         """By pid, until they are reaped."""
         self.on_exit: Callable[[Process], None] = lambda process: None
         self.on_stderr: Callable[[Process, bytes], None] = lambda process, data: None
-        self.on_sendfile: Callable[[Process, int], None] = lambda process, count: None
+        self.on_sendfile: Callable[[Process, int, int, int], None] = lambda process, fd, offset, count: None
         self._pids = itertools.count(100)
         network.machines[address] = self
 

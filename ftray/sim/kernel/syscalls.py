@@ -192,7 +192,7 @@ def _sendfile(socket_fd: int, fd: int, offset: int, count: int) -> int:
     end = _opened(socket_fd, sockets.Endpoint)
     end.await_events(select.POLLOUT)
     sent = end.send(_pread(fd, min(count, end.buffer_bytes), offset))
-    end.machine.on_sendfile(_process(), sent)
+    end.machine.on_sendfile(_process(), fd, offset, sent)
     return sent
 
 
