@@ -226,6 +226,12 @@ class Replies:
         with core.lock:
             core.submitter.leave()
 
+    def _await_deferred(self) -> None:
+        reactor = self.core.reactor
+        deadline_ms = reactor.now_ms() + DEFERRED_WAIT_MS
+        while self.deferred and reactor.now_ms() < deadline_ms:
+            block(reactor, Waiter(1), 0.005)
+
     def reply(self, link: Link, message: PushTask | PushActorTask, answer: Message, payload: bytes, held: bool) -> None:
         """Queues a reply; one that must wait for registrations is sent by `may_reply`."""
         if self.keeps_events and type(answer) is not TasksReturned:
@@ -234,6 +240,8 @@ class Replies:
             self.note_event((kept, answer.work_us, failed, system.perf_counter(), system.get_ident()))  # type: ignore[attr-defined]
         if self.executor.cancelled:
             self.executor.cancelled.discard(message.task_id)
+        if self.deferred and self.executor.actor is None and getattr(answer, "exits", False):
+            self._await_deferred()  # after this reply the owner takes all unanswered tasks for unstarted
         if held:
             core = self.core
             token = (message.task_id, message.attempt)

@@ -167,3 +167,16 @@ def test_a_slow_submitted_task_does_not_cost_an_idle_owner_its_other_objects(clu
     assert ftray.get(ready) == "ready"
     with pytest.raises(OwnerDiedError, match="before it was made"):
         ftray.get(slow)
+
+
+@simulated(cpus=1, latency_ms=5.0)
+def test_the_last_reply_of_a_worker_does_not_overtake_one_that_waits_for_a_registration(cluster, tmp_path):
+    @ftray.remote
+    def echo(name, value=None):
+        with open(tmp_path / name, "a") as file:
+            file.write("x")
+        return value
+
+    ftray.get([echo.remote("warm") for _ in range(20)])
+    ftray.get([echo.remote("first", [ftray.put(1)]), echo.options(max_calls=1).remote("last")])
+    assert (tmp_path / "first").read_text() == "x"
