@@ -87,10 +87,13 @@ class Checks:
             self._world.fail(SAFETY, f"attempt {attempt} of a group is committed before it is prepared")
 
     def _on_actor_start(self, name, process):
-        before = self._incarnations.get(name)
-        if before is not None and before.alive and not self._world.injector.may_be_declared_dead(before.machine):
+        """A frozen worker outlives its killed raylet until it thaws, and one that is cut off until it is fenced."""
+        before, its_raylet = self._incarnations.get(name, (None, None))
+        may_be_declared_dead = self._world.injector.may_be_declared_dead
+        if before and before.alive and its_raylet.alive and not may_be_declared_dead(before.machine):
             self._world.fail(SAFETY, f"{name} has two incarnations at once, in {before} and {process}")
-        self._incarnations[name] = process
+        raylets = {host.machine: host.process for host in self._cluster.hosts}
+        self._incarnations[name] = process, raylets.get(process.machine, process)
 
     def _watch_leases(self):
         self._world.sim.later(WATCH_MS, self._watch_leases)
