@@ -276,7 +276,8 @@ class Expectations:
                 parts.append(_may(OWNER_DIED))
             if faults.drains and call.children and owner.where.place != "driver":
                 parts.append(_may(UNFINISHED))
-            if self._losses and call.kind == "put_box" and (faults.drains or call.actor):
+            passes_values = call.children and any(not arg.nested for arg in call.args)  # large arguments are put
+            if self._losses and (call.kind == "put_box" or passes_values) and (faults.drains or call.actor):
                 parts.append(_may(LOST))  # a drain has moved the object or its owner, so they may die apart
         return _all_of(parts)
 
