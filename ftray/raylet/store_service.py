@@ -190,6 +190,10 @@ class StoreService:
         """The node of an owner on another one of objects here, or b''."""
         return self._far_owners.get(owner, b"")
 
+    def owner_nodes(self) -> set[bytes]:
+        """The other nodes that have owners of objects here."""
+        return set(self._far_owners.values()) - {b""}
+
     def owners_on(self, node_id: bytes) -> list[bytes]:
         """Who owns objects here, and lives on that node."""
         return [owner for owner, at in self._far_owners.items() if at == node_id]

@@ -196,7 +196,7 @@ class Visitors:
     def fenced(self, why: str) -> None:
         """All others take this node for dead, and have done without it: nobody has anything here any more."""
         nodes = {client.node_id for client in self.raylet.clients.elsewhere.values()}
-        for node_id in sorted(nodes | self.links.keys()):
+        for node_id in sorted(nodes | self.links.keys() | self.raylet.store.owner_nodes()):
             self.node_died(node_id, why)
 
     # --- this node's load --------------------------------------------------------------------------------------------

@@ -180,3 +180,21 @@ def test_the_last_reply_of_a_worker_does_not_overtake_one_that_waits_for_a_regis
     ftray.get([echo.remote("warm") for _ in range(20)])
     ftray.get([echo.remote("first", [ftray.put(1)]), echo.options(max_calls=1).remote("last")])
     assert (tmp_path / "first").read_text() == "x"
+
+
+@simulated(nodes=0)
+def test_a_fenced_node_frees_the_objects_of_owners_that_only_called_its_actors(cluster):
+    a = cluster.add_node(resources={"a": 9})
+
+    @ftray.remote(max_restarts=-1, **A)
+    class Maker:
+        def make(self):
+            return bytes(SIZE)
+
+    maker = Maker.remote()
+    ref = maker.make.remote()
+    ftray.wait([ref], fetch_local=False)
+    cluster.add_node(resources={"a": 9})
+    cluster.world.inject(Fault("outage", target=0, duration_ms=14_000.0))
+    wait_until(lambda: a.node.membership.incarnation > 1, TIMEOUT_S, "the node is fenced")
+    assert not primaries(a)
