@@ -320,7 +320,7 @@ class Reconstruction:
         self._await(object_id)
 
     def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
-        """A draining node has transferred primary copies. This news may overtake the reply that reports an object."""
+        """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports an object."""
         for object_id in object_ids:
             if self._states.location(object_id) is None and (task := self._tasks.find(object_id[:16])) is not None:
                 self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
@@ -338,8 +338,10 @@ class Reconstruction:
             self.moved.discard(object_id)
             self.effects.append(FreeCopies(object_id, to_node))
             return
-        self.moved.add(object_id)
-        if (location := location_of(entry)) is not None and location.node_id == from_node:
+        location = location_of(entry)
+        if from_node or location is None or location.node_id != to_node:
+            self.moved.add(object_id)
+        if location is not None and location.node_id == from_node:
             self._states.relocate(object_id, entry, to_node)
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:

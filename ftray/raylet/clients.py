@@ -6,7 +6,7 @@ may serve it, and outlives its driver as long as detached actors do.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import TYPE_CHECKING, Any
 
 from ftray.wire.messages import RegisterClient
@@ -35,6 +35,9 @@ class Job:
         self.cwd = cwd
         self.ended = False
 
+UNREPORTED_MAX = 2_048
+"""More results than a worker stores ahead of its replies, with the default settings."""
+
 
 class Client:
     """A driver or worker with a link to this raylet. `worker_id` is its name everywhere."""
@@ -42,7 +45,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "environment", "environments", "exit_code", "goodbye",
         "gone", "job_id", "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "once", "pid", "running",
-        "since_ms", "wants_peer_states", "worker_id",
+        "sealed", "since_ms", "wants_peer_states", "worker_id",
     )  # fmt: skip
 
     def __init__(self, link: Link | FarLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -68,6 +71,8 @@ class Client:
         """When it got that lease."""
         self.running = ""
         """What it says that it runs."""
+        self.sealed: deque[bytes] = deque(maxlen=UNREPORTED_MAX)
+        """The objects that it has stored last. If it dies, their owners may not have heard of them."""
         self.class_names: dict[int, str] = {}
         """Names of its scheduling classes, for status and for errors."""
         self.environments: dict[int, ClassEnvironment] = {}

@@ -30,10 +30,9 @@ from ftray.ids import group_among, short
 from ftray.raylet.actors import Hosted
 from ftray.raylet.clients import Client
 from ftray.raylet.pool import State
-from ftray.raylet.visitors import FarLink
 from ftray.scheduling import draining as d
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.messages import ExitWorker, LeaseReclaim, MoveSeen, ObjectsMoved, ToolReply, WorkerDoomed
+from ftray.wire.messages import ExitWorker, LeaseReclaim, MoveSeen, ToolReply, WorkerDoomed
 from ftray.wire.node_messages import ObjectsTaken, TakeObjects
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import Whereabouts
@@ -323,22 +322,8 @@ class Draining:
         self._tell_owners(node_id, message.object_ids)
 
     def _tell_owners(self, node_id: bytes, object_ids: Iterable[bytes]) -> None:
-        told = self._announce_move(self.raylet.node_id, node_id, object_ids)
+        told = self.raylet.announce_primaries(self.raylet.node_id, node_id, object_ids)
         self._told.update(dict.fromkeys(told, (node_id, self.raylet.reactor.now_ms())))
-
-    def _announce_move(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
-        """Tells the owners of those objects that are still primary copies here, and returns these."""
-        raylet = self.raylet
-        ids = set(object_ids)
-        by_owner: dict[bytes, list[bytes]] = {}
-        for object_id, _, owner in raylet.store.primaries():
-            if object_id in ids:
-                by_owner.setdefault(owner, []).append(object_id)
-        for owner, theirs in by_owner.items():
-            client = raylet.clients.by_id.get(owner)
-            link = client.link if client is not None else FarLink(raylet.visitors, raylet.store.home_of(owner), owner)
-            link.send(ObjectsMoved(from_node, to_node, tuple(theirs)))
-        return [object_id for theirs in by_owner.values() for object_id in theirs]
 
     def receive(self, link: Link, message: TakeObjects) -> None:
         """Takes over primary copies from another node, which is draining."""
@@ -356,7 +341,7 @@ class Draining:
     def node_died(self, node_id: bytes, why: str) -> None:
         """A draining node may die before it has told the owners, who would then never free the copies here."""
         if received := self._received.pop(node_id, None):
-            self._announce_move(node_id, self.raylet.node_id, received)
+            self.raylet.announce_primaries(node_id, self.raylet.node_id, received)
 
     def _tell_again(self) -> None:
         late_ms = self.raylet.reactor.now_ms() - TELL_AGAIN_MS

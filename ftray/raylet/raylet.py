@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -49,7 +49,7 @@ from ftray.raylet.setups import Setups
 from ftray.raylet.store_service import StoreService
 from ftray.raylet.traces import Traces
 from ftray.raylet.transfers import Transfers
-from ftray.raylet.visitors import Visitors
+from ftray.raylet.visitors import FarLink, Visitors
 from ftray.raylet.vouching import Vouching
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire import messages as m
@@ -283,6 +283,7 @@ class Raylet:
 
     def _sealed(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
+        client.sealed.append(message.object_id)
         if self.traces.jobs:
             self.traces.holds(client.job_id, message.object_id)
 
@@ -357,6 +358,20 @@ class Raylet:
         self.pulls.client_gone(client)
         self.prefetches.client_gone(client)
         self.store.client_gone(client, heir)
+        foreign = [x for x in client.sealed if self.store.table.owner_of_primary(x) != worker_id]
+        self.announce_primaries(b"", self.node_id, foreign)
+
+    def announce_primaries(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
+        """Sends `ObjectsMoved` to the owners of those objects whose primary copy is here, and returns these objects."""
+        by_owner: dict[bytes, list[bytes]] = {}
+        for object_id in dict.fromkeys(object_ids):
+            if (owner := self.store.table.owner_of_primary(object_id)) is not None:
+                by_owner.setdefault(owner, []).append(object_id)
+        for owner, theirs in by_owner.items():
+            client = self.clients.by_id.get(owner)
+            link = client.link if client is not None else FarLink(self.visitors, self.store.home_of(owner), owner)
+            link.send(m.ObjectsMoved(from_node, to_node, tuple(theirs)))
+        return [object_id for theirs in by_owner.values() for object_id in theirs]
 
     def _linger(self, client: Client, process: Process | None) -> None:
         same = process is not None and self.processes.by_id.get(client.worker_id) is process

@@ -253,6 +253,11 @@ class ObjectTable:
         entry = self._objects.get(object_id)
         return entry.owner if entry is not None and not entry.primary else None
 
+    def owner_of_primary(self, object_id: bytes) -> bytes | None:
+        """None unless the primary copy is here, whole."""
+        entry = self._objects.get(object_id)
+        return entry.owner if entry is not None and entry.primary and entry.sealed and not entry.lost else None
+
     def pin_file(self, object_id: bytes, client: bytes) -> FilePlace | None:
         """Pins an object that has a file, so that the client may read that. None: it has none."""
         entry = self._objects.get(object_id)

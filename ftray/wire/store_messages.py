@@ -145,8 +145,8 @@ class CopiesFound(Message, tag=111):
 
 
 class ObjectsMoved(Message, tag=119):
-    """To their owner, from a node that is to end: the primary copies are on another node now. Answered by
-    `MoveSeen`."""
+    """To their owner: primary copies have moved off a draining node. Answered by `MoveSeen`. Without a `from_node`,
+    a worker stored them and exited, and may not have reported them."""
 
     from_node: bytes
     to_node: bytes

@@ -174,7 +174,7 @@ class Outcomes:
         if task.num_returns < 0:
             yielded = core.streams.yielded(task, message.yielded)
             core.streams.ended(task, message.yielded)
-        if core.reconstruction.enabled or core.reconstruction.awaited:
+        if core.reconstruction.enabled or core.reconstruction.awaited or core.reconstruction.early_moves:
             core.recovery.on_ended(task, yielded)
         self.release(task)
 
@@ -213,7 +213,7 @@ class Outcomes:
         if task.num_returns < 0:
             yielded = core.streams.yielded(task, None)
             core.streams.failed(task, error)
-        if core.reconstruction.enabled or core.reconstruction.awaited:
+        if core.reconstruction.enabled or core.reconstruction.awaited or core.reconstruction.early_moves:
             core.recovery.on_ended(task, yielded, error)
         self.release(task)
 

@@ -89,7 +89,8 @@ class Recovery:
         self._run_effects()
 
     def on_objects_moved(self, message: ObjectsMoved) -> None:
-        self.enable()
+        if message.from_node:
+            self.enable()
         self._logic.on_objects_moved(message.object_ids, message.from_node, message.to_node)
         self._run_effects()
         self._raylet.send(MoveSeen(message.from_node, message.object_ids))
