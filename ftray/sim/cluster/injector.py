@@ -269,14 +269,14 @@ class Injector:
         deadline_s = DRAIN_DEADLINES_S[fault.other % len(DRAIN_DEADLINES_S)]
         if not self._begin_drain(host, fault, deadline_s):
             return ""
-        host.machine.spawn("cli", partial(self._request_drain, host, deadline_s))
+        host.machine.spawn("cli", partial(self._request_drain, host, self._draining[host], deadline_s))
         return f"{host.machine.name}, with a deadline of {deadline_s:g} s"
 
-    def _request_drain(self, host: Host, deadline_s: float) -> None:
+    def _request_drain(self, host: Host, node: Node, deadline_s: float) -> None:
         """What `ftray drain` does."""
-        node, answer = host.running, _Answer()
-        if node is None:
+        if host.running is not node:  # it was killed while this command was frozen
             return
+        answer = _Answer()
         reactor = Reactor(Config(), node.info.token, node.info.cluster_id)
         try:
             link = reactor.connect(node.info.raylet_endpoint, ROLE_TOOL, answer)
