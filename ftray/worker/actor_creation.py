@@ -90,12 +90,7 @@ class ActorCreator:
             calls.name_kept = bool(register.name)
             if not register.detached:
                 self.owned.add(actor_id)
-            waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
-            waiter.left, _ = core.objects.hang_all([object_id for _, object_id in deps], waiter)
-            if waiter.left:
-                self.waiting.add(actor_id)
-            else:
-                waiter.fn()
+            self._register(creation, register, deps, wait, answer)
             core.tick_soon()
             core.settle()
         if wait:
@@ -105,14 +100,18 @@ class ActorCreator:
     def _register(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, wait: bool, answer: Answer
     ) -> None:
-        """All its arguments are there, or have failed."""
+        """Registers the actor when all its arguments are ready at once: one may be lost while others are awaited."""
         core = self.core
         actor_id, name = creation.task_id, creation.class_name
         self.waiting.discard(actor_id)
         calls = self.actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
             return  # its last handle went while the arguments were awaited, or it was killed: nobody would end it
-        failed = next((each for _, x in deps if (each := core.entries[x]).state is FAILED), None)
+        waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
+        waiter.left, failed = core.objects.hang_all([object_id for _, object_id in deps], waiter)
+        if waiter.left:
+            self.waiting.add(actor_id)
+            return
         if failed is not None:
             error: Any = failed.value
             self.actors.dead(actor_id, error)

@@ -10,7 +10,7 @@ from integration.harness import wait_until
 from simulated.harness import id_of, simulated
 
 import ftray
-from ftray.exceptions import ObjectReconstructionFailedError
+from ftray.exceptions import GetTimeoutError, ObjectReconstructionFailedError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LIMIT_S = 30.0
@@ -200,3 +200,30 @@ def test_a_successor_reconstructs_what_its_predecessor_had_submitted(cluster, en
         cluster.drain(home)
     replace(cluster, node, 2)
     assert [value[:1] for value in get(refs)] == [b"X", b"x"]
+
+
+@simulated()
+def test_an_actor_waits_for_an_argument_that_is_lost_while_it_waits_for_another(cluster, tmp_path):
+    @ftray.remote
+    def gate():
+        wait_until((tmp_path / "open").exists, LIMIT_S, "the gate opens")
+
+    @ftray.remote
+    class Sizer:
+        def __init__(self, data, _):
+            self.size = len(data)
+
+        def get(self):
+            return self.size
+
+    node = add_spot(cluster)
+    data, opened = finished(make.remote()), gate.options(resources={"steady": 1}).remote()
+    cluster.add_node(1, resources={"steady": 1})
+    sizer = Sizer.remote(data, opened)
+    cluster.kill_node(node)
+    with pytest.raises(GetTimeoutError):
+        ftray.get(data, timeout=1)
+    (tmp_path / "open").touch()
+    finished(opened)
+    add_spot(cluster)
+    assert get(sizer.get.remote()) == SIZE
