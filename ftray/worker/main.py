@@ -82,7 +82,11 @@ def worker_main(start: WorkerStart) -> None:
     core.reactor.listen(endpoint, Arrivals(core.reactor, accept).accept)
     core_module.set_core(core)
     import_paths.install(core)
-    core.raylet.connect(start.raylet_endpoint, RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False))
+    hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
+    try:
+        core.raylet.connect(start.raylet_endpoint, hello)
+    except (ConnectionError, FileNotFoundError):  # the node has died since it started this worker
+        system.exit_now(1)
     core.start_loop()
     block(core.reactor, core.raylet.registered.waiter, None)
     registered = core.raylet.registered.message
