@@ -284,6 +284,7 @@ class Raylet:
     def _sealed(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
         client.sealed.append(message.object_id)
+        self.store.free_if_ownerless(message.object_id, self.cluster.dead)
         if self.traces.jobs:
             self.traces.holds(client.job_id, message.object_id)
 

@@ -18,7 +18,8 @@ that holds all of it would hang without a word).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections import OrderedDict
+from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 
 from ftray.config import Config
@@ -45,6 +46,7 @@ from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED
 
 log = logging.getLogger("ftray.raylet")
 
+DEAD_OWNERS_MAX = 10_000
 TICK_MS = 20
 """How often is looked at what waits for room, even if nothing happens."""
 _NOWHERE = (-1, 0)
@@ -78,6 +80,7 @@ class StoreService:
         """Up to here the arena has been given to writers before."""
         self._clients: dict[bytes, Client] = {}
         """Who has asked for anything, by worker id."""
+        self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
         self._far_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
         reactor.watch(self._files.fileno(), self._disk_done)
@@ -173,8 +176,21 @@ class StoreService:
         self._clients.pop(client.worker_id, None)
         if not heir:
             self._far_owners.pop(client.worker_id, None)
+            self.note_dead(client.worker_id)
         self._store.drop_client(client.worker_id, heir)
         self._settle()
+
+    def note_dead(self, owner: bytes) -> None:
+        """An owner has died without a successor. Actors may still finish its calls, and store their results."""
+        self._dead_owners[owner] = None
+        if len(self._dead_owners) > DEAD_OWNERS_MAX:
+            self._dead_owners.popitem(last=False)
+
+    def free_if_ownerless(self, object_id: bytes, dead_nodes: Container[bytes]) -> None:
+        """Frees a result that was sealed after its owner had died."""
+        owner = self.table.owner_of_primary(object_id)
+        if owner is not None and (owner in self._dead_owners or self.home_of(owner) in dead_nodes):
+            self.owner_gone(owner)
 
     def owner_gone(self, owner: bytes) -> None:
         """A process of another node is dead: what it owned here goes."""
@@ -185,6 +201,7 @@ class StoreService:
     def owner_at(self, owner: bytes, node_id: bytes) -> None:
         """The successor of an owner is on this other node; b'': on this one."""
         self._far_owners[owner] = node_id
+        self._dead_owners.pop(owner, None)
 
     def home_of(self, owner: bytes) -> bytes:
         """The node of an owner on another one of objects here, or b''."""

@@ -151,6 +151,8 @@ class Visitors:
             link.send(self._load(asked=True))
         elif isinstance(message, ClientGone):
             self._gone(message.worker_id, message.heir)
+            if not message.heir and message.worker_id not in self.raylet.clients.by_id:
+                self.raylet.store.note_dead(message.worker_id)
         elif isinstance(message, FindObjects):
             here = tuple(x for x in message.object_ids if self.raylet.store.has(x))
             link.send(ObjectsFound(message.request, here))

@@ -1,0 +1,67 @@
+"""Results that are stored although their owner will never hear of them must be freed. The harness checks for leaks."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from simulated.harness import simulated
+
+import ftray
+from ftray import system
+from ftray.exceptions import ActorDiedError, WorkerCrashedError
+
+LARGE = 200_000
+
+
+@pytest.mark.parametrize("caller_dies", ["alone", "on the actor's node", "with its node"])
+@simulated(nodes=0)
+def test_a_result_for_a_dead_caller_is_freed(cluster, caller_dies):
+    cluster.add_node(resources={"server": 2})
+    other = cluster.add_node(resources={"client": 1})
+
+    @ftray.remote(resources={"server": 1})
+    class Server:
+        def slow(self):
+            time.sleep(2)
+            return bytes(LARGE)
+
+        def ping(self):
+            return True
+
+    @ftray.remote(max_retries=0, resources={"server" if caller_dies == "on the actor's node" else "client": 1})
+    def call(server):
+        pending = server.slow.remote()
+        time.sleep(0.5)
+        if caller_dies != "with its node":
+            system.exit_now(1)
+        return ftray.get(pending)
+
+    server = Server.remote()
+    ref = call.remote(server)
+    time.sleep(1)
+    if caller_dies == "with its node":
+        cluster.kill_node(other)
+    with pytest.raises(WorkerCrashedError):
+        ftray.get(ref)
+    assert ftray.get(server.ping.remote())
+
+
+@simulated(nodes=1)
+def test_a_result_that_is_stored_after_its_call_has_failed_is_freed(cluster):
+    @ftray.remote(num_cpus=1)
+    class Server:
+        def slow(self):
+            time.sleep(1)
+            return bytes(LARGE)
+
+    server = Server.remote()
+    ref = server.slow.remote()
+    time.sleep(0.5)
+    (fork_server,) = cluster.nodes[0].process.children.values()
+    fork_server.freeze()  # The kill is delayed until the actor has stored its result.
+    ftray.kill(server)
+    with pytest.raises(ActorDiedError):
+        ftray.get(ref)
+    time.sleep(1)
+    fork_server.thaw()
