@@ -120,7 +120,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
 def draw_scenario(seed: int, choices: Choices) -> Scenario:
     rng = random.Random(f"{seed}/cluster")
     heads, nodes = rng.choice((1, 1, 1, 1, 3)), rng.choice((2, 2, 3, 3, 4))
-    calls = rng.choice((6, 10, 10, 15, 15, 25, 25, 40, 40, 100))
+    (calls,) = rng.choices((6, 10, 15, 25, 40, 100), (20, 28, 25, 16, 8, 3))
     shape = Shape(
         nodes=choices.nodes or nodes, cpus=rng.choice((1, 2, 2)), driver_cpus=rng.choice((0, 0, 1)),
         store_bytes=rng.choice((1 << 20, 2 << 20, 64 << 20, 64 << 20)), calls=choices.calls or calls,
