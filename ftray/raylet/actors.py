@@ -304,7 +304,7 @@ class Actors:
         if actor is None:
             return CAUSE_WAIT_MS
         self._forget(actor)
-        if actor.moving:
+        if actor.moving and (client.goodbye in (None, actor.moving) or client.exit_code):  # else it chose to end
             self._report_moved(actor, client)
             return CAUSE_WAIT_MS
         code = client.exit_code

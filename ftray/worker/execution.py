@@ -301,7 +301,7 @@ class Executor:
                 self.actor.finish(self)
                 self.replies.owning.await_lent()
             self.moves = message.moves
-            self.exiting = message.reason or "asked to exit"
+            self.exiting = self.exiting or message.reason or "asked to exit"
         elif isinstance(message, Termination):
             assert self.actor is not None
             self.actor.finish(self)

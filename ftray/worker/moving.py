@@ -45,7 +45,7 @@ class Moving:
         owning = executor.replies.owning
         if not owning.said and owning.owns():
             owning.say()  # what runs has lent something: the node must allow time for the transfer
-        executor.exiting, executor.moves = message.reason, message.moves
+        executor.exiting, executor.moves = executor.exiting or message.reason, message.moves
         begun: set[bytes] = set()
         with executor.reactor.lock:
             executor.pending.clear()

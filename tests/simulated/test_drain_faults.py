@@ -9,7 +9,7 @@ from integration.harness import wait_for_file, wait_until
 from simulated.harness import TIMEOUT_S, simulated
 
 import ftray
-from ftray.exceptions import OwnerDiedError
+from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.sim.cluster.scenario import Fault
 
 SIZE = 200_000
@@ -198,3 +198,27 @@ def test_a_fenced_node_frees_the_objects_of_owners_that_only_called_its_actors(c
     cluster.world.inject(Fault("outage", target=0, duration_ms=14_000.0))
     wait_until(lambda: a.node.membership.incarnation > 1, TIMEOUT_S, "the node is fenced")
     assert not primaries(a)
+
+
+@pytest.mark.parametrize("max_concurrency", [1, 2])
+@simulated(nodes=0)
+def test_an_actor_that_exits_while_it_is_asked_to_move_is_not_restarted(cluster, tmp_path, max_concurrency):
+    a = cluster.add_node(resources={"a": 9})
+
+    @ftray.remote(max_restarts=-1, max_concurrency=max_concurrency, **A)
+    class Quitter:
+        def quit(self):
+            (tmp_path / "started").touch()
+            time.sleep(0.5)
+            ftray.exit_actor()
+
+        def ping(self):
+            pass
+
+    actor = Quitter.remote()
+    actor.quit.remote()
+    wait_for_file(tmp_path / "started", TIMEOUT_S)
+    cluster.add_node(resources={"a": 9})
+    cluster.drain(a)
+    with pytest.raises(ActorDiedError, match="exit_actor"):
+        ftray.get(actor.ping.remote())
