@@ -26,6 +26,7 @@ from ftray.wire.reactor import Handler, Link, Reactor, parse_endpoint
 
 if TYPE_CHECKING:
     from ftray.gcs.raft_host import RaftHost
+    from ftray.gcs.replica import Replica
 
 HEADS_JOURNAL = "heads.journal"
 """As in `gcs/raft_host.py`, which would be slow to import."""
@@ -67,6 +68,7 @@ class Hosting:
         others: Callable[[Link], Handler | None],
     ) -> None:
         self.host: RaftHost | None = None
+        self.replica: Replica
         self._files = files
         self._listen = listen
         self._others = others
@@ -98,7 +100,7 @@ class Hosting:
             )
         endpoint = f"unix:{session_dir}/sockets/gcs.sock"
         limit = reactor.config.value_bytes_max
-        replica = SingleReplica(
+        self.replica = replica = SingleReplica(
             directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms,
             files=self._files,
         )  # fmt: skip
@@ -121,6 +123,7 @@ class Hosting:
             files=self._files,
         )  # fmt: skip
         parts.append(host.close)
+        self.replica = host.replica
         host.other_tools = self._others
         _, (_, port) = parse_endpoint(endpoint)
         self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))

@@ -49,9 +49,10 @@ class Prefetch:
         """Not under the lock."""
         core = self._core
         core.callbacks.prepare()
-        if not self._refs:
+        object_ids = list(self._refs)  # Another thread clears them if one has failed.
+        if not object_ids:
             self._finish(None)
-        for object_id in self._refs:
+        for object_id in object_ids:
             core.objects.when_ready(object_id, partial(self._look, object_id))
 
     def _look(self, object_id: bytes) -> None:

@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.tables import ActorState, GroupState
+from ftray.ids import creator_of_group, creator_tag
 from ftray.ownership.reference_types import REGISTERED
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
@@ -68,12 +71,17 @@ def leaks(cluster: SimCluster) -> Iterator[str]:
     for process, core in cluster.cores():
         for what in _held_by(core):
             yield f"{what} in {process}"
+    leader = cluster.leader()
+    if leader is None or leader.node is None or leader.node.hosting is None:
+        yield "no head leads"
+        return
+    left_groups = _groups_of_dead_actors(leader.node.hosting.replica.state)
     for host in cluster.hosts:
         node = host.running
         if node is None:
             yield f"no node on {host.name}, which has not joined again"
             continue
-        for what in _kept_by(node.raylet):
+        for what in _kept_by(node.raylet, left_groups):
             yield f"{what} on {host.machine.name}"
         if files := [path for path in host.machine.files if path.startswith(f"{node.session_dir}/spill/")]:
             yield f"spill files ({', '.join(files[:3])}) on {host.machine.name}"
@@ -90,15 +98,24 @@ def _held_by(core: Core) -> Iterator[str]:
         yield f"lineage ({len(core.recovery.lineage.tasks)} tasks)"
 
 
-def _kept_by(raylet: Raylet) -> Iterator[str]:
-    scheduler = raylet.leases.scheduler
+def _groups_of_dead_actors(state: GcsState) -> set[bytes]:
+    """A group that the last incarnation of an actor created stays until the job ends, unless the program removes it."""
+    dead = [x for x in state.store.actors.values() if x.state is ActorState.DEAD]
+    last = {(creator_tag(x.actor_id), x.incarnation - ended) for x in dead for ended in (0, 1)}  # An exit may count up.
+    groups = state.store.placement_groups.values()
+    return {x.group_id for x in groups if x.state is not GroupState.REMOVED and creator_of_group(x.group_id) in last}
+
+
+def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
+    scheduler, bundles = raylet.leases.scheduler, raylet.groups.bundles.rows()
+    leases = list(scheduler.leases())
     if raylet.actors.hosted:
         yield f"actors ({len(raylet.actors.hosted)})"
-    elif raylet.groups.bundles.rows():
-        yield f"bundles ({raylet.groups.bundles.rows()})"
-    elif leases := list(scheduler.leases()):
-        yield f"leases ({len(leases)}, among them {leases[0]})"
-    elif scheduler.available != scheduler.total:
+    elif any(row.group_id not in left_groups for row in bundles):
+        yield f"bundles ({bundles})"
+    elif len(leases) > len(bundles):  # Each reservation is a lease.
+        yield f"leases ({len(leases)}, among them {leases[-1]})"
+    elif not bundles and scheduler.available != scheduler.total:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
     if objects := list(raylet.store.table.rows()):
         yield f"objects ({len(objects)}, among them {objects[0]})"
