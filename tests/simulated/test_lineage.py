@@ -227,3 +227,24 @@ def test_an_actor_waits_for_an_argument_that_is_lost_while_it_waits_for_another(
     finished(opened)
     add_spot(cluster)
     assert get(sizer.get.remote()) == SIZE
+
+
+@simulated()
+def test_lineage_survives_a_rerun_whose_only_lost_result_is_dropped(cluster):
+    @ftray.remote(**SPOT, num_returns=2)
+    def halves(data):
+        time.sleep(1)
+        return data, data
+
+    node, other = add_spot(cluster), cluster.add_node(1, resources={"other": 1})
+    first, second = halves.remote(ftray.put(b"a" * SIZE))
+    last = finished(upper.options(resources={"other": 1}).remote(second))
+    del second
+    replace(cluster, node)
+    with pytest.raises(GetTimeoutError):
+        ftray.get(first, timeout=0.5)
+    del first
+    time.sleep(3)
+    cluster.kill_node(other)
+    cluster.add_node(1, resources={"other": 1})
+    assert get(last)[:1] == b"A"
