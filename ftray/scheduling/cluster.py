@@ -300,7 +300,7 @@ class ClusterView:
         turns: Mapping[bytes, int], promised: dict[bytes, int],
     ) -> None:  # fmt: skip
         """Gives to the node that has had the fewest turns, one after another. Those that others have filled are left
-        out as long as any has room."""
+        out as long as any has room. One with room always gets a lease: a full node's tasks may never end."""
         room = {x for x, node in nodes.items() if all(free >= units for free, _, units in node.left(request))}
         heap = [
             (node.store_used > STORE_FULL, turns.get(node_id, 0) + held.get(node_id, 0), node_id != self.own, node_id)
@@ -309,6 +309,8 @@ class ClusterView:
         ]
         heapify(heap)
         while left and heap:
+            if left == 1 and room and room.isdisjoint(promised):
+                heap = [min(each for each in heap if each[-1] in room)]
             full, count, other, node_id = heap[0]
             promised[node_id] = promised.get(node_id, 0) + 1
             left -= 1

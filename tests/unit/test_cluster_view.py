@@ -61,6 +61,12 @@ def test_spread_goes_round_full_or_not() -> None:
     assert filled.divide("x", CPU, 6, {}, turns={}) == {B: 3, C: 3}
 
 
+def test_spread_does_not_wait_only_for_a_full_node_while_another_has_room() -> None:
+    nodes = view(a=(1, 0), b=(1, 1))
+    assert nodes.divide("x", CPU, 2, {A: 1}, turns={B: 5}) == {A: 1, B: 1}
+    assert nodes.divide("x", CPU, 4, {A: 1}, turns={B: 5}) == {A: 3, B: 1}
+
+
 def test_silent_and_crowded_nodes_come_last() -> None:
     nodes = view(a=(1, 0), b=(2, 2), c=(2, 2))
     assert nodes.silence(B) and not nodes.silence(B)
