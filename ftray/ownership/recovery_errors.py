@@ -26,12 +26,13 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
     if lineage is None:
         return ObjectLostError(name, why, node_id=node)
     if object_id[16:] == PUT_INDEX:
-        return ObjectLostError(name, f"{why}; it was made by ftray.put, which can't be repeated", node_id=node)
+        return ObjectLostError(name, f"{why}; objects from ftray.put cannot be reconstructed", node_id=node)
     if lineage.was_forgotten(object_id):
         limit = lineage.bytes_max
-        text = f"{why}; how it was made was forgotten, because all of that took more than {limit:,} bytes"
+        text = f"{why}; its lineage was evicted because all lineage took more than {limit:,} bytes (lineage_bytes_max)"
         return ObjectReconstructionFailedLineageEvictedError(name, text, node_id=node)
-    return ObjectReconstructionFailedError(name, f"{why}; how it was made was not remembered", node_id=node)
+    text = f"{why}; it has no lineage, for example because its task was cancelled or ended when there was one node"
+    return ObjectReconstructionFailedError(name, text, node_id=node)
 
 
 def may_rerun(task: TaskRecord) -> bool:
