@@ -11,6 +11,7 @@ PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 SIM_PROGRAMS_ARGS ?= --seeds 0..499
 BENCH_ARGS ?= --against ray --write docs/benchmarks.md
+COVERAGE_ARGS ?=
 SLOW_TESTS ?=
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
@@ -25,7 +26,7 @@ LOCK := .venv-lock
 FUZZ := .venv-fuzz
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow lint sim chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-slow lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -55,6 +56,9 @@ lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads, SIM_PROGRAMS_ARGS='--seeds 0..9999' for programs)
 	$(VENV)/bin/ftray sim run $(SIM_ARGS)
 	$(VENV)/bin/ftray sim programs $(SIM_PROGRAMS_ARGS)
+
+sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
+	$(VENV)/bin/python tests/sim_coverage.py $(COVERAGE_ARGS)
 
 chaos: $(DEV) ## break real clusters in all ways there are, and find planted defects (CHAOS_ARGS='workers nodes' selects suites)
 	$(VENV)/bin/python -m ftray.chaos.batch $(CHAOS_ARGS)
