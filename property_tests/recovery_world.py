@@ -112,10 +112,10 @@ class World:
         self.logic.on_suspects(frozenset(nodes))
         self.flush()
 
-    def answer_search(self):
+    def answer_search(self, size=1):
         search = self.searches.pop(0)
         found = {i: n for i, x in enumerate(search.object_ids) for n in sorted(self.copies) if self.has(n, x)}
-        self.logic.on_searched(search, found, self.logic.suspects)
+        self.logic.on_searched(search, found, dict.fromkeys(found, size), self.logic.suspects)
         self.flush()
 
     # --- workers -----------------------------------------------------------------------------------------------------

@@ -453,22 +453,37 @@ class Reconstruction:
             origins = tuple(dict.fromkeys(missing.location.node_id for missing in wanted.values()))
             self.effects.append(SearchCopies(tuple(wanted), origins, next(iter(wanted.values())).why))
 
-    def on_searched(self, search: SearchCopies, found: Mapping[int, bytes], unanswered: Collection[bytes]) -> None:
-        """`found` has a node with a copy by position in the search; `unanswered` are live nodes that did not reply."""
+    def on_searched(
+        self, search: SearchCopies, nodes: Mapping[int, bytes], sizes: Mapping[int, int], unanswered: Collection[bytes]
+    ) -> None:
+        """`nodes` and `sizes` describe copies by position in the search; `unanswered` nodes live, but did not reply."""
         for position, object_id in enumerate(search.object_ids):
             missing = self._missing.get(object_id)
             if missing is None or not self._states.is_pending(object_id):
                 continue
-            node_id = found.get(position)
-            run = self._rebuilds.runs.get(object_id[:16])
-            if run is not None and run.is_staging and node_id != missing.location.node_id:
-                node_id = None  # it may be an item of the replay, which does not count yet
-            if node_id is None:
-                self._on_no_copy(object_id, missing.location.node_id, missing.why, unanswered)
+            old = missing.location
+            copy = Location(nodes[position], sizes.get(position, old.size)) if position in nodes else None
+            if copy is None or not self._accept_copy(object_id, old, copy):
+                self._on_no_copy(object_id, old.node_id, missing.why, unanswered)
                 continue
-            self._resolve(object_id, Location(node_id, missing.location.size))
-            if node_id == missing.location.node_id:  # the reader cannot reach that node, but may reach the owner's
+            self._resolve(object_id, copy)
+            if copy.node_id == old.node_id:  # the reader cannot reach that node, but may reach the owner's
                 self.effects.append(CopyToOwner((object_id,)))
+
+    def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
+        """A copy may be from another attempt. That is as good as a rerun's result, except for an item of a generator
+        that has divided its data differently."""
+        run = self._rebuilds.runs.get(object_id[:16])
+        if run is not None and run.is_staging and copy != old:
+            return False  # it may be an item of the replay, which does not count yet
+        if copy.size != old.size:
+            found = self.lineage.of(object_id)
+            task = found.task if found is not None else self._tasks.find(object_id[:16])
+            if task is not None and task.num_returns < 0:
+                if run is None:  # else it may be the replay's item, which is about to be reported
+                    self.effects.append(FreeCopies(object_id, copy.node_id))
+                return False
+        return True
 
     def _on_no_copy(self, object_id: bytes, node_id: bytes, why: str, unanswered: Collection[bytes]) -> None:
         if node_id in unanswered:

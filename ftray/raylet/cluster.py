@@ -32,7 +32,7 @@ from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
 from ftray.ownership.lives import Word, pause_ms
 from ftray.raylet.clients import Client
-from ftray.raylet.copy_search import CopySearches
+from ftray.raylet.copy_search import Copy, CopySearches
 from ftray.raylet.dividing import Dividing
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import (
@@ -515,13 +515,13 @@ class Cluster:
     # --- objects -----------------------------------------------------------------------------------------------------
 
     def find(
-        self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, bytes], tuple[bytes, ...]], None],
+        self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
         origins: tuple[bytes, ...] = (),
     ) -> None:  # fmt: skip
-        """Looks for copies on all reachable nodes. `done` gets a node for each object that was found, and the nodes
+        """Looks for copies on all reachable nodes. `done` gets a copy of each object that was found, and the nodes
         that did not answer and may still have one. Those of `origins` count until they are dead."""
 
-        def finished(found: dict[bytes, bytes], answered: set[bytes]) -> None:
+        def finished(found: dict[bytes, Copy], answered: set[bytes]) -> None:
             nodes = {x for x in self.others if not self._is_given_up(x)} | {x for x in origins if x not in self.dead}
             done(found, tuple(sorted(nodes - answered - {self.node_id})))
 

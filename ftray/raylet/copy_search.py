@@ -16,8 +16,16 @@ from ftray.wire.reactor import Link, Reactor
 
 FIND_MS = 2_000.0
 
-Done = Callable[[dict[bytes, bytes], set[bytes]], None]
-"""Gets a node for each object that was found, and the nodes that answered."""
+
+class Copy(NamedTuple):
+    """The size is None if the node's release does not report it."""
+
+    node_id: bytes
+    size: int | None
+
+
+Done = Callable[[dict[bytes, Copy], set[bytes]], None]
+"""Gets a copy of each object that was found, and the nodes that answered."""
 
 
 class _Search(NamedTuple):
@@ -25,7 +33,7 @@ class _Search(NamedTuple):
     done: Done
     waiting: set[bytes]
     answered: set[bytes]
-    found: dict[bytes, bytes]
+    found: dict[bytes, Copy]
 
 
 class CopySearches:
@@ -52,8 +60,9 @@ class CopySearches:
             return
         search.waiting.discard(node_id)
         search.answered.add(node_id)
+        sizes = dict(zip(message.object_ids, message.sizes))
         for object_id in message.object_ids:
-            search.found.setdefault(object_id, node_id)
+            search.found.setdefault(object_id, Copy(node_id, sizes.get(object_id)))
         if not search.waiting or len(search.found) == search.size:
             self._finish(message.request)
 

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 from ftray import system
 from ftray.ids import short, short_object
 from ftray.raylet.clients import Client
+from ftray.raylet.copy_search import Copy
 from ftray.raylet.store_service import PullFailure
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
@@ -335,16 +336,19 @@ class Pulls:
         on."""
         own = self.raylet.node_id
         found = {position: own for position, x in enumerate(message.object_ids) if self.store.promote(x)}
+        sizes = {position: self.store.table.size_of(message.object_ids[position]) for position in found}
         left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
 
-        def searched(where: dict[bytes, bytes], unanswered: tuple[bytes, ...]) -> None:
+        def searched(where: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
             by_node: dict[bytes, list[bytes]] = {}
-            for object_id, node_id in where.items():
+            for object_id, (node_id, size) in where.items():
                 found[left[object_id]] = node_id
+                if size is not None:
+                    sizes[left[object_id]] = size
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
                 self.raylet.cluster.tell(node_id, KeepCopies(tuple(ids)))
-            client.link.send(CopiesFound(message.request, found, unanswered))
+            client.link.send(CopiesFound(message.request, found, unanswered, sizes))
 
         if left:
             self.raylet.cluster.find(tuple(left), searched, message.origins)
@@ -437,12 +441,12 @@ class Pulls:
                 self._holds[object_id] = self._holds.get(object_id, 0) + arriving.readers
             self._end(done.number, None, held=True)
 
-    def _go_on(self, number: int, found: Mapping[bytes, bytes]) -> None:
+    def _go_on(self, number: int, found: Mapping[bytes, Copy]) -> None:
         """The source of an object is lost, and `found` says which other node has it."""
         object_id = self._fetching.get(number)
         if object_id is None:
             return  # it was given up meanwhile
-        other = self.raylet.cluster.reachable(found.get(object_id, b""))
+        other = self.raylet.cluster.reachable(found[object_id].node_id) if object_id in found else None
         if other is None:
             self.transfers.cancel(number)
             return

@@ -155,7 +155,7 @@ class Visitors:
                 self.raylet.store.note_dead(message.worker_id)
         elif isinstance(message, FindObjects):
             here = tuple(x for x in message.object_ids if self.raylet.store.has(x))
-            link.send(ObjectsFound(message.request, here))
+            link.send(ObjectsFound(message.request, here, tuple(map(self.raylet.store.table.size_of, here))))
         else:
             raise ProtocolError(f"{type(message).__name__} is no message from node to node")
 

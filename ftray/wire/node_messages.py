@@ -99,6 +99,8 @@ class ObjectsFound(Message, tag=108):
 
     request: int
     object_ids: tuple[bytes, ...]
+    sizes: tuple[int, ...] = ()
+    """In the same order. Empty from the previous release."""
 
 
 class KeepCopies(Message, tag=113):

@@ -142,6 +142,8 @@ class CopiesFound(Message, tag=111):
     nodes: dict[int, bytes]
     unanswered: tuple[bytes, ...] = ()
     """Nodes that are not known to be dead, did not answer, and may have a copy."""
+    sizes: dict[int, int] = {}
+    """By position, the size of the copy if it is known. One from another attempt of the task may differ."""
 
 
 class ObjectsMoved(Message, tag=119):

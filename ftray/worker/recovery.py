@@ -116,7 +116,7 @@ class Recovery:
 
     def _on_searched(self, search: SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
-            self._logic.on_searched(search, message.nodes, message.unanswered)
+            self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
             self._run_effects()
         self._flush()
 

@@ -12,6 +12,7 @@ import pytest
 
 from ftray.config import Config
 from ftray.raylet.clients import Client
+from ftray.raylet.copy_search import Copy
 from ftray.raylet.pulls import Pulls
 from ftray.raylet.store_service import StoreService
 from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
@@ -180,7 +181,7 @@ def test_what_has_come_is_kept_when_another_node_has_the_rest(node: Node) -> Non
     (begun,) = node.moved.fetches
     lost = Fetched(begun.number, error="the connection was closed", kept=True)
     node.hear(lost)
-    node.searches.pop()({OBJECT: THIRD})
+    node.searches.pop()({OBJECT: Copy(THIRD, None)})
     assert node.moved.fetches[1] == begun._replace(address="tcp:3:1", node_id=THIRD)
     node.hear(lost)
     node.searches.pop()({})
@@ -196,7 +197,7 @@ def test_a_search_for_what_nobody_wants_any_more_ends_in_nothing(node: Node) -> 
     node.hear(Fetched(begun.number, error="the connection was closed", kept=True))
     node.pulls.client_gone(client)
     node.hear(Fetched(begun.number, error="nobody wants it any more", cancelled=True))
-    node.searches.pop()({OBJECT: THIRD})
+    node.searches.pop()({OBJECT: Copy(THIRD, None)})
     assert node.moved.fetches == [begun] and not node.pulls._fetching
 
 
