@@ -21,8 +21,6 @@ from ftray.wire.where import Where
 Key = tuple[bytes, int]
 """A client and its scheduling class."""
 STARVED_MS = 5_000.0
-SPREAD_WAIT_MS = 1_000.0
-"""After so long without a lease, a SPREAD task takes any node with room. The node whose turn it is may stay full."""
 UNFIT_MAX = 2
 """An environment that has failed on more nodes, and works on none, is broken itself."""
 
@@ -39,8 +37,8 @@ class Level(NamedTuple):
 
 class _Demand:
     __slots__ = (
-        "excluded", "failed_on", "held", "hopeless", "last", "prefer", "request", "said", "starved_ms", "told",
-        "turn_ms", "turns", "turns_given", "unfit", "want", "where",
+        "excluded", "failed_on", "held", "hopeless", "last", "prefer", "request", "said", "starved_ms", "told", "turns",
+        "unfit", "want", "where",
     )  # fmt: skip
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
@@ -49,9 +47,6 @@ class _Demand:
         self.where = where
         self.turns: dict[bytes, int] | None = {} if spread else None
         """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
-        self.turns_given = 0
-        self.turn_ms = 0.0
-        """How long it has waited since `turns_given` last changed."""
         self.want = 0
         self.failed_on: tuple[bytes, ...] = ()
         self.excluded: tuple[bytes, ...] = ()
@@ -155,15 +150,11 @@ class Demands:
         return True
 
     def age(self, elapsed_ms: float) -> bool:
-        """Counts the time that demands have waited beside avoided nodes, or for their turn on a full node. Returns
-        whether to divide again."""
+        """Counts the time that demands have starved beside avoided nodes. Returns whether to divide again."""
         due = False
         serving: dict[bytes, set[bytes]] | None = None
         for key in self._unmet:
             demand = self._demands[key]
-            if demand.turns is not None:
-                demand.turn_ms += elapsed_ms
-                due = due or demand.turn_ms >= SPREAD_WAIT_MS
             if not (self.avoided or demand.excluded or demand.unfit):
                 continue
             serving = self._serving() if serving is None else serving
@@ -286,9 +277,8 @@ class Demands:
             elif demand.starved_ms >= STARVED_MS:
                 excluded, failed_on = (), (*failed_on, *excluded)
             asked = self.view.divide(
-                key, demand.request, demand.want, held, demand.prefer, _turns_now(demand, held), where, excluded,
-                failed_on,
-            )  # fmt: skip
+                key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on
+            )
             if demand.want <= sum(held.values()):
                 if own not in excluded or not held[own]:  # else the end of a lease here would go unnoticed
                     del self._unmet[key]
@@ -312,13 +302,3 @@ class Demands:
             demand.said = asked
             demand.told.update(asked)
         return levels
-
-
-def _turns_now(demand: _Demand, held: Mapping[bytes, int]) -> Mapping[bytes, int] | None:
-    """The turns by which to spread its leases; None if it has waited too long for that, or is not spread."""
-    if demand.turns is None:
-        return None
-    given = sum(held.values()) + sum(demand.turns.values())
-    if given != demand.turns_given or demand.want <= sum(held.values()):
-        demand.turns_given, demand.turn_ms = given, 0.0
-    return demand.turns if demand.turn_ms < SPREAD_WAIT_MS else None
