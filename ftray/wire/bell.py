@@ -1,7 +1,7 @@
-"""A bell that any thread may ring, and that whoever polls descriptors hears.
+"""A wakeup descriptor that any thread can signal to wake a polling thread.
 
-Role: shell. An eventfd: one descriptor, and however often it was rung, it is heard once. Where the system has none
-(some sandboxes refuse the call) a pipe does the same for two descriptors.
+Role: shell. Uses an eventfd: one descriptor, and repeated signals coalesce. Where there is none (some sandboxes refuse
+the call), it uses a pipe, which costs two descriptors.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Final
 from ftray import system
 
 PIPE_BYTES: Final = 65_536
-"""What a pipe holds."""
+"""The capacity of a pipe."""
 
 
 class Bell:
-    """`fileno` is readable from the first `ring` until it was `heard`. Raises OSError without free descriptors."""
+    """`fileno` is readable from the first `ring` until `heard` clears it. Raises OSError without free descriptors."""
 
     __slots__ = ("_fd", "_rope")
 
     def __init__(self) -> None:
         self._rope = -1
-        """Of a pipe, the end to write to."""
+        """The write end, if a pipe is used."""
         try:
             self._fd = system.eventfd()
         except (AttributeError, OSError):
@@ -38,10 +38,10 @@ class Bell:
         try:
             system.write(self._rope, b"\0")
         except BlockingIOError:
-            pass  # it has been rung often enough
+            pass  # a wakeup is already pending
 
     def heard(self) -> bool:
-        """Silences it; whether it had been rung."""
+        """Clears the wakeup. Returns whether one was pending."""
         try:
             if self._rope < 0:
                 system.eventfd_read(self._fd)
@@ -52,7 +52,7 @@ class Bell:
         return True
 
     def close(self) -> None:
-        """Only when nobody rings it any more."""
+        """Call only when no thread can ring any more."""
         system.close(self._fd)
         if self._rope >= 0:
             system.close(self._rope)

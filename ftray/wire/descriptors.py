@@ -1,11 +1,10 @@
-"""Descriptors that go over unix sockets (SCM_RIGHTS): a node gives a driver its shared memory.
+"""Passes descriptors over unix sockets (SCM_RIGHTS), so that a node can give a driver its shared memory.
 
-Role: shell, both ends. Workers inherit that descriptor; a driver is no child of its node, and asks for it on a
-connection of its own, which ends with the answer.
+Role: shell, both ends. Workers inherit that descriptor. A driver is not a child of its node, so it requests the
+descriptor on a separate connection, which closes after the reply.
 
-Rejected: opening `/proc/<node pid>/fd/<n>`, which is closed to a process with fewer rights than the node, under some
-security profiles, and where `/proc` is hidden; the link to the raylet, on which the reactor would have to look for
-descriptors whenever it reads.
+Rejected: opening `/proc/<node pid>/fd/<n>` (fails with fewer privileges than the node, under some security profiles,
+and where `/proc` is hidden); the link to the raylet (the reactor would have to check for descriptors on every read).
 """
 
 from __future__ import annotations
@@ -22,8 +21,10 @@ from ftray.wire.reactor import Link, parse_endpoint
 
 
 def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
-    """What `socket.send_fds` has sent, with a byte for each descriptor. Programs that are started here do not inherit
-    them, which `socket.recv_fds` can't be told: it ignores its flags. Raises OSError."""
+    """Receives from `socket.send_fds`, one byte per descriptor. Raises OSError.
+
+    The descriptors are close-on-exec, which `socket.recv_fds` cannot do because it ignores its flags.
+    """
     fds = array("i")
     room = socket.CMSG_LEN(count_max * fds.itemsize)
     data, ancillary, _, _ = sock.recvmsg(count_max, room, socket.MSG_CMSG_CLOEXEC)
@@ -34,8 +35,7 @@ def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
 
 
 def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: float) -> int:
-    """The descriptor, which is the caller's to close. Raises OSError (TimeoutError if nobody answers), and what the
-    handshake does."""
+    """Returns the descriptor; the caller closes it. Raises OSError (TimeoutError without a reply), handshake errors."""
     family, address = parse_endpoint(endpoint)
     with system.Socket(family, socket.SOCK_STREAM) as sock:
         sock.settimeout(timeout_s)
@@ -57,7 +57,7 @@ def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: floa
 
 
 def give_memory(link: Link, fd: int) -> None:
-    """The node's answer to `OpenStore`, and the end of the link. Raises ProtocolError on a link from elsewhere."""
+    """Answers `OpenStore` and closes the link. Raises ProtocolError unless the link is a unix socket."""
     if link.sock.family != socket.AF_UNIX:
         raise ProtocolError("shared memory is given to programs of this machine, over the node's unix socket")
     try:

@@ -1,13 +1,11 @@
-"""Frames: how messages are cut out of a byte stream.
+"""Splits a byte stream into frames.
 
-Role: pure. `u32 header_len, u32 payload_len` (little endian), header, payload. The decoder is fed whatever arrived and
-yields whole frames; a length over the limit raises at once, before a byte of it is waited for.
+Role: pure. A frame is `u32 header_len, u32 payload_len` (little endian), header, payload. The decoder takes received
+bytes and yields complete frames. A length over the limit raises at once, before any data is awaited. Small payloads are
+`bytes` copies and large ones get their own buffer, so a retained payload never pins a whole receive buffer.
 
-Payloads are handed out as `bytes` copies when small and as views of a buffer of their own when large, so a
-kept payload never pins a whole receive buffer.
-
-Rejected: one length and a header that says where the payload starts (the decoder would have to understand headers); a
-checksum per frame (loopback and unix sockets do not flip bits; stored and transferred objects have theirs).
+Rejected: one length and a header that says where the payload starts (the decoder would have to parse headers); a
+checksum per frame (loopback and unix sockets do not flip bits; stored and transferred objects have their own).
 """
 
 from __future__ import annotations
@@ -23,15 +21,12 @@ LARGE_BYTES = 1 << 16
 
 
 def encode_frame(header: bytes, payload_bytes: int) -> bytes:
-    """The frame up to its payload, which the sender appends as it is."""
+    """Returns the frame up to its payload, which the sender appends unchanged."""
     return PREFIX.pack(len(header), payload_bytes) + header
 
 
 class FrameDecoder:
-    """Cuts a stream into `(header, payload)` frames.
-
-    `feed` takes what arrived and yields what is complete. Raises ProtocolError for a length over the limit.
-    """
+    """Splits a stream into `(header, payload)` frames. `feed` raises ProtocolError for a length over the limit."""
 
     __slots__ = ("_buffer", "_filled", "_header", "_large", "_payload_len", "frame_bytes_max")
 
@@ -39,10 +34,10 @@ class FrameDecoder:
         self.frame_bytes_max = frame_bytes_max
         self._buffer = b""
         self._large: bytearray | None = None
-        """A large part of a frame, collected in place: joining chunks again and again would be quadratic."""
+        """A large header or payload, collected in place: joining chunks repeatedly would be quadratic."""
         self._filled = 0
         self._header: bytes | None = None
-        """The one whose payload is collected; None while a header is, with `_payload_len` to follow."""
+        """The header whose payload is being collected. None while collecting a header; `_payload_len` follows it."""
         self._payload_len = 0
 
     def feed(self, data: bytes) -> Iterator[tuple[bytes, bytes | bytearray]]:
@@ -99,6 +94,6 @@ class FrameDecoder:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of an unfinished frame; not zero at end-of-file means that the stream was cut short."""
+        """Bytes of an incomplete frame. Nonzero at end-of-file means that the stream was truncated."""
         collected = 0 if self._large is None else PREFIX_BYTES + len(self._header or b"") + self._filled
         return len(self._buffer) + collected

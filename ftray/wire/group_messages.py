@@ -1,6 +1,6 @@
-"""What the GCS and raylets say to each other about placement groups.
+"""Messages between the GCS and raylets about placement groups.
 
-Role: pure data, a part of the union in `messages.py`. A raylet answers with commands (`BundlesPrepared` and kin).
+Role: pure data, a part of the union in `messages.py`. A raylet answers with commands such as `BundlesPrepared`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from ftray.wire.values import Message
 
 
 class PrepareBundles(Message, tag=74):
-    """To a raylet: hold the resources of these bundles, by their index. May be repeated."""
+    """To a raylet: reserve the resources of these bundles, keyed by index. Idempotent."""
 
     group_id: bytes
     attempt: int
@@ -17,14 +17,14 @@ class PrepareBundles(Message, tag=74):
 
 
 class CommitBundles(Message, tag=75):
-    """To a raylet: offer what is held for this attempt. May be repeated."""
+    """To a raylet: make this attempt's reservation available. Idempotent."""
 
     group_id: bytes
     attempt: int
 
 
 class ReturnBundles(Message, tag=76):
-    """To a raylet: give back what is held for this attempt, and end what runs in it. May be repeated."""
+    """To a raylet: release this attempt's reservation and stop the work in it. Idempotent."""
 
     group_id: bytes
     attempt: int
@@ -34,7 +34,7 @@ class ReturnBundles(Message, tag=76):
 
 
 class BundlesHeld(Message, tag=77):
-    """From a raylet that has connected (anew): for which groups, in which attempts, it holds something."""
+    """From a raylet that has connected or reconnected: the groups and attempts for which it holds bundles."""
 
     held: tuple[tuple[bytes, int], ...]
 

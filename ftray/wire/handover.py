@@ -1,16 +1,16 @@
-"""One port for each machine: connections for a process arrive at its node, which hands their sockets over.
+"""One port per machine: a node accepts the connections for its processes and passes the sockets to them.
 
-Role: shell, both ends, under the reactor's lock. Whoever comes from another machine connects to the node and names a
-process (`handshake.py`). `Handover` passes the authenticated socket on (SCM_RIGHTS, over a unix connection that it
-keeps for each process that was ever asked for), `Arrivals` takes it and gives the last answer of the handshake. From
-then on the two processes talk to each other; nothing is forwarded.
+Role: shell, both ends, under the reactor's lock. A remote peer connects to the node and names a process
+(`handshake.py`). `Handover` passes the authenticated socket on with SCM_RIGHTS, over a unix connection that it keeps
+for each process ever requested. `Arrivals` receives the socket and sends the handshake's last reply. The two processes
+then communicate directly.
 
-Rules: that there is no such process is said at once, and is proof of its death. A process that is stopped, or busy in
-one long call, takes its connections later, as on its own socket; when too many wait, the others are cut off, and who
-wants one dials again.
+Rules: the node reports a missing process at once, and that proves its death. A process that is stopped, or busy in a
+long call, accepts its connections later, as on its own socket. If too many are waiting, the excess ones are closed and
+their peers redial.
 
-Rejected: a port for each process (some ten thousand to open in a firewall); forwarding (each byte of each call twice
-more through a kernel).
+Rejected: a port per process (some ten thousand to open in a firewall); forwarding (every byte would cross a kernel
+twice more).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.values import Message
 
 SOCKETS_MAX = 16
-"""Sockets taken at a time."""
+"""Sockets received per read."""
 BUSY = "the process takes no connections now"
 
 
@@ -41,8 +41,9 @@ class _Way:
 
 
 class Handover:
-    """In a node. `socket_of(process)` names the endpoint of a process that is here, or is empty; `comes_back(process)`
-    says whether another one is about to take its place."""
+    """The node's side. `socket_of(process)` returns the endpoint of a local process, or ''. `comes_back(process)`
+    returns whether a successor is about to replace it.
+    """
 
     def __init__(
         self, reactor: Reactor, socket_of: Callable[[bytes], str], comes_back: Callable[[bytes], bool] = lambda x: False
@@ -53,16 +54,16 @@ class Handover:
         self._ways: dict[bytes, _Way] = {}
 
     def accept(self, link: Link) -> Handler:
-        """A connection for one of this node's processes has been authenticated."""
-        self._reactor.call_later(0, partial(self._pass_on, link))  # it is in the middle of being accepted
+        """Takes an authenticated connection for one of this node's processes."""
+        self._reactor.call_later(0, partial(self._pass_on, link))  # the reactor is still accepting it
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Who waits for its answer has nothing to say."""
+        """A peer must not send before the handshake's last reply."""
         self._reactor.drop(link, "it spoke before it was answered")
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """It was not open yet, or who has come has gone: the other end dials again if it still wants to."""
+        """The connection to the process failed to open, or the peer left. Waiting peers redial."""
         for process, way in list(self._ways.items()):
             if way is link.tag:
                 del self._ways[process]
@@ -70,7 +71,7 @@ class Handover:
                     self._reactor.drop(waiting, BUSY)
 
     def gone(self, process: bytes) -> None:
-        """A process of this node is dead, or nothing can be handed to it."""
+        """Refuses the waiting connections of a local process that is dead or cannot take sockets."""
         way = self._ways.pop(process, None)
         if way is not None:
             if way.sock is not None:
@@ -79,7 +80,7 @@ class Handover:
                 self._refuse(link)
 
     def close(self) -> None:
-        """The node ends."""
+        """Called when the node shuts down."""
         for process in list(self._ways):
             self.gone(process)
 
@@ -95,7 +96,7 @@ class Handover:
             way = self._ways[link.process] = _Way()
             try:
                 opening = self._reactor.connect(endpoint, ROLE_HANDOVER, self, on_open=self._opened)
-            except OSError:  # its queue is full, or it is about to be found dead: the other end dials again
+            except OSError:  # its backlog is full, or its death is not yet detected: the peer redials
                 del self._ways[link.process]
                 self._reactor.drop(link, BUSY)
                 return
@@ -130,10 +131,10 @@ class Handover:
             return
         self._reactor.detach(link)
         link.closed = True
-        link.sock.close()  # the process has its own descriptor of it
+        link.sock.close()  # the process has its own descriptor
 
     def _refuse(self, link: Link) -> None:
-        """Whoever hears that there is no such process takes it for dead."""
+        """Reports that there is no such process, unless a successor is coming. The peer then considers it dead."""
         if self._comes_back(link.process):
             self._reactor.drop(link, BUSY)
         elif not link.closed:
@@ -145,25 +146,25 @@ class Handover:
 
 
 class Arrivals:
-    """In a driver or worker. `accept` names the handler for a connection, by its role, as for `Reactor.listen`."""
+    """The driver's or worker's side. `accept` picks a connection's handler by role, as for `Reactor.listen`."""
 
     def __init__(self, reactor: Reactor, accept: Callable[[Link], Handler | None]) -> None:
         self._reactor = reactor
         self._accept = accept
 
     def accept(self, link: Link) -> Handler | None:
-        """For `Reactor.listen`: all that comes over the process's own socket."""
+        """For `Reactor.listen`: accepts every connection to the process's own socket."""
         if link.role != ROLE_HANDOVER:
             return self._accept(link)
         self._reactor.call_later(0, partial(self._begin, link))
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Sockets come over it, and nothing else."""
+        """This link carries only sockets."""
         self._reactor.drop(link, "a node sent a message where it hands over sockets")
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """Nothing was kept."""
+        """There is no state to release."""
 
     def _begin(self, link: Link) -> None:
         if not link.closed:
@@ -182,4 +183,4 @@ class Arrivals:
         for role, fd in zip(roles, fds):
             self._reactor.adopt(system.Socket(fileno=fd), role, self._accept)
         for fd in fds[len(roles) :]:
-            system.close(fd)  # of no role: nobody would ever
+            system.close(fd)  # no role came with it, so it would leak

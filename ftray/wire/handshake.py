@@ -1,18 +1,18 @@
-"""The handshake: who may speak at all.
+"""The handshake that authenticates every connection.
 
-Role: pure state machines of both sides; bytes in, bytes out. Everything has a fixed size, so nothing is parsed before
-the peer has shown that it knows the cluster token:
+Role: pure state machines of both sides; bytes in, bytes out. All fields have a fixed size, so nothing is parsed before
+the peer has proved that it knows the cluster token:
 
     client -> server   magic(4) version(u16) role(u8) for_process(u8) cluster(16) nonce(32)              56 bytes
     server -> client   status(u8) version(u16) python_minor(u8) nonce(32) proof(32)                      68 bytes
-    client -> server   proof(32), and the worker id (16) if it is for a process of the node that listens here
-    server -> client   status(u8), in that case by the process, which has been handed the socket (`handover.py`)
+    client -> server   proof(32), and the worker id (16) if the target is a process of the listening node
+    server -> client   status(u8), in that case sent by the process once it has the socket (`handover.py`)
 
-Each proof is HMAC-SHA256(token, direction + both nonces + role + cluster), so neither side's answer can be reflected
-or replayed. Comparison takes constant time. A cluster id of zeros means "whichever this is" (the CLI's first call).
+Each proof is HMAC-SHA256(token, direction + both nonces + role + cluster), so it cannot be reflected or replayed.
+Comparison takes constant time. A cluster id of zeros matches any cluster (the CLI's first call).
 
-Rejected: sending the token (a fake listener on a stale socket path would learn it); TLS as the only way (a
-certificate for `init()` on a laptop); MessagePack here (a parser in front of the lock).
+Rejected: sending the token (a fake listener on a stale socket path would learn it); TLS as the only option (`init()` on
+a laptop would need a certificate); MessagePack here (a parser before authentication).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PYTHON_MINOR = sys.version_info.minor
 ACCEPTED, WRONG_TOKEN, WRONG_VERSION, WRONG_CLUSTER, NO_PROCESS = 0, 1, 2, 3, 4
 
 ROLE_CLIENT = 1
-"""A driver or worker speaking to its raylet."""
+"""Driver or worker to its raylet."""
 ROLE_GCS = 2
 """A client of the GCS."""
 ROLE_PEER = 3
@@ -47,13 +47,13 @@ ROLE_TASK = 4
 ROLE_RAYLET = 5
 """Raylet to raylet."""
 ROLE_TOOL = 6
-"""A command-line tool asking a raylet, or a head."""
+"""A CLI client to a raylet or head."""
 ROLE_HEAD = 7
 """Head to head: replication."""
 ROLE_HANDOVER = 8
-"""A raylet to a process of its node: connections from other machines that are for it."""
+"""A raylet to a local process: sockets of connections from other machines."""
 ROLE_TRANSFER = 9
-"""Raylet to raylet: the bytes of objects."""
+"""Raylet to raylet: object data."""
 
 
 class NoProcessError(ProtocolError):
@@ -61,7 +61,7 @@ class NoProcessError(ProtocolError):
 
 
 def cluster_id_of(token: bytes) -> bytes:
-    """The id of the cluster with this token, where several heads must agree on one before they have met."""
+    """Derives the cluster id from the token, so that several heads agree on it before they connect."""
     return hmac.digest(token, b"ftray cluster id", hashlib.sha256)[: len(ANY_CLUSTER)]
 
 
@@ -82,10 +82,10 @@ def _proof(
 
 
 class ClientHandshake:
-    """The connecting side. Send `hello`, then feed what arrives until `done`; `receive` returns what to send.
+    """The connecting side. Send `hello`, then feed received bytes until `done`; `receive` returns the bytes to send.
 
-    `process` is the id of a worker or driver if a node is asked to hand the connection to it. Raises
-    AuthenticationError, ProtocolVersionError, NoProcessError or ProtocolError from `receive`.
+    `process` is the id of the worker or driver to which a node should pass the connection, if any. `receive` raises
+    AuthenticationError, ProtocolVersionError, NoProcessError or ProtocolError.
     """
 
     __slots__ = (
@@ -140,10 +140,10 @@ class ClientHandshake:
 
 
 class ServerHandshake:
-    """The accepting side. Feed what arrives; `receive` returns what to send.
+    """The accepting side. `receive` takes received bytes and returns the bytes to send.
 
-    Raises AuthenticationError or ProtocolError (after which `refusal` is what to send before closing). At most
-    `bytes_max` bytes are ever read before the peer has authenticated.
+    Raises AuthenticationError or ProtocolError; then send `refusal` before closing. Only a fixed number of bytes is
+    parsed before the peer has authenticated.
     """
 
     __slots__ = (
@@ -158,8 +158,7 @@ class ServerHandshake:
         self._process_bytes = 0
         self.role = 0
         self.process = b""
-        """For which process of this node the connection is; empty: for the node itself. That process gives the last
-        answer."""
+        """The local process that the connection is for, which sends the last reply. Empty for the node itself."""
         self.done = False
         self.rest = b""
         self.refusal = b""

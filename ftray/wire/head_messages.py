@@ -1,9 +1,9 @@
-"""What clients and heads of the GCS say to each other, and heads among themselves.
+"""Messages between GCS clients and heads, and among heads.
 
 Role: pure data, a part of the union in `messages.py`.
 
-What a client has *seen* is the newest revision of which any head has told it. It goes with all that a head may answer
-without asking the others: a head that is not as far waits, so that nobody is shown the past.
+`seen` is the newest revision that a client has received from any head. It accompanies every request that a head may
+answer alone. A head that is behind waits, so a client never reads older state than it has seen.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class GcsCommand(Message, tag=61):
 
 
 class GcsRead(Message, tag=62):
-    """Read a record (by key, or a live actor by namespace and name), or a whole table. `wait`: until the key exists.
+    """Reads a record (by key, or a live actor by namespace and name) or a whole table. `wait`: until the key exists.
 
-    With `cached`, any head answers from what it has, once that is not older than `seen` (-1: of whatever age).
+    With `cached`, any head answers from its local state once that has reached `seen` (-1: any revision).
     """
 
     request: int
@@ -44,9 +44,9 @@ class GcsRead(Message, tag=62):
 
 
 class GcsWatch(Message, tag=63):
-    """From now on, send changes of these tables, and of these keys in others, since a revision; -1: first how they are.
+    """Subscribes to changes of these tables and keys since a revision; -1 requests a snapshot first.
 
-    Any head does, once it is as far as `seen`. All of one message is answered at once.
+    Any head serves it once it has reached `seen`. The whole message is answered together.
     """
 
     tables: tuple[str, ...]
@@ -56,7 +56,7 @@ class GcsWatch(Message, tag=63):
 
 
 class GcsUnwatch(Message, tag=89):
-    """These keys need not be told of any more. What is under way may still come."""
+    """Unsubscribes from these keys. Changes in flight may still arrive."""
 
     keys: tuple[tuple[str, bytes], ...]
     seen: int = -1
@@ -73,7 +73,7 @@ class GcsResult(Message, tag=64):
 
 
 class GcsChanges(Message, tag=65):
-    """Payload: encoded list of changes up to and with `revision`."""
+    """Payload: encoded list of changes up to and including `revision`."""
 
     revision: int
     snapshot: bool = False
@@ -90,34 +90,36 @@ class GcsHeartbeat(Message, tag=66):
 
 
 class GcsHeads(Message, tag=67):
-    """To a client: this head leads, from now on if it did not before; and where all heads are, when that changes."""
+    """To a client: this head is the leader, and these are all heads. Sent again when the endpoints change."""
 
     endpoints: tuple[str, ...]
 
 
 class GcsFollower(Message, tag=68):
-    """To a client: this head does not lead. It serves watches and cached reads, and drops all else. It says so anew
-    whenever another one leads, or none does."""
+    """To a client: this head is not the leader. It serves watches and cached reads, and drops other requests. Sent
+    again when the leader changes or is lost.
+    """
 
     leader: str
-    """Where the leader is; empty if none is known."""
+    """The leader's endpoint; empty if unknown."""
     reason: str
-    """Who answers and who does not, if there is no leader."""
+    """Without a leader: the heads that do and do not respond."""
     revision: int
-    """How far this head is; -1 if it can't serve anybody now."""
+    """This head's revision; -1 if it cannot serve clients now."""
     endpoints: tuple[str, ...]
-    """Where all heads are, as far as is known here."""
+    """The endpoints of all heads known to this one."""
 
 
 class GcsEndpoints(Message, tag=56):
-    """From a raylet to its drivers and workers: where all heads are, as a leader has told it, when that changes. Who
-    has asked nothing for long has no link to a head from which to learn it."""
+    """From a raylet to its drivers and workers: the leader reported new head endpoints. A client that has long been
+    idle has no link to a head from which to learn them.
+    """
 
     endpoints: tuple[str, ...]
 
 
 class GcsPing(Message, tag=69):
-    """From a client, and back: is anybody there? A frozen process keeps its connections."""
+    """A liveness probe from a client, echoed by the head. A frozen process keeps its connections open."""
 
 
 # --- head <-> head --------------------------------------------------------------------------------------------------

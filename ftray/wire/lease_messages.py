@@ -1,6 +1,6 @@
-"""What the owners of tasks and a raylet say to each other about leased workers.
+"""Messages between task owners and a raylet about leased workers.
 
-Role: pure data, a part of the union in `messages.py`, which gives these names on.
+Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
 from __future__ import annotations
@@ -11,26 +11,26 @@ from ftray.wire.where import Where
 
 
 class LeaseDemand(Message, tag=21):
-    """'I want `want` leases of this class in all', replacing what was said of the class before."""
+    """Requests `want` leases of this class in total, replacing the previous demand."""
 
     class_id: int
     want: int
     resources: dict[str, float] | None = None
     name: str = ""
     environment: str = ""
-    """The runtime environment as JSON (`runtime_env.py`), empty for the job's; said with `resources`."""
+    """The runtime environment as JSON (`runtime_env.py`), empty for the job's. Sent with `resources`."""
     retriable: bool = True
-    """Its tasks may be repeated if the memory monitor ends their worker; said with `resources`."""
+    """The tasks may be retried if the memory monitor kills their worker. Sent with `resources`."""
     prefer: bytes = b""
     """The node that holds most of their arguments, if that matters."""
     spread: bool = False
-    """They are to go round the nodes."""
+    """Spread the tasks across the nodes."""
     arguments: dict[bytes, Whereabouts] = {}
-    """Large ones of the task that is next: they are fetched before it gets a lease."""
+    """The next task's large arguments, which are fetched before it gets a lease."""
     where: Where | None = None
-    """The nodes that may run them, if not all; said with `resources`."""
+    """Restricts the nodes that may run the tasks. Sent with `resources`."""
     last: bool = False
-    """None is wanted, and this id is never named again: the class can be forgotten."""
+    """The demand is zero and this id is never used again, so the class can be deleted."""
     failed_on: tuple[bytes, ...] = ()
     """Nodes to use only while all others are busy."""
     excluded: tuple[bytes, ...] = ()
@@ -42,7 +42,7 @@ class ReturnLeases(Message, tag=22):
 
 
 class WorkerBlocked(Message, tag=23):
-    """The sending worker waits in `get`: lend its CPU."""
+    """The sending worker is blocked in `get`: lend its CPU."""
 
 
 class WorkerUnblocked(Message, tag=24):
@@ -50,21 +50,23 @@ class WorkerUnblocked(Message, tag=24):
 
 
 class WorkerOwns(Message, tag=39):
-    """Others would lose objects, actors or running tasks with the sending worker, or would not any more."""
+    """Whether other processes would lose objects, actors or running tasks if the sending worker exited."""
 
     owns: bool
 
 
 class WorkerKeeps(Message, tag=51):
-    """The sending worker serves nobody any more, and stays for what it owns. `spare`: for objects alone of which nobody
-    can say whether they are held."""
+    """The sending worker runs no more tasks and stays alive only as an owner. `spare`: only for objects that may or may
+    not be referenced.
+    """
 
     spare: bool = False
 
 
 class OwnerGone(Message, tag=57):
-    """To a leased worker: who has leased it is dead, and what it runs is of no use to anybody. Answered by
-    `WorkerFree`, when it runs nothing any more; or it asks to be killed."""
+    """To a leased worker: the lease holder is dead, so its tasks are useless. The worker answers `WorkerFree` once it
+    is idle, or asks to be killed.
+    """
 
     owner: bytes
 
@@ -74,23 +76,24 @@ class WorkerFree(Message, tag=58):
 
 
 class EndInOrder(Message, tag=128):
-    """To a worker, before the SIGTERM that ends it because its job is over. The node goes on, and so does what others
-    hold: the worker leaves a `Bequeath` if anybody does."""
+    """To a worker, before the SIGTERM at the end of its job. The node keeps running, so the worker sends `Bequeath` if
+    other processes still hold its objects.
+    """
 
 
 class Bequeath(Message, tag=122):
-    """The sending driver or worker is about to end, and others hold objects that it owns. Payload: what its heir must
-    know (`worker/succession.py`). The node sees to one."""
+    """The sending driver or worker is about to exit while others hold its objects, so the node starts a successor.
+    Payload: the successor's state (`worker/succession.py`).
+    """
 
     holders: tuple[bytes, ...] = ()
-    """Who holds them."""
+    """The processes that hold the objects."""
     repeats: bool = False
-    """Detached actors may be made anew from them, whoever holds them now."""
+    """Detached actors may need the objects to restart, regardless of the current holders."""
 
 
 class Inherit(Message, tag=123):
-    """To a new worker, which has the id of one that has ended: go on in its place. Payload as of `Bequeath`. Answered
-    by `Inherited`."""
+    """To a new worker with the id of an exited one: be its successor. Payload as in `Bequeath`. Reply: `Inherited`."""
 
 
 class Inherited(Message, tag=124):
@@ -112,22 +115,22 @@ class LeaseGranted(Message, tag=41):
     node_id: bytes
     pid: int
     once: bool = False
-    """For one task: the next one goes to another node."""
+    """Valid for one task: the next one goes to another node."""
 
 
 class LeaseInfeasible(Message, tag=42):
-    """No node could ever grant this class. With nothing `missing` one has come that could."""
+    """No node can grant this class. An empty `missing` means that a suitable node has joined."""
 
     class_id: int
     missing: str
     never: bool = False
-    """Nor will there be one: it was asked for on a node that is dead."""
+    """No node ever will: the class requires a node that is dead."""
     waits: bool = False
     """A lost node could run it: the tasks wait for a replacement."""
 
 
 class LeaseReclaim(Message, tag=43):
-    """Others wait: give back idle leases of any class, and `lease_id` (if not 0) once its running tasks are done."""
+    """Other requests wait: return idle leases of any class, and `lease_id` (if not 0) after its running tasks."""
 
     lease_id: int = 0
 
@@ -140,13 +143,14 @@ class LeaseEnvironmentFailed(Message, tag=53):
 
 
 class WorkerDoomed(Message, tag=52):
-    """To the owner that has leased a worker: it is about to be killed because the node is short of memory. Answered by
-    `DoomedSeen`, so that its end is not taken for a crash."""
+    """To the lease holder: the worker is about to be killed because the node is low on memory. Answered by
+    `DoomedSeen`, so that the exit is not mistaken for a crash.
+    """
 
     worker_id: bytes
     reason: str
     drained: bool = False
-    """It is because the node is to end: what runs there runs elsewhere, for nothing."""
+    """The cause is a node drain: the tasks run elsewhere without using a retry."""
 
 
 class DoomedSeen(Message, tag=38):

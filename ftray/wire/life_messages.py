@@ -1,4 +1,4 @@
-"""What a driver or worker and its raylet say about the lives of other drivers and workers.
+"""Messages between a driver or worker and its raylet about the liveness of other drivers and workers.
 
 Role: pure data, a part of the union in `messages.py`.
 """
@@ -9,21 +9,22 @@ from ftray.wire.values import Message
 
 
 class AskLife(Message, tag=86):
-    """From a client: a connection to this process broke, or could not be made. Is it dead? Answered at once, and once
-    more when it dies, if it is there now."""
+    """From a client whose connection to this process broke or failed: is it dead? Answered at once and, if the process
+    is alive, again when it dies.
+    """
 
     worker_id: bytes
     endpoint: str
 
 
 class LifeKnown(Message, tag=87):
-    """`word` is one of `ownership/lives.py`; `why` says how a dead one ended."""
+    """`word` is a state from `ownership/lives.py`; `why` is the cause of death."""
 
     worker_id: bytes
     word: int
     why: str = ""
     endpoint: str = ""
-    """Where it is now, if it is there: its heir may be elsewhere."""
+    """The current endpoint of a live process; its successor may be elsewhere."""
 
 
 LifeMessage = AskLife | LifeKnown

@@ -1,14 +1,14 @@
-"""What drives a reactor when no user thread does.
+"""The loops that drive a reactor when no user thread does.
 
-Role: shell. `Background` is a thread of drivers and workers: it sleeps on the reactor's gate, which is shut while a
-user thread reads. `serve` is for the main thread of a node process, which has nothing else to do: it sleeps in the
-reactor itself, and signals wake it.
+Role: shell. `Background` is a thread in drivers and workers. It sleeps on the reactor's gate, which is closed while a
+user thread reads. `serve` runs in the main thread of a node process. It sleeps in the reactor itself, and signals wake
+it.
 
-Rule: whoever sets a timer that is earlier than all others wakes the loop, unless that is the loop itself, which asks
-how long to sleep before it sleeps.
+Rule: setting a new earliest timer wakes the loop, unless the loop itself sets it: the loop computes its timeout just
+before it sleeps.
 
-Rejected: a trio run, which waits for a descriptor and a time just as well, but takes a third of a session's start to
-import in each of its processes, and three times as long to wake up (210 us where this takes 65).
+Rejected: a trio run. Importing trio in each process takes a third of a session's startup, and it wakes three times
+slower (210 us against 65).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ STOP_TIMEOUT_S = 5.0
 
 
 class Background:
-    """A thread that drives the reactor whenever no other one does, from `start` to `stop`."""
+    """A thread that drives the reactor whenever no other thread does, from `start` to `stop`."""
 
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
@@ -39,7 +39,7 @@ class Background:
         self._thread = system.Thread(target=self._run, name="ftray-loop", daemon=True)
 
     def start(self) -> None:
-        """From now on the reactor is driven. Raises RuntimeError (NoThreadError) when there is no thread for it."""
+        """Starts the thread. Raises RuntimeError (NoThreadError) if the system has no thread left."""
         self._reactor.on_earlier_timer = self._on_earlier_timer
         try:
             start(self._thread)
@@ -50,8 +50,7 @@ class Background:
             raise
 
     def ask(self, errand: Callable[[], object]) -> bool:
-        """Has a function called by the thread, without a lock. From anywhere, signal handlers included. False if there
-        is no thread."""
+        """Runs a callback on the thread, without a lock; False if there is no thread. Safe in signal handlers."""
         if self._over or not self._thread.is_alive():
             return False
         self._errands.append(errand)
@@ -59,7 +58,7 @@ class Background:
         return True
 
     def stop(self) -> None:
-        """Ends the thread and waits for that, unless it is the one that calls. May be repeated."""
+        """Stops the thread and joins it, unless called from that thread. Idempotent."""
         reactor = self._reactor
         with reactor.lock:
             if not self._over:
@@ -95,15 +94,15 @@ class Background:
             elif reactor.next_timer_s() == 0.0:
                 with reactor.lock:
                     reactor.run_timers()
-        with reactor.lock:  # whoever ended this has rung by now
+        with reactor.lock:  # `stop` has finished ringing by now
             bell.close()
 
 
 def serve(reactor: Reactor, over: Callable[[], bool], on_signal: Callable[[], None] = lambda: None) -> None:
-    """Drives the reactor in the main thread until `over()`. Only where no other thread polls the reactor.
+    """Drives the reactor in the main thread until `over()`. No other thread may poll the reactor.
 
-    `on_signal` is called in the loop once at first, and after each signal that has a handler. Raises what the reactor
-    does, and KeyboardInterrupt.
+    `on_signal` is called in the loop once at the start, and after each signal that has a handler. Propagates the
+    reactor's exceptions and KeyboardInterrupt.
     """
     thread = system.get_ident()
     heard, bell = system.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -117,7 +116,7 @@ def serve(reactor: Reactor, over: Callable[[], bool], on_signal: Callable[[], No
             try:
                 system.write(bell, b"\0")
             except BlockingIOError:
-                pass  # it has been rung often enough
+                pass  # a wakeup is already pending
 
     with reactor.lock:
         reactor.watch(heard, rung)

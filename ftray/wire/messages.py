@@ -1,10 +1,10 @@
-"""All messages, one tagged union.
+"""All messages, as one tagged union.
 
-Role: pure data. Headers are MessagePack arrays (`array_like`), first element the tag; fields are only ever appended,
-with defaults, so that a newer peer can talk to an older one within a protocol version. Payloads (values, pickled
-arguments, GCS commands and records) follow the header as raw bytes and are described by lengths in it.
+Role: pure data. Headers are MessagePack arrays (`array_like`) that start with the tag. Fields are only ever appended,
+with defaults, so that newer and older peers interoperate within a protocol version. Payloads (values, pickled
+arguments, GCS commands and records) follow as raw bytes; the header gives their lengths.
 
-Who sends what to whom is the heading above each group. `request` numbers are the sender's, echoed in the answer.
+The heading above each group names sender and receiver. The sender chooses `request`, and the reply echoes it.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class RegisterClient(Message, tag=20):
     sys_path: tuple[str, ...] = ()
     cwd: str = ""
     trace: bool = False
-    """A driver wants to be told what is done for it (`TraceEvents`)."""
+    """The driver wants its job's `TraceEvents`."""
     wants_peer_states: bool = False
     """False from releases that cannot decode `PeerStates`."""
 
@@ -130,12 +130,12 @@ class TraceEvents(Message, tag=115):
 
 
 class AskDeathCause(Message, tag=31):
-    """Answered when the cause is known (the template has reaped the process) or after a bounded wait."""
+    """Answered when the cause is known (the fork server has reaped the process) or after a bounded wait."""
 
     request: int
     worker_id: bytes
     lease_id: int = 0
-    """The lease that the sender has lost with it. If its node cannot report that, the sender's raylet replaces it."""
+    """The lease lost with the worker. If the worker's node cannot report that, the sender's raylet replaces it."""
 
 
 class ActorReady(Message, tag=33):
@@ -145,12 +145,13 @@ class ActorReady(Message, tag=33):
     incarnation: int
     ok: bool
     waits: bool = False
-    """The constructor has not run, because an argument is being reconstructed. The worker ends when that is over."""
+    """The constructor has not run, because an argument is being reconstructed. The worker exits after that."""
 
 
 class Unregister(Message, tag=35):
-    """A driver or worker says goodbye; what follows is a clean exit, not a death. `reason` for the record. With a
-    `code` that is not 0 it is a death all the same, which is known before the process has ended."""
+    """A driver or worker is exiting gracefully; `reason` is recorded. A nonzero `code` counts as a death, reported
+    before the process has exited.
+    """
 
     reason: str = ""
     code: int = 0
@@ -164,7 +165,7 @@ class ClientAnswer(Message, tag=36):
 
 
 class EnvironmentReady(Message, tag=37):
-    """A worker has applied its runtime environment, or could not: `error` says why."""
+    """A worker has applied its runtime environment, or failed with `error`."""
 
     error: str = ""
 
@@ -185,9 +186,9 @@ class Registered(Message, tag=40):
     namespace: str = ""
     error: str = ""
     gcs_away: bool = False
-    """Why there is an `error`: nobody answers for the GCS."""
+    """The cause of `error` is that the GCS does not respond."""
     endpoint: str = ""
-    """Where others reach the client (`places.py`)."""
+    """The endpoint at which other processes reach the client (`places.py`)."""
 
 
 class DeathCauseKnown(Message, tag=46):
@@ -198,13 +199,14 @@ class DeathCauseKnown(Message, tag=46):
 
 
 class LogLines(Message, tag=47):
-    """Output of a worker: `(stream, name, pid, text)`; stream 1 is stdout, 2 is stderr. A line that has no end yet has
-    a negative stream, and comes again when it has changed or ended."""
+    """Output of a worker: `(stream, name, pid, text)`; stream 1 is stdout, 2 is stderr. An unterminated line has a
+    negative stream, and is sent again when it changes or ends.
+    """
 
     lines: tuple[tuple[int, str, int, str], ...]
     dropped: int = 0
     host: str = ""
-    """Where they were printed, if not on the driver's node."""
+    """The worker's host, if it is not on the driver's node."""
 
 
 class WorkerAssigned(Message, tag=48):
@@ -215,15 +217,15 @@ class WorkerAssigned(Message, tag=48):
     cwd: str = ""
     namespace: str = ""
     environment: str = ""
-    """JSON of what the runtime environment means on this node; answered by `EnvironmentReady`."""
+    """The runtime environment as resolved on this node, in JSON. Answered by `EnvironmentReady`."""
     num_cpus: float = 0.0
-    """Of the first lease: how many threads numerical libraries may start."""
+    """The CPUs of the first lease, which limit the threads of numerical libraries."""
     gpu_variables: dict[str, str] = {}
-    """What shows it the GPUs that it has and no others; nothing on a node without any."""
+    """Variables that expose only this worker's GPUs; empty on a node without GPUs."""
     gpu_ids: tuple[int | str, ...] = ()
-    """Those that it has, for good: it gets no lease with others."""
+    """The worker's GPUs for its lifetime: it never gets a lease with others."""
     trace: bool = False
-    """It is to tell what it does (`TraceEvents`)."""
+    """The worker must send `TraceEvents`."""
 
 
 class CreateActor(Message, tag=49):
@@ -236,19 +238,20 @@ class CreateActor(Message, tag=49):
 
 
 class ExitWorker(Message, tag=50):
-    """To a worker: finish what has been pushed, then exit with code 0."""
+    """To a worker: finish the pushed tasks, then exit with code 0."""
 
     reason: str
     moves: bool = False
-    """To an actor, which begins again on another node: finish what has begun, and hand the other calls back."""
+    """The actor migrates to another node: finish the started calls and return the others."""
     now: bool = False
-    """Interrupt what runs, and exit without finishing anything. With or without `moves`."""
+    """Interrupt running work and exit without finishing it. Independent of `moves`."""
 
 
 class AskClient(Message, tag=54):
-    """A question that only the process itself can answer. Of tools, through the raylet: `what` is references, stack,
-    pending, events, running. Of a worker to its driver: import paths; to the submitter of its task: function,
-    whose answer is the serialized function."""
+    """A query that only the process itself can answer. From the CLI, through the raylet, `what` is references, stack,
+    pending, events or running. From a worker it is import paths (to its driver) or function (to its task's submitter,
+    which replies with the serialized function).
+    """
 
     request: int
     what: str
@@ -259,8 +262,9 @@ class AskClient(Message, tag=54):
 
 
 class StartActor(Message, tag=70):
-    """Start this incarnation, unless it is there. Payload: the creation spec. Answers: the commands ActorAlive,
-    ActorDied or ActorUnplaced."""
+    """Starts this incarnation unless it exists. Payload: the creation spec. Answered by the command ActorAlive,
+    ActorDied or ActorUnplaced.
+    """
 
     actor_id: bytes
     incarnation: int
@@ -270,30 +274,29 @@ class StartActor(Message, tag=70):
     owner: bytes = b""
     """Empty for a detached actor."""
     restartable: bool = False
-    """Whether it will be started again if it dies."""
+    """Whether it is restarted if it dies."""
     where: Where | None = None
-    """The nodes that may host it, if not all."""
+    """Restricts the nodes that may host it."""
 
 
 class StopActor(Message, tag=71):
-    """Stop this incarnation, and answer with the command ActorDied once nothing runs of it, also if nothing ever
-    did."""
+    """Stops this incarnation. Answered by the command ActorDied once it is not running, even if it never started."""
 
     actor_id: bytes
     incarnation: int
     graceful: bool
-    """Let it finish the calls it has."""
+    """Let it finish its pending calls."""
     reason: str
 
 
 class JobEnded(Message, tag=72):
-    """The job is over: what serves it here is not needed."""
+    """The job has ended, so its workers on this node are not needed."""
 
     job_id: bytes
 
 
 class NodeFenced(Message, tag=73):
-    """You were declared dead: exit."""
+    """The receiving node was declared dead and must exit."""
 
     reason: str
 

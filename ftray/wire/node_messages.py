@@ -1,8 +1,8 @@
-"""What the nodes of a cluster say to each other.
+"""Messages between the nodes of a cluster.
 
-Role: pure data, a part of the union in `messages.py`. Each node dials each other one, and asks on its own link; answers
-and news come back on it. What a driver or worker has to say to another node goes by way of its own (`ClientSays`), and
-so does what it is told (`ClientTold`): the header of the message is inside, its payload is that of the frame.
+Role: pure data, a part of the union in `messages.py`. Each node dials every other node and sends requests on its own
+link; replies and notifications return on it. A driver or worker sends to another node through its own (`ClientSays`)
+and receives the same way (`ClientTold`). These wrap the inner message's header; its payload is the frame's.
 """
 
 from __future__ import annotations
@@ -12,18 +12,20 @@ from ftray.wire.values import Message
 
 
 class NodeHello(Message, tag=100):
-    """The first message on a link between nodes: who asks, and all drivers and workers there, with the leases that each
-    knows to have here. What the other node holds for any others is over."""
+    """The first message on a link between nodes: the sender, and all its drivers and workers with their known leases on
+    the receiver. The receiver releases anything that it holds for others.
+    """
 
     node_id: bytes
     leases: dict[bytes, tuple[int, ...]]
     to_node: bytes = b""
-    """Who is meant: another node may have its address by now."""
+    """The intended receiver: another node may have its address by now."""
 
 
 class NodeLoad(Message, tag=101):
-    """What the answering node has, and what of it is free; `store_used` is the share of its object store that can't
-    leave memory. Said at the beginning, when it changes, and from time to time."""
+    """A node's total and available resources. `store_used` is the fraction of its object store that cannot leave
+    memory. Sent on connection, on change and periodically.
+    """
 
     total: dict[str, float]
     available: dict[str, float]
@@ -36,11 +38,11 @@ class NodeLoad(Message, tag=101):
 
 
 class AskLoad(Message, tag=114):
-    """Answered at once by a `NodeLoad`, after all that was said before."""
+    """Answered at once by a `NodeLoad`, which follows all earlier messages."""
 
 
 class CopiesFreed(Message, tag=102):
-    """The owner of these objects has freed them: copies are of no use any more."""
+    """The owner has freed these objects, so their copies can be deleted."""
 
     owner: bytes
     object_ids: tuple[bytes, ...]
@@ -49,25 +51,26 @@ class CopiesFreed(Message, tag=102):
 
 
 class DropCopies(Message, tag=141):
-    """These were freed, and the node that knew who has copies died soon after. Primary ones stay: they have been made
-    again since."""
+    """These objects were freed, and the node that tracked their copies died soon after. Primary copies stay: they have
+    been reconstructed since.
+    """
 
     object_ids: tuple[bytes, ...]
 
 
 class Numbered(Message, tag=142):
-    """A message that must arrive, once: it is said again on a new link (`recent.py`)."""
+    """A message that is delivered exactly once. It is resent on a new link (`recent.py`)."""
 
     number: int
     header: bytes
 
 
 class ClientGone(Message, tag=103):
-    """A driver or worker of the asking node is dead."""
+    """A driver or worker of the sending node is dead."""
 
     worker_id: bytes
     heir: bool = False
-    """Another process goes on in its place: what it owns stays."""
+    """A successor replaces it, so its objects stay."""
 
 
 class ClientSays(Message, tag=104):
@@ -82,20 +85,20 @@ class ClientTold(Message, tag=105):
 
 
 class LeasesOver(Message, tag=106):
-    """To the node of their owner: these leases have ended with their workers."""
+    """To the lease holder's node: these leases have ended with their workers."""
 
     lease_ids: tuple[int, ...]
 
 
 class FindObjects(Message, tag=107):
-    """Has the other node copies of these? Answered by `ObjectsFound`."""
+    """Asks whether the receiver has copies of these objects. Answered by `ObjectsFound`."""
 
     request: int
     object_ids: tuple[bytes, ...]
 
 
 class ObjectsFound(Message, tag=108):
-    """Those that are there, whole."""
+    """The objects that have a complete copy."""
 
     request: int
     object_ids: tuple[bytes, ...]
@@ -104,28 +107,28 @@ class ObjectsFound(Message, tag=108):
 
 
 class KeepCopies(Message, tag=113):
-    """These copies are the primary ones from now on."""
+    """Promotes these copies to primary copies."""
 
     object_ids: tuple[bytes, ...]
 
 
 class TakeObjects(Message, tag=117):
-    """The asking node is to end: fetch these, and have the primary copies from now on. Answered by `ObjectsTaken`, in
-    any number of parts."""
+    """The sender is draining: fetch these objects as primary copies. Answered by one or more `ObjectsTaken`."""
 
     objects: dict[bytes, Whereabouts]
 
 
 class ObjectsTaken(Message, tag=118):
-    """These copies are the primary ones now; or why not, by object."""
+    """These copies are now primary. `failed` has the reason for each failure."""
 
     object_ids: tuple[bytes, ...]
     failed: dict[bytes, str] = {}
 
 
 class HostOwner(Message, tag=125):
-    """The asking node is to end: start the heir of this process. Payload as of `Bequeath`. Answered by `OwnerHosted`,
-    when all nodes know where that is."""
+    """The sender is draining: start this process's successor. Payload as in `Bequeath`. Answered by `OwnerHosted` once
+    all nodes know the successor's location.
+    """
 
     worker_id: bytes
     job_id: bytes
@@ -136,26 +139,27 @@ class OwnerHosted(Message, tag=126):
 
 
 class OwnerHere(Message, tag=127):
-    """The heir of a process that has ended elsewhere is on the asking node."""
+    """The successor of a process that exited elsewhere runs on the sending node."""
 
     worker_id: bytes
     endpoint: str
 
 
 class LeaseCutOff(Message, tag=143):
-    """From a node to a driver or worker of its own: the node of this lease lives, and has long been out of reach."""
+    """From a node to a local driver or worker: this lease's node is alive but has long been unreachable."""
 
     lease_id: int
 
 
 class NodeGone(Message, tag=109):
-    """From a node to its own drivers and workers: another node is dead, and with it all processes there, but for those
-    whose heirs are elsewhere by now."""
+    """From a node to its drivers and workers: another node is dead, with all its processes except those that have
+    successors elsewhere.
+    """
 
     node_id: bytes
     why: str
     heirs: dict[bytes, str] = {}
-    """Their endpoints."""
+    """The successors' endpoints."""
     routine: bool = False
     """It was drained or had no CPUs, so the driver warns only if it lost something."""
 
@@ -167,7 +171,7 @@ class PeerStates(Message, tag=150):
 
 
 class AvoidNode(Message, tag=151):
-    """From an owner, by way of its raylet, to a node: it fails tasks that succeed elsewhere."""
+    """From an owner, through its raylet, to a node that fails tasks which succeed elsewhere."""
 
     node_id: bytes
     reason: str

@@ -1,7 +1,7 @@
-"""Paths in messages. Messages hold text, and a path need not be any: Linux allows all bytes but NUL and the slash.
+"""Encodes paths for messages, which hold only UTF-8 text. Linux allows any byte but NUL and the slash in a name.
 
-Python reads such bytes as lone surrogates, which UTF-8 has no form for. What is text travels as it is, anything else in
-hexadecimal behind a NUL, which begins no path.
+Python decodes invalid bytes as lone surrogates, which UTF-8 cannot encode. A valid path is sent unchanged. Any other is
+sent in hexadecimal after a NUL, which starts no path.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ _MARK = "\0"
 
 
 def sendable(path: str) -> str:
-    """The path as a message may have it."""
+    """Encodes a path for a message."""
     return path if is_text(path) else _MARK + os.fsencode(path).hex()
 
 
 def received(path: str) -> str:
-    """The path that `sendable` was given."""
+    """The inverse of `sendable`."""
     return os.fsdecode(bytes.fromhex(path[1:])) if path.startswith(_MARK) else path

@@ -1,6 +1,6 @@
-"""What workers and drivers say to each other about the objects that they own and borrow.
+"""Messages between workers and drivers about the objects that they own and borrow.
 
-Role: pure data, a part of the union in `messages.py`, which gives these names on.
+Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class PeerHello(Message, tag=1):
 
 
 class AddBorrowers(Message, tag=10):
-    """The sender holds these objects of the receiver. Answered by `BorrowersAdded`."""
+    """The sender borrows these objects from the receiver. Answered by `BorrowersAdded`."""
 
     object_ids: tuple[bytes, ...]
 
@@ -37,11 +37,11 @@ class ReturnsHeld(Message, tag=13):
     task_id: bytes
     attempt: int
     index: int
-    """Which return."""
+    """The return index."""
 
 
 class ResolveObjects(Message, tag=14):
-    """A borrower wants the values; each is answered by an `ObjectResolved` when it is there."""
+    """A borrower requests the values. Each is answered by an `ObjectResolved` when it is ready."""
 
     object_ids: tuple[bytes, ...]
 
@@ -52,7 +52,7 @@ class ObjectResolved(Message, tag=15):
 
 
 class ObjectsLost(Message, tag=112):
-    """A borrower can't read these from the node where they were said to be."""
+    """A borrower cannot read these objects from their reported node."""
 
     object_ids: tuple[bytes, ...]
     node_id: bytes
@@ -60,7 +60,7 @@ class ObjectsLost(Message, tag=112):
 
 
 class PeerPing(Message, tag=83):
-    """Answered at once by a `PeerPong`, and so after all that could be answered when it came."""
+    """Answered at once by a `PeerPong`, which therefore follows every reply that was ready."""
 
     number: int
 
@@ -70,7 +70,7 @@ class PeerPong(Message, tag=84):
 
 
 class PinForever(Message, tag=18):
-    """The sender has serialised these objects of the receiver out of band: they are kept for good."""
+    """The sender has serialized refs to the receiver's objects out of band, so they are pinned permanently."""
 
     object_ids: tuple[bytes, ...]
 

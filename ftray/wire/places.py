@@ -1,10 +1,10 @@
-"""Where drivers and workers can be reached: on their own machine by a unix socket, from any other by way of their node.
+"""Endpoints of drivers and workers: a unix socket on their own machine, their node's port from any other.
 
-Role: pure. References, messages and records carry an *endpoint*, one piece of text that says both, so that whoever gets
-it, by however many hands, can connect without asking anybody:
+Role: pure. References, messages and records carry an *endpoint*, one string with both addresses, so any process that
+receives it can connect without a lookup:
 
-    unix:/tmp/.../w-0123456789ab.sock                                     of a session that other machines can't join
-    tcp:10.0.0.7:41234;4f1c...;unix:/tmp/.../w-0123456789ab.sock          its node, which hands connections over, first
+    unix:/tmp/.../w-0123456789ab.sock                                     in a session that other machines cannot join
+    tcp:10.0.0.7:41234;4f1c...;unix:/tmp/.../w-0123456789ab.sock          the node's address and id, then the socket
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from typing import NamedTuple
 
 
 class Place(NamedTuple):
-    """An endpoint, taken apart."""
+    """A parsed endpoint."""
 
     socket: str
     """`unix:PATH`."""
     address: str = ""
-    """`tcp:HOST:PORT` of its node; empty if nobody comes from other machines."""
+    """`tcp:HOST:PORT` of its node; empty if other machines cannot connect."""
     node_id: bytes = b""
 
 
 def endpoint_at(place: Place) -> str:
-    """The text for a place."""
+    """Formats an endpoint."""
     return f"{place.address};{place.node_id.hex()};{place.socket}" if place.address else place.socket
 
 
 @lru_cache(4096)
 def place_of(endpoint: str) -> Place:
-    """What an endpoint says. Text that is none stands for itself, and is refused by whoever connects to it."""
+    """Parses an endpoint. Invalid text is returned as the socket, and fails on connect."""
     if endpoint.startswith("tcp:"):
         address, node, socket = (*endpoint.split(";", 2), "", "")[:3]
         try:

@@ -1,16 +1,16 @@
-"""Links and timers of a process under one epoll object, driven by whichever thread waits.
+"""The links and timers of a process on one epoll object, driven by whichever thread is waiting.
 
-Role: shell. `Reactor` owns the non-blocking sockets, cuts frames, runs handlers under `lock`, flushes what they queued,
-and runs timers. It is driven by `poll`, from a trio task (`ftray/wire/loop.py`) or from a user thread that waits in
-`get`: the waiter reads (ARCHITECTURE.md, threads). `gate` is an epoll object around the first one, on which the trio
-task sleeps; a user thread that takes over closes it (0.4 us) so that the loop is not woken for what the user thread
-reads.
+Role: shell. `Reactor` owns the non-blocking sockets, decodes frames, runs handlers under `lock`, flushes their output
+and runs timers. A thread drives it by calling `poll`: a node's main thread, the background thread of a driver or worker
+(both in `loop.py`), or a user thread blocked in `get`, which reads its own reply. The background thread sleeps on the
+*gate*, an epoll object that wraps the first. A user thread that takes over closes the gate (0.4 us), so that its events
+do not wake the background thread.
 
-Rules: handlers run under `lock`, never block, and may raise without hurting any link but their own. `reader` is held by
-the one thread that polls. Whoever queued output flushes it: `flush_dirty` at the end of each batch.
+Rules: handlers run under `lock` and never block; an exception closes only their own link. The one polling thread holds
+`reader`. A thread that queues output calls `flush_dirty` at the end of each batch.
 
-Rejected: a trio task for each connection (a task switch and a cancel scope for each message, and a result would cross
-threads twice); selectors (an object for each event).
+Rejected: a trio task per connection (a task switch and a cancel scope per message, and a result would cross threads
+twice); selectors (an object per event).
 """
 
 from __future__ import annotations
@@ -53,16 +53,16 @@ log = logging.getLogger("ftray.wire")
 
 EPOLLIN, EPOLLOUT = select.EPOLLIN, select.EPOLLOUT
 ACCEPT_PAUSE_MS = 100
-"""How long nobody is accepted after the process ran out of descriptors."""
+"""How long accepting pauses after the process runs out of descriptors."""
 _WAITED_FOR = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
-"""Roles of links that are not cut, however much waits to be written."""
+"""Roles whose links are never closed for a large output backlog."""
 RECEIVE_BYTES = 65536
 """Below malloc's mmap threshold: a larger buffer costs page faults on each receive."""
 REST_READS_MAX = 64
 
 
 class Handler(Protocol):
-    """What a link calls, always under the reactor's lock."""
+    """The callbacks of a link, always called under the reactor's lock."""
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None: ...
 
@@ -103,11 +103,11 @@ class Link:
         self.tag: Any = None
         self.incoming = False
         self.process = b""
-        """The process for which the connection is, if it goes to a node that is to hand it over (`handover.py`)."""
+        """The target process, if the connection goes to a node that passes it on (`handover.py`)."""
         self.reached = False
-        """The kernel at the other end has taken the connection, which it does for a stopped process too."""
+        """The peer's kernel accepted the connection, which it also does for a stopped process."""
         self.python_minor = 0
-        """Of the listener that an open link was made to; 0 if it did not state it."""
+        """The listener's Python minor version on an open link; 0 if it did not state it."""
         self.refused = False
         """The last attempt to connect proved that nothing listens there: a TCP reset, a dead unix socket, or a node
         that has no such process. ICMP errors and timeouts prove nothing."""
@@ -118,7 +118,7 @@ class Link:
         self.on_failed: Callable[[Link, str, bool], None] | None = None
         """See `Reactor.dial`; None once the link was open."""
         self.on_drained: Callable[[Link], None] | None = None
-        """Told when output that the socket did not take at once has gone out."""
+        """Called when output that the socket did not take at once has been sent."""
         self.accept_handler: Callable[[Link], Handler | None] | None = None
         self.watchdog: Timer | None = None
         """Ends a handshake that takes too long."""
@@ -129,7 +129,7 @@ class Link:
         self.closed = False
 
     def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
-        """Queues a message. On a closed link it is dropped: `on_closed` has told or will tell."""
+        """Queues a message. A closed link drops it; `on_closed` reports the closure."""
         if self.closed:
             return
         header = encode(message)
@@ -143,7 +143,7 @@ class Link:
             self.reactor.dirty.append(self)
 
     def flush(self) -> None:
-        """Writes what the socket takes; the rest waits for it to be writable."""
+        """Writes as much as the socket takes; the rest waits until it is writable."""
         self.dirty = False
         out = self.out
         if not out or self.closed:
@@ -170,8 +170,9 @@ class Link:
         self._check_backlog()
 
     def _check_backlog(self) -> None:
-        """Cuts off a client that reads too slowly, if that only costs it a new beginning. Drivers, workers and their
-        raylet may be stopped for as long as they like: who has much to tell them holds it back."""
+        """Disconnects a slow reader if that only costs it a reconnect. Drivers, workers and their raylet may be stopped
+        indefinitely, so their senders apply backpressure instead.
+        """
         waits = len(self.out)
         may = self.role == ROLE_HEAD or (self.incoming and self.role not in _WAITED_FOR)
         if may and waits > self.reactor.config.output_backlog_bytes_max:
@@ -211,13 +212,16 @@ class Link:
                 return
             try:
                 message = decode(header)
-            except Exception as error:  # besides msgspec's own: text that is not UTF-8, nesting without end, ...
+            except Exception as error:  # besides msgspec's errors: invalid UTF-8, excessive nesting, ...
                 raise ProtocolError(f"a message that cannot be understood: {error}") from None
             handler.on_message(self, message, payload)
 
 
 class Reactor:
-    """See the module. `accept_handler(link)` names the handler of an authenticated incoming link, by its role."""
+    """Multiplexes links, listeners, other descriptors and timers.
+
+    `accept_handler(link)` picks the handler of an authenticated incoming link by its role.
+    """
 
     def __init__(self, config: Config, token: bytes, cluster_id: bytes, lock: Any = None, name: str = "") -> None:
         self.config = config
@@ -234,16 +238,16 @@ class Reactor:
         self.dirty: list[Link] = []
         self.handler_errors: list[str] = []
         self.refused = 0
-        """Links closed for what came over them (garbage, wrong token, ...)."""
+        """The number of links closed for bad input (garbage, wrong token, ...)."""
         self.on_earlier_timer: Callable[[], None] | None = None
         self.closed = False
-        """A thread that waited while another one closed finds out here."""
+        """Tells a waiting thread that another thread closed the reactor."""
         self._epoll = system.epoll()
         self._gate = system.epoll()
         self._gate.register(self._epoll.fileno(), EPOLLIN)
         self._listeners: dict[int, tuple[system.Socket, Callable[[Link], Handler | None]]] = {}
         self._wants = False
-        """What is needed to take a connection has run out; said once."""
+        """Accepting fails for lack of resources, and this has been logged."""
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._owned: dict[int, system.Socket] = {}
         self._timers: list[tuple[float, int, Timer]] = []
@@ -254,7 +258,7 @@ class Reactor:
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """What the loop waits on: readable when there is something to read and no thread reads already."""
+        """The gate: readable when there are events and no other thread is reading."""
         return self._gate.fileno()
 
     def close_gate(self) -> None:
@@ -304,7 +308,7 @@ class Reactor:
         assert link.on_drained is not None
         try:
             link.on_drained(link)
-        except Exception as error:  # it costs this link, as an error in `on_message` does
+        except Exception as error:  # closes this link, like an error in `on_message`
             log.exception("%s: on_drained failed", self.name)
             self.handler_errors.append(repr(error))
             self.drop(link, f"internal error: {error!r}")
@@ -340,7 +344,7 @@ class Reactor:
     def connect(
         self, endpoint: str, role: int, handler: Handler, on_open: Callable[[Link], None] | None = None
     ) -> Link:
-        """Starts to connect. What is sent before the handshake is done waits for it.
+        """Starts to connect. Messages are queued until the handshake completes.
 
         Host names are resolved in the background. Raises OSError when a unix socket refuses or descriptors have run
         out, ValueError for a malformed endpoint. Other failures are reported to `on_closed`.
@@ -354,12 +358,12 @@ class Reactor:
         self, endpoint: str, role: int, handler: Handler, on_failed: Callable[[Link, str, bool], None],
         process: bytes = b"",
     ) -> Link:  # fmt: skip
-        """As `connect`, for a peer that is worth waiting for: what is sent waits for a connection, and for the next one
-        if that is lost before the peer has answered. `process`: the peer is this one, of the node that listens there.
+        """Like `connect`, but queued messages survive connections that fail before the peer has answered.
 
-        `on_failed(link, reason, refused)` is told of each that does not come about, in a later turn. It is to call
-        `dial_again`, now or later, or `drop`; `refused` is `Link.refused`. An unreachable host is retried for
-        `handshake_timeout_ms` before that counts as a failure. Raises ValueError for a malformed endpoint.
+        `process` names a process of the listening node. `on_failed(link, reason, refused)` is called for each failure,
+        in a later loop iteration, and must call `dial_again` (now or later) or `drop`; `refused` is `Link.refused`. An
+        unreachable host is retried for `handshake_timeout_ms` before that counts as a failure. Raises ValueError for a
+        malformed endpoint.
         """
         parse_endpoint(endpoint)
         link = Link(self, None, handler, role)
@@ -421,7 +425,7 @@ class Reactor:
             connector.close()
 
     def _on_connect_failed(self, link: Link, error: OSError) -> None:
-        error.__traceback__ = None  # Its frames lead to the task that drives the reactor, and keep its references.
+        error.__traceback__ = None  # Its frames would keep alive the references of the task that drives the reactor.
         link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
         self._lose(link, f"cannot connect: {error.strerror or error}")
 
@@ -441,12 +445,12 @@ class Reactor:
         try:
             sock.send(link.handshake.hello)
         except OSError:
-            pass  # closed already: the next poll sees it and tells the handler
+            pass  # already closed: the next poll notifies the handler
 
     def _watch_handshake(self, link: Link) -> None:
         def late() -> None:
             if link.handshake is not None and not link.closed:
-                self._receive(link)  # it may have been this process that was late
+                self._receive(link)  # this process may be the one that stalled
             if link.handshake is not None and not link.closed:
                 self.refused += 1
                 self.drop(link, f"no complete handshake within {self.config.handshake_timeout_ms} ms")
@@ -508,7 +512,7 @@ class Reactor:
         self.received(link, data)
 
     def read_rest(self, link: Link) -> None:
-        """Handles what the peer of a link has sent before it died, under the lock. Bounded: it may be somebody else."""
+        """Handles a dead peer's remaining messages, under the lock. Bounded: another process may be sending."""
         for _ in range(REST_READS_MAX):
             if link.closed or link.sock is None:
                 return
@@ -534,7 +538,7 @@ class Reactor:
         except msgspec.MsgspecError as error:
             self.refused += 1
             self.drop(link, f"a payload that cannot be understood: {error}")
-        except Exception as error:  # our own fault: it costs this link, is logged, and no other link notices
+        except Exception as error:  # an internal error: log it and close only this link
             log.exception("%s: handler failed on link %s", self.name, link.peer)
             self.handler_errors.append(repr(error))
             self.drop(link, f"internal error: {error!r}")
@@ -579,7 +583,7 @@ class Reactor:
         return handshake.rest
 
     def _lose(self, link: Link, reason: str) -> None:
-        """The connection is gone. That is the end of the link, unless it is one that is dialled until it is open."""
+        """Handles a lost connection: closes the link, unless it is still being dialled."""
         if link.on_failed is None:
             self.drop(link, reason)
             return
@@ -608,10 +612,10 @@ class Reactor:
             try:
                 sock.close()
             except OSError:
-                pass  # user code has closed the descriptor behind our back
+                pass  # user code has closed the descriptor
 
     def drop(self, link: Link, reason: str, error: Exception | None = None) -> None:
-        """Closes a link and tells its handler."""
+        """Closes a link and notifies its handler."""
         if link.closed:
             return
         link.closed = True
@@ -632,7 +636,7 @@ class Reactor:
             log.info("%s: incoming link closed: %s", self.name, line)
 
     def detach(self, link: Link) -> None:
-        """Takes a link out, for another reactor to `attach`."""
+        """Removes a link, for another reactor to `attach`."""
         self.links.pop(link.fd, None)
         self._epoll.unregister(link.fd)
 
@@ -644,7 +648,7 @@ class Reactor:
         self._epoll.register(link.fd, EPOLLIN | EPOLLOUT if link.writing else EPOLLIN)
 
     def adopt(self, sock: system.Socket, role: int, accept_handler: Callable[[Link], Handler | None]) -> None:
-        """Takes over a connection that somebody else has accepted and authenticated, and answers it."""
+        """Takes over a connection that another process accepted and authenticated, and completes its handshake."""
         sock.setblocking(False)
         self._configure(sock, role)
         link = Link(self, sock, None, role)
@@ -691,7 +695,7 @@ class Reactor:
             self.handler_errors.append(repr(error))
 
     def draw(self, count: int) -> bytes:
-        """Random bytes: ids and nonces of whatever runs on this reactor come from here."""
+        """Random bytes for the ids and nonces of all components on this reactor."""
         return system.urandom(count)
 
     # --- timers ------------------------------------------------------------------------------------------------------
@@ -719,10 +723,10 @@ class Reactor:
         return max(0.0, due - system.monotonic())
 
     def run_timers(self) -> None:
-        """Runs what is due, under the lock."""
+        """Runs the timers that are due, under the lock."""
         now = system.monotonic()
         timers = self._timers
-        while timers and (timers[0][0] <= now or timers[0][2].fn is None):  # nobody is woken for a cancelled one
+        while timers and (timers[0][0] <= now or timers[0][2].fn is None):  # cancelled timers must cause no wakeup
             _, _, timer = heapq.heappop(timers)
             fn = timer.fn
             if fn is not None:
@@ -736,7 +740,7 @@ class Reactor:
             self.flush_dirty()
 
     def abandon(self) -> None:
-        """In a forked child: closes the child's copies of all descriptors, without a word to anybody."""
+        """In a forked child: closes the child's copies of all descriptors without sending anything."""
         for link in self.links.values():
             link.closed = True
             link.sock.close()
@@ -756,7 +760,7 @@ class Reactor:
     # --- end ---------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Closes all sockets without telling handlers."""
+        """Closes all sockets without notifying handlers."""
         for link in [*self.links.values(), *self.connecting]:
             link.handler = None
             if link.handshake is None:

@@ -1,11 +1,12 @@
-"""What a node has lately told another one, and may be lost with their link.
+"""Buffers the messages recently sent to another node, which a broken link may have lost.
 
-Role: pure. It is all said again on the next link; the other node knows by the numbers what it has heard before.
+Role: pure. All are resent on the next link, and the receiver discards duplicates by number.
 
-Rule: nothing is let go of while there is no link. What was said long ago on one that is still open has arrived: the
-kernel ends a link on which nothing is acknowledged, and a node that does not read is given up.
+Rule: nothing is dropped while there is no link. An old message on a link that is still open has arrived: the kernel
+closes a link without acknowledgements, and a node that does not read is given up.
 
-Rejected: acknowledgements (a message for each; and when a node dies, it matters what it had heard and not passed on).
+Rejected: acknowledgements (one per message; and when a node dies, messages that it received but did not forward
+matter).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ftray.wire.node_messages import Numbered
 
 
 class Recent:
-    """See the module."""
+    """The resend buffer for one peer node."""
 
     __slots__ = ("_told",)
 
@@ -31,11 +32,11 @@ class Recent:
         self._told.append((now_ms, message))
 
     def again(self, now_ms: float) -> Iterator[Numbered]:
-        """All of it, which is said on a new link now."""
+        """Returns all messages, marked as sent now on a new link."""
         self._told = deque((now_ms, message) for message in self)
         return iter(self)
 
     def forget(self, before_ms: float) -> None:
-        """The link is open, and has been since that time."""
+        """Drops older messages. The link must have been open since that time."""
         while self._told and self._told[0][0] < before_ms:
             self._told.popleft()

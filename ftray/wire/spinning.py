@@ -1,13 +1,13 @@
-"""Looking for events for a moment before sleeping: what is answered at once costs no wake-up.
+"""Busy-polls briefly before blocking, so that a quick reply costs no wakeup.
 
-Role: shell, a part of `Reactor` for threads that wait for a task or its result. To put a thread to sleep and wake it up
-takes longer than a small task, mostly because the processor that it slept on has to be woken too.
+Role: shell, a part of `Reactor` for threads that wait for a task or its result. Blocking and waking a thread takes
+longer than a small task, mostly because its processor has to wake too.
 
-Rules: a look that was in vain is followed by pauses that double, so that who waits for long, or on a machine whose
-processors are all busy (where looking would only keep the other side from running), looks once in a thousand times.
+Rules: each unsuccessful spin doubles the number of waits that skip spinning. With long waits, or with all processors
+busy (where spinning only delays the peer), a thread spins once in a thousand waits.
 
-Rejected: looking for a fixed time always (on a busy machine each task took three times as long); `sched_yield` between
-two looks (a busy kernel comes back after milliseconds).
+Rejected: always spinning for a fixed time (tasks took three times as long on a busy machine); `sched_yield` between
+polls (a busy kernel returns after milliseconds).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Events = list[tuple[int, int]]
 
 
 class Spinner:
-    """See the module. `poll` is that of an epoll object."""
+    """Busy-polls with exponential backoff. `poll` is the method of an epoll object."""
 
     __slots__ = ("_left", "_pause", "_poll")
 
@@ -30,10 +30,10 @@ class Spinner:
         self._poll = poll
         self._pause = 0
         self._left = 0
-        """How many waits are still let pass without a look."""
+        """How many more waits skip spinning."""
 
     def look(self) -> Events:
-        """What has happened, or happens in a moment; else nothing, and the caller is to sleep."""
+        """Returns the events that arrive while spinning. If there are none, the caller blocks."""
         if self._left:
             self._left -= 1
             return []

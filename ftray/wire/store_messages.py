@@ -1,6 +1,6 @@
-"""What drivers and workers say to their node about its object store, and what it answers.
+"""Messages between drivers or workers and their node about its object store.
 
-Role: pure data, a part of the union in `messages.py`, which gives these names on.
+Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ NO_COPY, UNREACHABLE = 0, 1
 
 
 class OpenStore(Message, tag=99):
-    """A driver wants to map the store, on a connection for that alone: answered by its descriptor
-    (`descriptors.py`)."""
+    """A driver requests the store's descriptor, on a dedicated connection (`descriptors.py`)."""
 
 
 class CreateObject(Message, tag=25):
@@ -26,17 +25,17 @@ class CreateObject(Message, tag=25):
     size: int
     owner: bytes
     attempt: int = 0
-    """Which run of its task makes it: a later one's value takes the place of an earlier one's."""
+    """The task attempt that creates it. A later attempt's value replaces an earlier one's."""
     waited_ms: float = 0.0
-    """It was asked for so long ago, and then its file could not be written."""
+    """Time since the first request, if writing its file then failed."""
     owner_node: bytes = b""
-    """Where the owner is, if not here."""
+    """The owner's node, if it is another one."""
 
 
 class SealObject(Message, tag=26):
     object_id: bytes
     checksum: int = 0
-    """Of its file, if it has been written to one."""
+    """The checksum of its file, if it was written to one."""
 
 
 class AbortObject(Message, tag=27):
@@ -47,7 +46,7 @@ class AbortObject(Message, tag=27):
 
 
 class Whereabouts(msgspec.Struct, array_like=True, gc=False):
-    """Of an object whose primary copy is on another node."""
+    """The location of an object whose primary copy is on another node."""
 
     node_id: bytes
     size: int
@@ -56,14 +55,14 @@ class Whereabouts(msgspec.Struct, array_like=True, gc=False):
 
 
 class PinObjects(Message, tag=28):
-    """Answered once with all of them, when all are sealed here (or known to be missing)."""
+    """Answered once, when all objects are sealed here or known to be missing."""
 
     request: int
     object_ids: tuple[bytes, ...]
     elsewhere: dict[int, Whereabouts] = {}
-    """By position, where copies can be fetched that are not here."""
+    """By position, the locations of remote objects."""
     arguments: bool = False
-    """They are for a task that is about to run; others for a `get` that waits, which comes first."""
+    """They are the arguments of a task about to run. Pins for a blocked `get` have priority."""
 
 
 class ReleaseObjects(Message, tag=29):
@@ -73,7 +72,7 @@ class ReleaseObjects(Message, tag=29):
 
 
 class FileDamaged(Message, tag=116):
-    """Who has read the file of a spilled object itself has found that it is of no use."""
+    """A client that read a spilled object's file directly found it unusable."""
 
     object_id: bytes
     why: str
@@ -87,15 +86,15 @@ class FreeObjects(Message, tag=30):
 
     object_ids: tuple[bytes, ...]
     nodes: dict[int, bytes] = {}
-    """By position, the node with the primary copy, where that is another one; or EVERYWHERE, if there may be copies
-    that nobody has told of."""
+    """By position, the primary copy's node if it is remote, or EVERYWHERE if there may be unreported copies."""
     attempt: int = -1
-    """If it is said: only what this run of the task has made on these nodes. The values of another one stay."""
+    """If set, frees only this attempt's values on these nodes. Other attempts' values stay."""
 
 
 class ObjectCreated(Message, tag=44):
-    """`offset` is REFUSED or, if a full disk is to blame, DISK_FULL, with an `error`; EXISTS when there is nothing to
-    write; IN_FILE when there is no room in memory: then the object is to be written to a new file at `path`."""
+    """`offset` is REFUSED or DISK_FULL, with an `error`; EXISTS if there is nothing to write; IN_FILE if memory is full
+    and the client must write the object to a new file at `path`.
+    """
 
     request: int
     offset: int
@@ -106,28 +105,28 @@ class ObjectCreated(Message, tag=44):
 
 
 class ObjectsPinned(Message, tag=45):
-    """In the order asked for: `(offset, size)`, `(-1, 0)` for an object that this node has not, or `(-2, size)` for one
-    that is pinned too, but is to be read from its file, since there is no room for it in memory."""
+    """In request order: `(offset, size)`; `(-1, 0)` for an object that is not on this node; or `(-2, size)` for one
+    that is pinned but must be read from its file because memory is full.
+    """
 
     request: int
     places: tuple[tuple[int, int], ...]
     files: dict[int, tuple[str, int]] = {}
-    """By position, path and checksum of what is to be read from a file."""
+    """By position, the path and checksum of objects to read from files."""
     lost: dict[int, str] = {}
-    """By position, why an object is not here, where there is more to say than that."""
+    """By position, why an object is missing, if that is known."""
     codes: dict[int, int] = {}
     """By position, why its pull failed; see `NO_COPY`."""
 
 
 class StorePressure(Message, tag=55):
-    """To who holds pins: room is needed. Answered by a `ReleaseObjects` of all that nothing here looks into, which may
-    be empty."""
+    """To clients with pins: the store needs space. Answered by a possibly empty `ReleaseObjects` of all unused pins."""
 
     request: int
 
 
 class FindCopies(Message, tag=110):
-    """From the owner: these can't be read where they were. Answered by `CopiesFound`."""
+    """From the owner: these objects cannot be read at their known location. Answered by `CopiesFound`."""
 
     request: int
     object_ids: tuple[bytes, ...]
@@ -136,7 +135,7 @@ class FindCopies(Message, tag=110):
 
 
 class CopiesFound(Message, tag=111):
-    """By position, a node that has a copy, which is the primary one from now on."""
+    """By position, a node with a copy, which becomes the primary copy."""
 
     request: int
     nodes: dict[int, bytes]
@@ -156,14 +155,14 @@ class ObjectsMoved(Message, tag=119):
 
 
 class MoveSeen(Message, tag=120):
-    """To the node that has told."""
+    """Acknowledges `ObjectsMoved`."""
 
     from_node: bytes
     object_ids: tuple[bytes, ...]
 
 
 class PrefetchObjects(Message, tag=130):
-    """These are to be on a node ahead of need. Answered by `ObjectsPrefetched` when it has them, or can't."""
+    """Prefetches objects to a node. Answered by `ObjectsPrefetched` on completion or failure."""
 
     request: int
     objects: dict[bytes, Whereabouts]
@@ -173,7 +172,7 @@ class PrefetchObjects(Message, tag=130):
 class ObjectsPrefetched(Message, tag=131):
     request: int
     lost: dict[bytes, str] = {}
-    """Those that could not be fetched, and why."""
+    """The objects that could not be fetched, with reasons."""
     gone: str = ""
     """Why the node is dead, if it is."""
     unreachable: tuple[bytes, ...] = ()
@@ -181,7 +180,7 @@ class ObjectsPrefetched(Message, tag=131):
 
 
 class SpareCopies(Message, tag=140):
-    """From their owner: its node is to have copies of these, as far as there is room to spare. Not answered."""
+    """From the owner: keep copies of these objects on its node, if there is spare space. No reply."""
 
     objects: dict[bytes, Whereabouts]
 

@@ -1,16 +1,15 @@
-"""Incoming connections that have not shown who they are: how many there may be, and what is written of them.
+"""Limits unauthenticated incoming connections and the log lines about them.
 
-Role: logic beside `reactor.py`; time is asked of the caller.
+Role: logic beside `reactor.py`; the caller supplies the time.
 
 Rules
-- At most `STRANGERS_MAX` at a time; one more, and the oldest is cut off. Those who know the token need a few
-  milliseconds for the handshake, so whoever fills the queue displaces others of its kind, and not the descriptors that
-  peers and clients need.
-- One line in `LOG_PAUSE_MS` for what was cut off, with the number of those that got none: a scanner or a broken client
-  must not fill the disk with lines.
+- At most `STRANGERS_MAX` are open; one more closes the oldest. A peer with the token needs a few milliseconds for the
+  handshake, so a flood displaces only itself and cannot take the descriptors that peers and clients need.
+- Closed connections get one log line per `LOG_PAUSE_MS`, with a count of the suppressed ones. A scanner or a broken
+  client must not fill the disk.
 
-Rejected: a limit for each address (all that comes through a proxy has one); no new connections while there are too many
-(that would shut out the ones that are waited for).
+Rejected: a limit per address (all connections through a proxy share one); refusing new connections at the limit (that
+would shut out legitimate peers).
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ LOG_PAUSE_MS = 5_000.0
 
 
 class Strangers:
-    """Those of one reactor."""
+    """The unauthenticated connections of one reactor."""
 
     __slots__ = ("_links", "_quiet_until_ms", "_unsaid")
 
@@ -36,16 +35,16 @@ class Strangers:
         return len(self._links)
 
     def came(self, link: Any) -> Any:
-        """A connection was accepted. Returns the one to be cut off for it, or None."""
+        """Records an accepted connection. Returns the one to close in exchange, or None."""
         self._links[link] = None
         return next(iter(self._links)) if len(self._links) > STRANGERS_MAX else None
 
     def known(self, link: Any) -> None:
-        """It has shown who it is."""
+        """Records that a connection has authenticated."""
         self._links.pop(link, None)
 
     def closed(self, link: Any, reason: str, now_ms: float) -> str:
-        """What to write of an incoming connection that was closed, known or not; '' if nothing now."""
+        """Returns the log line for a closed incoming connection, authenticated or not; '' if suppressed."""
         if link not in self._links:
             return reason
         del self._links[link]

@@ -1,6 +1,6 @@
-"""What the owner of tasks and the workers that run them say to each other.
+"""Messages between the owner of tasks and the workers that run them.
 
-Role: pure data, a part of the union in `messages.py`, which gives these names on.
+Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ from ftray.wire.values import Dependency, Message, Value
 STREAMING = -1
 """`num_returns` of a generator task: each item comes in a `TaskYield` of its own."""
 DYNAMIC = -2
-"""The same for `num_returns="dynamic"`: return 0 is the list of references to the items, which the owner makes of them
-at the end."""
+"""The same for `num_returns="dynamic"`. Return 0 is the list of item references, which the owner builds at the end."""
 
 
 class PushTask(Message, tag=2):
@@ -24,16 +23,17 @@ class PushTask(Message, tag=2):
     args_bytes: int = 0
     deps: tuple[Dependency, ...] = ()
     name: str = ""
-    """What the call was named by its options; empty: it has its function's name."""
+    """The name from the call's options; empty for the function's name."""
     ahead_max: int = 0
-    """For a generator: items that may wait unread at the owner; 0: they are read when they arrive, and the bound of
-    the settings holds."""
+    """For a generator: how many items may wait unread at the owner. With 0, items count as read on arrival and the
+    configured limit applies.
+    """
     max_calls: int = 0
-    """The worker ends after this many runs of the function; 0 is no bound."""
+    """The worker exits after this many calls of the function; 0 is no limit."""
     kept: int = 0
-    """Of a generator that is repeated: so many of its first values are there, and stay as they are."""
+    """For a retried generator: how many leading items already exist and stay unchanged."""
     place: bytes = b""
-    """The placement group in which it runs, with a byte behind it if what it submits runs there too."""
+    """The task's placement group, followed by one byte if child tasks run in it too."""
 
 
 class PushActorTask(Message, tag=3):
@@ -50,7 +50,7 @@ class PushActorTask(Message, tag=3):
     """The concurrency group; empty is the method's own, or the default one."""
     ahead_max: int = 0
     name: str = ""
-    """As of a task."""
+    """As in `PushTask`."""
     kept: int = 0
 
 
@@ -70,7 +70,7 @@ class TaskReturns(Message, tag=5):
     sizes: tuple[int, ...] = ()
     """In place of `returns`, if all are small values without references."""
     exits: bool = False
-    """The worker ends after this reply (`max_calls`)."""
+    """The worker exits after this reply (`max_calls`)."""
     yielded: int = 0
     """How many items a generator has yielded in all."""
 
@@ -81,33 +81,34 @@ class TaskFailed(Message, tag=6):
     task_id: bytes
     work_us: int
     exits: bool = False
-    """The worker ends after this reply (`exit_actor`, SystemExit)."""
+    """The worker exits after this reply (`exit_actor`, SystemExit)."""
     mro: tuple[str, ...] = ()
     """`module.qualname` of the exception's class and its bases, for `retry_exceptions` without unpickling user
     types."""
     cancelled: bool = False
-    """It was cancelled: not retried, whatever the options say. No payload. Where it is `absent`, this is no reply."""
+    """The task was cancelled and is never retried. No payload. With `absent`, this is not a reply to the task."""
     yielded: int = 0
     absent: bool = False
 
 
 class TasksReturned(Message, tag=7):
-    """Never started: handed back for another worker."""
+    """Returns unstarted tasks, for another worker to run."""
 
     task_ids: tuple[bytes, ...]
     blocked: bool = False
     owns: bool = False
-    """The worker owns something now that others hold: let it run no other function, if there is another worker."""
+    """The worker now owns objects that others hold: prefer another worker for other functions."""
     lost: tuple[bytes, ...] = ()
-    """Arguments that are being reconstructed: the task is to wait for them without a worker."""
+    """Arguments that are being reconstructed: the task must wait for them without a worker."""
 
 
 class CallsReturned(Message, tag=121):
-    """From an actor that begins again on another node: it answers no more. Of the calls that it has not answered these
-    had begun. The caller hangs up."""
+    """From an actor that migrates to another node: no more replies follow, and the caller disconnects. `begun` lists
+    the unanswered calls that had started.
+    """
 
     task_id: bytes = b""
-    """Of none: all that comes on such a channel is about a call."""
+    """Always empty: every message on this channel has a `task_id`."""
     begun: tuple[bytes, ...] = ()
 
 
@@ -121,7 +122,7 @@ class TaskYield(Message, tag=8):
 
 
 class RecallTasks(Message, tag=16):
-    """Hand back those of these tasks that have not started (answered on the task channel)."""
+    """Asks for those of these tasks that have not started. Answered on the task channel."""
 
     task_ids: tuple[bytes, ...]
 
@@ -134,11 +135,11 @@ class CancelTask(Message, tag=17):
     recursive: bool = True
     attempt: int = 0
     stale: bool = False
-    """Another run of the task has returned: who does not have this one need not remember, since later ones may come."""
+    """Another attempt has returned. A worker without this attempt need not record it, since later ones may come."""
 
 
 class CancelObject(Message, tag=19):
-    """From a borrower to the owner: cancel the task that makes this object."""
+    """From a borrower to the owner: cancel the task that produces this object."""
 
     object_id: bytes
     force: bool = False
@@ -146,8 +147,9 @@ class CancelObject(Message, tag=19):
 
 
 class StreamRead(Message, tag=82):
-    """From the owner of a generator task to the worker that runs it: so many items have been read. -1: nobody reads it
-    any more, end it; -2: they count as read when they arrive, and the bound of the settings holds from now on."""
+    """From a generator task's owner to its worker: the number of items read. -1: there is no reader, stop the
+    generator. -2: from now on items count as read on arrival and the configured limit applies.
+    """
 
     task_id: bytes
     attempt: int

@@ -1,4 +1,4 @@
-"""What people see: names that users chose stay text, whatever is in them, and colours are shown where they are wanted.
+"""Formats text for display: escapes user-chosen names and decides whether to use colours.
 
 Role: pure.
 """
@@ -9,8 +9,7 @@ from collections.abc import Mapping
 
 
 def visible(text: str, chars_max: int = 0) -> str:
-    """The text on one line, with escapes for all characters that would not be seen but do something: end the line, move
-    the cursor, change colours. `chars_max` cuts it."""
+    """Escapes non-printable characters (newlines, cursor movement, colours) and truncates to `chars_max`."""
     if chars_max and len(text) > chars_max:
         text = text[: chars_max - 3] + "..."
     if text.isprintable():
@@ -19,7 +18,7 @@ def visible(text: str, chars_max: int = 0) -> str:
 
 
 def colours_wanted(environment: Mapping[str, str]) -> bool | None:
-    """What the usual variables say of colours; None if they leave it to whether the output is a terminal."""
+    """Whether the usual variables enable colours; None if that depends on the output being a terminal."""
     if environment.get("NO_COLOR"):
         return False
     if environment.get("FORCE_COLOR"):
@@ -28,12 +27,12 @@ def colours_wanted(environment: Mapping[str, str]) -> bool | None:
 
 
 def shown(text: str) -> str:
-    """For people: what is no text is replaced by marks that say so."""
+    """Replaces invalid UTF-8 with replacement characters, for display."""
     return text if is_text(text) else text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
 def is_text(text: str) -> bool:
-    """Whether UTF-8 has a form for it."""
+    """Whether the string can be encoded as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -1,8 +1,8 @@
-"""Threads, and what to say when the system has none left.
+"""Starts threads, with a clear error when the system has none left.
 
-Role: shell. A control group (`pids.max`), a user (`ulimit -u`) and the machine may have so many threads and processes
-at a time, and no more. That passes when others end, so whoever starts a thread does one of three things if it fails:
-the work itself, the same again later, or it tells whoever waits.
+Role: shell. A control group (`pids.max`), a user (`ulimit -u`) and the machine each limit threads and processes. The
+shortage ends when others exit, so a caller that fails to start a thread does the work itself, retries later, or
+notifies the waiters.
 """
 
 from __future__ import annotations
@@ -22,12 +22,11 @@ NONE_LEFT = (
 
 
 class NoThreadError(FtrayError, RuntimeError):
-    """The system has no thread for us now."""
+    """The system cannot start a thread now."""
 
 
 def start(thread: system.Thread) -> system.Thread:
-    """Starts a thread. Raises RuntimeError, which is a NoThreadError unless the interpreter ends: then nothing has been
-    started, and it may be tried again."""
+    """Starts a thread. Raises NoThreadError, which may be retried, or a plain RuntimeError at interpreter shutdown."""
     try:
         thread.start()
     except RuntimeError:
@@ -38,11 +37,11 @@ def start(thread: system.Thread) -> system.Thread:
 
 
 def start_thread(name: str, target: Callable[..., object], *args: Any) -> system.Thread:
-    """The same for a new daemon thread."""
+    """Creates a daemon thread and starts it with `start`."""
     return start(system.Thread(target=target, args=args, name=name, daemon=True))
 
 
 def explained(error: OSError) -> str:
-    """What an error says, if need be with the reason why a process could not be started."""
+    """The error's text, with the reason if a process could not be started."""
     text = str(error) if error.filename or not error.strerror else error.strerror
     return f"{text}: {NONE_LEFT}" if error.errno == errno.EAGAIN else text

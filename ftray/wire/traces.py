@@ -1,5 +1,4 @@
-"""Lines of the event log that `ftray.init(trace=True)` asks for: JSON, with the time first, so that sorting them puts
-them in order."""
+"""Formats the event log of `ftray.init(trace=True)`: JSON lines with the time first, so that they sort by time."""
 
 from __future__ import annotations
 
@@ -13,6 +12,6 @@ _encode = msgspec.json.encode
 
 
 def event_line(event: str, node_id: bytes, process: str, facts: dict[str, Any]) -> bytes:
-    """What has just happened here. `process` says what kind of one this is."""
+    """Formats an event that just happened in this process. `process` is the kind of process."""
     head = {"time": f"{system.wall_time():.6f}", "event": event, "node": node_id.hex()[:12], "process": process}
     return _encode({**head, "pid": system.getpid(), **facts}) + b"\n"

@@ -1,18 +1,17 @@
-"""Text and JSON that people wrote or saved, with whatever program they use.
+"""Reads text and JSON files that users wrote or saved with any program.
 
-Role: pure. Bytes come in, text or a checked value goes out, and what is wrong is said with its line and column. All
-commands and functions that read a user's file read it here, so that the same file is read alike by all.
+Role: pure. Takes bytes and returns text or a validated value; errors give the line and column. Every command and
+function reads user files through this module, so all read them alike.
 
 Rules
-- A byte-order mark tells the encoding, and so do the NULs of UTF-16 and UTF-32 without one. What is left is UTF-8, or
-  the Windows-1252 of older programs. A text with letters of UTF-8 and other bytes is a damaged one, and refused.
+- A byte-order mark gives the encoding, as do the NULs of UTF-16 and UTF-32 without one. Other files are UTF-8 or, from
+  older programs, Windows-1252. A mix of multibyte UTF-8 and invalid bytes is rejected as damaged.
 - Lines end with LF, CRLF or CR.
-- A comma after the last item of a list or object is no mistake; numbers may stand in quotes, and whole ones may be
-  written as 3.0. Keys are exact: one that nobody knows, or that is there twice, would change what is meant in silence.
+- Trailing commas, quoted numbers and integers written as 3.0 are accepted. Unknown and duplicate keys are errors,
+  because they would silently change the meaning.
 
-Rejected: guessing among old encodings (a wrong guess is worse than none); a parser of JSON that keeps places (it would
-be ours, and slower: places are looked up when something is wrong); JSON5 (comments and bare keys, which the other tools
-for such files refuse).
+Rejected: guessing among legacy encodings (a wrong guess is worse than none); our own JSON parser that tracks positions
+(slower; positions are looked up only on errors); JSON5 (other tools for such files reject comments and bare keys).
 """
 
 from __future__ import annotations
@@ -29,23 +28,23 @@ Path = tuple[str | int, ...]
 """Keys and indexes that lead from the whole document to a part of it."""
 
 DIGITS_MAX = 400
-"""More than any number has that a computer calculates with."""
+"""More digits than any machine number has."""
 
 _TRAILING_COMMA = re.compile(r'("(?:[^"\\]++|\\.)*+(?:"|\Z))|(?<=[\w"\]}])\s*+,(?=\s*[\]}])', re.DOTALL)
-"""A text in quotes, to step over it; or such a comma."""
+"""Matches a quoted string, to skip it, or a trailing comma."""
 _WORD = re.compile(r"[^\W\d_]+")
 _PATH_IN_ERROR = re.compile(r" - at `\$(.*)`$", re.DOTALL)
-"""How msgspec names the place of an error."""
+"""How msgspec reports the location of an error."""
 _STEP = re.compile(r"\.([^.\[]+)|\[(\d+)\]")
 
 
 class UserFileError(ValueError):
-    """What is wrong with a text, and where. It begins with the place, so that the name of the file fits before it."""
+    """An error in a text. The message starts with the position, so that a file name can be prepended."""
 
     def __init__(self, line: int, column: int, reason: str) -> None:
         super().__init__(f"line {line}, column {column}: {reason}")
         self.line = line
-        """From 1, as `column`."""
+        """Starts at 1, like `column`."""
         self.column = column
         self.reason = reason
 
@@ -54,7 +53,7 @@ class UserFileError(ValueError):
 
 
 def text_of(data: bytes) -> str:
-    """The text, its lines ended by LF alone. Raises UserFileError for what is none."""
+    """Decodes the text, with LF line endings. Raises UserFileError if it is not text."""
     encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
@@ -73,7 +72,7 @@ def text_of(data: bytes) -> str:
 
 
 def known_are(name: str, known: Iterable[str]) -> str:
-    """How "there is no ..." goes on: with the name that was meant, if one is like it, and with all that there are."""
+    """Completes "there is no ..." with the closest known name, if any, and the list of all names."""
     from difflib import get_close_matches
 
     names = list(known)
@@ -82,17 +81,14 @@ def known_are(name: str, known: Iterable[str]) -> str:
 
 
 class Document:
-    """JSON that a person wrote: what it says, and where.
-
-    Raises UserFileError for what is no JSON.
-    """
+    """A user's JSON document, with position lookup. Raises UserFileError for invalid JSON."""
 
     __slots__ = ("_text", "value")
 
     def __init__(self, data: bytes) -> None:
         self._text = text_of(data)
         self.value: Any = None
-        """Numbers and constants that JSON has not, and what is there twice, are found out by `read_as`."""
+        """`read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
         try:
             self.value = self._decoded()
         except json.JSONDecodeError:
@@ -111,7 +107,7 @@ class Document:
             raise self._error_at(0, _TOO_DEEP) from None
         except msgspec.ValidationError as error:
             found = _PATH_IN_ERROR.search(str(error))
-            steps = found[1].partition("[...]")[0] if found else ""  # it does not name the keys of a dict
+            steps = found[1].partition("[...]")[0] if found else ""  # msgspec does not name dict keys
             path = tuple(name or int(index) for name, index in _STEP.findall(steps))
             reason = str(error)[: found.start()] if found else str(error)
             if path:
@@ -119,8 +115,7 @@ class Document:
             raise self.error(path, reason) from None
 
     def error(self, path: Path, reason: str) -> UserFileError:
-        """What is wrong with a part of the document, for raising. Where the path leads nowhere its last step counts
-        that does not."""
+        """Builds an error for a part of the document, located at the deepest step of `path` that exists."""
         return self._error_at(self._place(path), reason)
 
     def _decoded(self) -> Any:
@@ -133,7 +128,7 @@ class Document:
             raise self._error_at(0, _TOO_DEEP) from None
 
     def _look(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
-        """Raises UserFileError for what a parser would pass over."""
+        """Raises UserFileError for mistakes that a parser would accept."""
         if isinstance(value, dict):
             known: dict[str, msgspec.inspect.Type | None] | None = None
             if isinstance(kind, msgspec.inspect.UnionType):
@@ -156,8 +151,8 @@ class Document:
             raise self.error(path, value.reason)
 
     def _place(self, path: Path) -> int:
-        """Where a part begins: a value in an object at its key, the last one if there are several."""
-        text, decoder = self._text, json.JSONDecoder(parse_int=len)  # of any length
+        """The offset of a part. An object member starts at its key, the last one if duplicated."""
+        text, decoder = self._text, json.JSONDecoder(parse_int=len)  # accepts any length
 
         def after_space(at: int) -> int:
             while text[at : at + 1].isspace():
@@ -196,7 +191,7 @@ QUOTES = "'\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb`"
 
 
 class _Odd:
-    """What stands in the place of a value that the parser would take, though nobody can have meant it."""
+    """A placeholder for a value that the parser accepts but that must be a mistake."""
 
     __slots__ = ("reason",)
 
@@ -224,13 +219,13 @@ def _newlines(text: str) -> str:
 
 
 def _error_after(before: str, reason: str) -> UserFileError:
-    """An error that stands behind `before`."""
+    """An error at the position after `before`."""
     before = _newlines(before)
     return UserFileError(before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1, reason)
 
 
 def _explained(text: str, error: json.JSONDecodeError) -> str:
-    """What is wrong, for somebody who does not know JSON by heart."""
+    """Explains a syntax error to a user who is not a JSON expert."""
     rest = text[error.pos : error.pos + 20]
     word = _WORD.match(rest)
     if not text.strip():

@@ -1,8 +1,8 @@
-"""TOML that people wrote or saved: checked values, and errors with their place, as `user_files.py` has them for JSON.
+"""Reads users' TOML files, with validation and error positions as in `user_files.py`.
 
-Role: pure. The standard library parses. Where a part stands is looked up only when something is wrong with it.
+Role: pure. The standard library parses. Positions are looked up only on errors.
 
-Rejected: a parser that keeps places (tomlkit, say: a dependency for error messages).
+Rejected: a parser that tracks positions, such as tomlkit (a dependency only for error messages).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _NOT_KEYS = re.compile(
     r'"""(?:[^\\]|\\.)*?"""|\'\'\'.*?\'\'\'|"(?:[^"\\\n]|\\.)*"(?=\s*(?:$|[,\]}#]))|\'[^\'\n]*\'(?=\s*(?:$|[,\]}#]))|#[^\n]*',
     re.DOTALL | re.MULTILINE,
 )
-"""Comments, and texts that are values: what looks like a key or a heading in them is none."""
+"""Matches comments and string values, whose contents may look like keys or headings."""
 _LINE = re.compile(
     r"""^[ \t]*(?:(\[\[?)[ \t]*([^\]\n]+?)[ \t]*\]\]?|((?:[\w.-]|"[^"\n]*"|'[^'\n]*')+)[ \t]*=)""", re.MULTILINE
 )
@@ -26,7 +26,7 @@ _INNER = re.compile(r"""[{,]\s*([\w-]+|"[^"\n]*"|'[^'\n]*')\s*=""")
 
 
 class TomlDocument(Document):
-    """As `Document`. Raises UserFileError for what is no TOML."""
+    """A `Document` in TOML. Raises UserFileError for invalid TOML."""
 
     __slots__ = ()
 
@@ -48,7 +48,7 @@ class TomlDocument(Document):
             raise self._error_at(0, "lists and tables are nested too deeply here") from None
 
     def _place(self, path: Path) -> int:
-        """Where a part begins: at its key, or at the heading of its table."""
+        """The offset of a part: its key, or the heading of its table."""
         text = _NOT_KEYS.sub(lambda match: re.sub(r"[^\n]", " ", match[0]), self._text)
         table: Path = ()
         arrays: dict[Path, int] = {}
@@ -75,7 +75,7 @@ class TomlDocument(Document):
 
 
 def _explained(text: str, at: int, reason: str) -> str:
-    """What is wrong, for somebody who does not know TOML by heart."""
+    """Explains a syntax error to a user who is not a TOML expert."""
     rest = text[at : at + 20]
     if rest[:1] in set(QUOTES) - {"'"}:
         return f'text stands in straight quotes (") in TOML, not in {rest[0]}'
@@ -94,7 +94,7 @@ def _names(dotted: str) -> tuple[str, ...]:
 
 
 def _indexed(table: Path, arrays: dict[Path, int]) -> Path:
-    """The path to a table, with the numbers of the lists of tables on the way."""
+    """The path to a table, with the index in each enclosing array of tables."""
     path: Path = ()
     for end in range(1, len(table) + 1):
         path = (*path, table[end - 1])

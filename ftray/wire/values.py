@@ -1,6 +1,6 @@
-"""What messages are made of: values and references as they travel, and the spec that makes an actor.
+"""The building blocks of messages: values, references and the actor creation spec.
 
-Role: pure data, as `messages.py`, which gives these names on: import them from there.
+Role: pure data. Import these names from `messages.py`, which re-exports them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
 
 
 ValueKind = NewType("ValueKind", int)
-"""How a value travels. What a process knows about an object is another type, `ownership.objects.ObjectState`."""
+"""How a value is sent. A process's local state of an object is another type, `ownership.objects.ObjectState`."""
 INLINE = ValueKind(0)
 """The value's bytes are in the payload."""
 IN_STORE = ValueKind(1)
@@ -27,7 +27,7 @@ MISSING = ValueKind(3)
 
 
 class Ref(Message):
-    """A reference inside a value or an argument: object, and where its owner lives."""
+    """A reference inside a value or an argument: the object, its owner and the owner's endpoint."""
 
     object_id: bytes
     owner: bytes
@@ -35,7 +35,7 @@ class Ref(Message):
 
 
 class Value(Message):
-    """What a return, a dependency or an owner's answer is; `size` bytes of the payload belong to it unless in store."""
+    """A return value, dependency or owner's reply. It takes `size` bytes of the payload unless it is in the store."""
 
     kind: ValueKind
     size: int
@@ -54,7 +54,7 @@ class Dependency(Message):
 
 
 class ActorCreation(msgspec.Struct, array_like=True):
-    """The creation spec of an actor, kept by the GCS as opaque bytes and unpacked by the worker that becomes it."""
+    """The creation spec of an actor. The GCS stores it as opaque bytes, and the actor's worker unpacks it."""
 
     task_id: bytes
     class_id: bytes
@@ -72,7 +72,7 @@ class ActorCreation(msgspec.Struct, array_like=True):
     name: str = ""
     concurrency_groups: dict[str, int] = {}
     out_of_order: bool = False
-    """Calls may start before earlier ones whose arguments are not there yet."""
+    """Calls may start before earlier ones whose arguments are not ready."""
     environment: str = ""
     place: bytes = b""
-    """As of a task (`PushTask`)."""
+    """As in `PushTask`."""

@@ -1,7 +1,7 @@
-"""Where a task, an actor or a bundle may run, as it travels: on one node, or on nodes with certain labels.
+"""Placement constraints of a task, actor or bundle: node affinity and label selectors.
 
-Role: pure. `Where` says what must hold (`hard`, and a node that is not `soft`) and what is preferred. Who chooses nodes
-asks `allows`, and of those that are allowed takes the ones that `likes` names, if there are any that could do it.
+Role: pure. `Where` has requirements (`hard`, and a node that is not `soft`) and preferences. A scheduler filters nodes
+with `allows`, then prefers the feasible ones that pass `likes`, if any.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ NODE_ID_LABELS = ("ftray.io/node-id", "ray.io/node-id")
 
 
 def labels_of(node_id: bytes, given: Mapping[str, str]) -> dict[str, str]:
-    """All labels of a node, of which `given` are those that it was started with."""
+    """All labels of a node; `given` are its startup labels."""
     return {**dict.fromkeys(NODE_ID_LABELS, node_id.hex()), **given}
 
 
 class LabelRule(msgspec.Struct, array_like=True, frozen=True):
-    """What must be true of one label."""
+    """A condition on one label."""
 
     key: str
     how: int
@@ -42,7 +42,7 @@ class LabelRule(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Where(msgspec.Struct, array_like=True, frozen=True):
-    """See the module."""
+    """Required and preferred nodes and labels."""
 
     node: bytes = b""
     soft: bool = False
@@ -51,18 +51,18 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
     preferred: tuple[LabelRule, ...] = ()
 
     def allows(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
-        """Whether it may be there at all."""
+        """Whether the node meets the requirements."""
         if self.node and not self.soft and node_id != self.node:
             return False
         return all(rule.holds(labels) for rule in self.hard)
 
     def likes(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
-        """Whether it is preferred there, to others that are allowed."""
+        """Whether the node is preferred over other allowed nodes."""
         if self.node and self.soft and node_id != self.node:
             return False
         return all(rule.holds(labels) for rule in self.preferred)
 
     def __str__(self) -> str:
-        """What must hold, for errors."""
+        """The requirements, for error messages."""
         asked = [f"it is node {self.node.hex()}"] if self.node and not self.soft else []
         return " and ".join([*asked, *(f"its label {rule}" for rule in self.hard)])
