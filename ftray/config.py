@@ -1,10 +1,10 @@
-"""Settings of the runtime, with their units in their names.
+"""Runtime settings, with units in their names.
 
-Role: one frozen struct that the node process gets at start and hands to every client in `Registered`, so that all
-processes of a session agree. Each value can be set by an environment variable `FTRAY_<NAME>` (upper case) read once,
-by the process that starts the node.
+Role: one frozen struct that the node gets at startup and sends to every client in `Registered`, so that all processes
+of a session agree. The environment variable `FTRAY_<NAME>` (upper case) sets a value. Only the process that starts the
+node reads these, once.
 
-Rejected: settings read from the environment wherever they are needed (two processes would disagree).
+Rejected: reading the environment wherever a setting is needed (two processes could disagree).
 """
 
 from __future__ import annotations
@@ -17,34 +17,35 @@ PROTOCOL_VERSION = 2
 
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
-"""Settings of which -1 means without end."""
+"""Settings for which -1 means unlimited."""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Settings that all processes of a session share."""
 
     inline_bytes_max: int = 100 * 1024
-    """Values up to this size travel inside messages; larger ones go to the arena."""
+    """Values up to this size are inlined in messages; larger ones go to the object store."""
     lease_linger_ms: int = 100
-    """How long an owner keeps an idle lease that nobody else asks for."""
+    """How long an owner keeps an idle lease that no other owner needs."""
     lease_want_max: int = 256
     """The most leases one owner asks for in one scheduling class."""
     pipeline_depth_max: int = 256
     """The most tasks in flight to one worker."""
     pipeline_work_ms: float = 4.0
-    """Tasks in flight to one worker stand for about this much work, by measured task time."""
+    """The target amount of work in flight to one worker, by measured task duration."""
     recall_after_ms: int = 20
     """Tasks queued behind one that has run this long are recalled and given to another worker."""
     block_notice_ms: int = 2
     """A worker that has waited this long in `get` lends its CPU to others."""
     handshake_timeout_ms: int = 10_000
-    """A stranger that has not authenticated by then is cut off. Drivers and workers are waited for as long as they
-    live."""
+    """Incoming connections must authenticate within this time. Live drivers and workers get unlimited time to answer.
+    """
     frame_bytes_max: int = 1 << 30
     """The largest header or payload of one frame."""
     output_backlog_bytes_max: int = 64 << 20
-    """A client of a head that reads so slowly that more than this waits for it is cut off, and begins anew. Drivers,
-    workers and their raylet are not: they may be stopped, and who has much to tell them holds it back."""
+    """A head disconnects a slow client whose output backlog exceeds this; the client reconnects. Drivers, workers and
+    their raylet are exempt: they may be stopped, and their senders apply backpressure.
+    """
     infeasible_timeout_ms: int = 2_000
     """A task or actor that no node has ever fitted fails after this time. One that fitted a lost node waits for a
     replacement without limit."""
@@ -55,9 +56,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     log_tail_lines: int = 20
     """The last lines of a worker's stderr that are kept for the error about its death."""
     idle_workers_extra: int = 1
-    """Workers kept warm beyond the number of CPUs, so that a killed one is replaced at once."""
+    """Warm workers beyond the number of CPUs, so that a killed one is replaced at once."""
     idle_worker_kill_ms: int = 10_000
-    """Idle workers beyond the number kept warm end after this time."""
+    """Idle workers beyond the warm pool exit after this time."""
     heartbeat_period_ms: int = 100
     heartbeat_late_ms: int = 1_000
     """A node without a heartbeat for this long is suspect: it gets no new work, and retriable work starts elsewhere."""
@@ -72,46 +73,47 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     task_node_retries: int = 100
     """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
     task_oom_retries: int = 10
-    """How often a task is repeated whose worker the memory monitor has ended; -1 is without end. Not counted against
-    `max_retries`, but a task that may not be retried at all is not."""
+    """Retries of a task whose worker the memory monitor killed; -1 is unlimited. They do not count against
+    `max_retries`, but a task with retries disabled gets none.
+    """
     task_oom_pause_ms: int = 200
-    """The pause before the first such repetition; it doubles with each, up to 30 s."""
+    """The delay before the first such retry; it doubles each time, up to 30 s."""
     memory_monitor_period_ms: int = 250
-    """How often a node looks at its memory; 0 turns the memory monitor off."""
+    """How often a node checks its memory; 0 turns the memory monitor off."""
     memory_threshold_percent: float = 95.0
-    """Over this share of the memory's limit the monitor ends a worker."""
+    """Above this share of the memory limit, the monitor kills a worker."""
     memory_limit_bytes: int = 0
-    """A limit for the private memory of all workers of a node together; 0 leaves the machine's or control group's."""
+    """Limits the total private memory of a node's workers; 0 uses the machine's or control group's limit."""
     chaos_allowed: int = 0
-    """1: `ftray chaos` may break this cluster, which somebody else has started."""
+    """1: `ftray chaos` may inject faults into this cluster although it did not start it."""
     record_call_sites: int = 0
-    """1: remember where each object was made, for `ftray memory` (costs 1 us a call)."""
+    """1: record where each object was created, for `ftray memory` (costs 1 us a call)."""
     task_events_max: int = 10_000
-    """What each worker remembers of the tasks it has run, for `ftray timeline`; 0 is nothing."""
+    """How many task events each worker keeps for `ftray timeline`; 0 keeps none."""
     generator_ahead_max: int = 1_000
-    """Items of a generator task that may wait unread, unless the task says otherwise."""
+    """Items of a generator task that may wait unread, unless the task overrides this."""
     generator_ahead_bytes_max: int = 16 << 20
-    """A generator waits while its unread items have this many bytes, however few they are."""
+    """A generator pauses while its unread items total this many bytes, however few they are."""
     job_wait_ms: int = 10_000
-    """A program that joins while the GCS has no leader waits this long for one, and no more than 60 s."""
+    """A driver that connects while the GCS has no leader waits this long for one, at most 60 s."""
     wait_warning_ms: int = 60_000
-    """A `get` that has waited this long says in a warning what it waits for."""
+    """A `get` that has waited this long warns and names the pending objects."""
     value_bytes_max: int = 64 << 20
     """The largest value in the GCS key-value table (exported functions included)."""
     package_bytes_max: int = 100 << 20
     """The largest folder or file of a runtime environment, unpacked."""
     environment_bytes_max: int = 10 << 30
-    """Packages of runtime environments that nothing uses are removed from a node when all take more than this."""
+    """A node deletes unused runtime environment packages when the total size exceeds this."""
     spill_threshold_percent: float = 80.0
-    """Above this share of the object store, objects that nobody looks into are written to disk ahead of need."""
+    """Above this share of the object store, unpinned objects are written to disk in advance."""
     spill_bytes_max: int = 0
-    """The most bytes of spilled objects on a node's disk; 0 is as many as there is room for."""
+    """The most bytes of spilled objects on a node's disk; 0 allows all free space."""
     lineage_bytes_max: int = 1 << 30
-    """How much each process keeps at most of how its objects were made, to make them again if their node is lost."""
+    """The most lineage that each process keeps to reconstruct its objects after a node is lost."""
     store_room_wait_ms: int = 10_000
-    """How long `put` and results wait for room in the object store while none can be made."""
+    """How long `put` and task results wait for object store space while none can be freed."""
     stop_drain_ms: int = 5_000
-    """How long a node that is told to stop may take to hand on what programs on other nodes need of it."""
+    """How long a stopping node may take to transfer state that drivers on other nodes need."""
 
     @property
     def node_timeout_max_ms(self) -> int:
@@ -120,7 +122,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def node_late_ms(self) -> int:
-        """After which silence a node gets no new work: `heartbeat_late_ms`, as far as the other two settings allow."""
+        """The silence after which a node is suspect: `heartbeat_late_ms`, clamped by the period and the timeout."""
         return min(max(self.heartbeat_late_ms, 3 * self.heartbeat_period_ms), self.heartbeat_timeout_ms)
 
 
@@ -128,11 +130,11 @@ _FIELDS = msgspec.structs.fields(Config)
 
 
 def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
-    """The settings that a cluster keeps for nodes that join, as this release understands them.
+    """Converts the settings that a cluster stores for joining nodes to those of this release.
 
-    What a later release has added is left out. A cluster that was made before `heartbeat_late_ms` was there has its
-    former default of `heartbeat_timeout_ms`, which was short because one limit served for both. Releases without
-    `heartbeat_timeout_protected_ms` stored the default timeout too, which must not be taken for the user's choice.
+    Settings from later releases are dropped. A cluster created before `heartbeat_late_ms` existed stored the old
+    default of `heartbeat_timeout_ms`, which was short because one limit served both purposes. Releases without
+    `heartbeat_timeout_protected_ms` stored their default timeout too. Neither counts as the user's choice.
     """
     known = {field.name for field in _FIELDS}
     settings = {name: value for name, value in stored.items() if name in known}
@@ -170,7 +172,7 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
     for field in _FIELDS:
         value = getattr(config, field.name)
         lowest = -1 if field.name in _WITHOUT_END else 0
-        if not value >= lowest:  # not a number is none, either
+        if not value >= lowest:  # also rejects NaN
             raise ValueError(f"{field.name} must be at least {lowest}, not {value}")
     if config.memory_limit_bytes and config.memory_limit_bytes < MEMORY_LIMIT_BYTES_MIN:
         raise ValueError(

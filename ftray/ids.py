@@ -1,9 +1,9 @@
-"""Identifiers: what they are made of, and how they are shown.
+"""The structure and display of identifiers.
 
-Role: every id is `bytes` on hot paths, hex for people. A task's returns are named after the task, however often it
-runs, since their owner has handed them out. What a *run* makes (puts, child tasks, actors) is named after that run: its
-ids share a 12-byte prefix, a hash of the task's id and the attempt, and are told apart by a counter. Whoever still
-holds a reference of a failed run must not be shown its value under an id of the next one.
+Role: every id is `bytes` on hot paths and hex for display. Return ids derive from the task id and are the same in every
+attempt, because the owner has already handed them out. Ids of puts, child tasks and actors derive from the *attempt*: a
+12-byte hash of the task id and attempt number, then a counter. A reference from a failed attempt therefore never shares
+an id with an object of the next one.
 
 Rejected: classes for ids (a wrapper costs 60 bytes and 150 ns each, a million times); uuid4 for tasks (not
 reproducible); a hash per task (1 us where a concatenation is 0.1 us).
@@ -22,7 +22,7 @@ TASK_ID_BYTES = 16
 OBJECT_ID_BYTES = 20
 
 GROUP_ID_BYTES = 16
-"""Of a placement group."""
+"""Placement group ids."""
 
 BUNDLE = "bundle"
 BUNDLE_PLACES = 1000.0
@@ -31,19 +31,19 @@ PUT_INDEX = b"\xff\xff\xff\xff"
 """The index part of an object made by `put`: no task has that many returns."""
 
 RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
-"""The index part of the first returns, made once."""
+"""The precomputed index parts of the first returns."""
 
 
 def children_prefix(task_id: bytes, attempt: int) -> bytes:
-    """The 12-byte prefix of all tasks submitted, actors made and objects put by one run of the task `task_id`.
+    """The 12-byte prefix of all tasks, actors and puts created by one attempt of the task `task_id`.
 
-    `attempt` counts the runs from 0; of an actor's constructor it is the incarnation.
+    `attempt` counts from 0; for an actor's constructor it is the incarnation.
     """
     return blake2b(task_id + attempt.to_bytes(8, "little"), digest_size=PREFIX_BYTES).digest()
 
 
 def driver_prefix(job_id: bytes, worker_id: bytes) -> bytes:
-    """The prefix of what a driver's main program submits."""
+    """The prefix of the ids that a driver's main program creates."""
     return blake2b(job_id + worker_id, digest_size=PREFIX_BYTES, person=b"ftray-driver").digest()
 
 
@@ -69,7 +69,7 @@ def return_id(task_id: bytes, index: int) -> bytes:
 
 
 _indices = list(RETURN_INDEX)
-"""As many as any task of this process has had returns."""
+"""Grows to the largest number of returns seen in this process."""
 
 
 def return_ids(task_id: bytes, count: int) -> list[bytes]:
@@ -85,17 +85,17 @@ def content_hash(data: bytes) -> bytes:
 
 
 def lease_base(node_id: bytes) -> int:
-    """Where the numbers of a node's leases begin, so that those of several nodes can be told apart."""
+    """A node's first lease id, chosen so that the ids of different nodes differ."""
     return (int.from_bytes(node_id[:4], "big") >> 1) << 32
 
 
 def group_resource(name: str, group_id: bytes, index: int | None = None) -> str:
-    """What the resource `name` is called inside of a bundle of a placement group, or of any of its bundles."""
+    """The name of a resource inside one bundle of a placement group, or inside any of its bundles."""
     return f"{name}_group_{group_id.hex()}" if index is None else f"{name}_group_{index}_{group_id.hex()}"
 
 
 def group_of_resource(name: str) -> bytes | None:
-    """The placement group of a name that `group_resource` has made; None for other names."""
+    """The placement group in a name from `group_resource`; None for other names."""
     before, inside, rest = name.rpartition("_group_")
     try:
         return bytes.fromhex(rest.rpartition("_")[2]) if inside and before else None
@@ -104,12 +104,12 @@ def group_of_resource(name: str) -> bytes | None:
 
 
 def plain_resource(name: str) -> str:
-    """What a resource is called outside of placement groups."""
+    """The name of a resource outside placement groups."""
     return name.rpartition("_group_")[0] if group_of_resource(name) else name
 
 
 def group_among(resources: Iterable[str]) -> bytes | None:
-    """The placement group in which something runs that asks for these."""
+    """The placement group that a request for these resources runs in, if any."""
     for name in resources:
         if "_group_" in name and (group_id := group_of_resource(name)) is not None:
             return group_id
@@ -117,8 +117,9 @@ def group_among(resources: Iterable[str]) -> bytes | None:
 
 
 def bundle_resources(group_id: bytes, index: int, resources: Mapping[str, float]) -> dict[str, float]:
-    """What a bundle offers once it is committed: its resources under names of its own and of its group, and places
-    (`bundle`) for what needs no resources but is to run in it."""
+    """The resources of a committed bundle, under its own names and its group's. Includes `bundle` slots for work that
+    needs no resources but must run in it.
+    """
     offered: dict[str, float] = {}
     for name, amount in (*resources.items(), (BUNDLE, BUNDLE_PLACES)):
         if amount:
@@ -133,6 +134,6 @@ def short(identifier: bytes) -> str:
 
 
 def short_object(identifier: bytes | str) -> str:
-    """An object's or task's id for messages: what tells it apart from others of the same parent is shown whole."""
+    """An object or task id for messages. The part that distinguishes it from its siblings is shown in full."""
     text = identifier if isinstance(identifier, str) else identifier.hex()
     return f"{text[:6]}..{text[2 * PREFIX_BYTES :]}"

@@ -1,12 +1,12 @@
-"""Runtime environments: what a program may say of the environment of its tasks and actors, checked and normalised.
+"""Validates and normalizes the runtime environments of tasks and actors.
 
-Role: pure. `RuntimeEnv` checks fields where they are written. `api/packaging.py` turns local paths into packages of the
-cluster; what is left then is plain data, which travels as JSON (`encode`) and is named by a hash of it (`key_of`).
+Role: pure. `RuntimeEnv` validates fields on construction. `api/packaging.py` turns local paths into cluster packages.
+The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
 
 Rules:
-- A child's environment is its parent's with its own fields over it; only `env_vars` are merged, variable by variable.
-- `config` says how to set up, not what: two environments that differ in it alone are the same.
-- `excludes` concerns packing, and is gone once that is done.
+- A child's fields override its parent's; only `env_vars` are merged, variable by variable.
+- `config` affects only the setup: environments that differ only in it are the same.
+- `excludes` applies to packaging and is dropped afterwards.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ LATER = frozenset(
         "mpi", "plugins",
     )
 )  # fmt: skip
-"""Fields of Ray's that this version does not have: named, so that the error is not a riddle."""
+"""Ray's fields that this version does not support, listed for a clear error."""
 
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "VECLIB_MAXIMUM_THREADS",
     "BLIS_NUM_THREADS",
 )  # fmt: skip
-"""What numerical libraries read, once, when they are imported."""
+"""Numerical libraries read these once, on import."""
 
 SETUP = "the set-up of its runtime environment"
-"""What an actor was doing (`DeathCauseRecord.what`) whose environment could not be set up."""
+"""The `DeathCauseRecord.what` of an actor whose environment setup failed."""
 
 SETUP_TIMEOUT_S = 600
 """The default of `config["setup_timeout_seconds"]`."""
@@ -48,8 +48,8 @@ _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 
 
 class RuntimeEnvConfig(dict[str, Any]):
-    """How an environment is set up: `setup_timeout_seconds` (600; -1 is without end), and `eager_install` (True), which
-    for a job's environment begins the download at `init` rather than with the first task.
+    """Setup options: `setup_timeout_seconds` (600; -1 is unlimited) and `eager_install` (True), which starts
+    downloading a job's environment at `init` rather than with the first task.
 
     Raises TypeError or ValueError.
     """
@@ -68,18 +68,18 @@ class RuntimeEnvConfig(dict[str, Any]):
 
 
 class RuntimeEnv(dict[str, Any]):
-    """An environment for `init(runtime_env=...)` or the option `runtime_env`; a plain dict does as well.
+    """An environment for `init(runtime_env=...)` or the option `runtime_env`; a plain dict also works.
 
-    - `env_vars`: environment variables, strings by strings; `${NAME}` in a value stands for what the node has.
+    - `env_vars`: environment variables, a dict of strings; `${NAME}` in a value expands to the node's value.
     - `working_dir`: a folder or a .zip file; tasks start in a copy of it, and can import from it.
     - `py_modules`: packages to import: folders, .py, .zip and .whl files, or imported modules.
-    - `excludes`: patterns of `.gitignore` for files that are left out of folders.
+    - `excludes`: `.gitignore` patterns for files to leave out of folders.
     - `worker_process_setup_hook`: a function without arguments, or its name as "module.function", which each worker
-      calls before anything else of the program.
+      calls before any other user code.
     - `config`: `RuntimeEnvConfig`, or a dict.
 
-    Fields that are None are left out. Raises TypeError for an unknown field or a wrong type, ValueError for a wrong
-    value, RuntimeEnvSetupError for a field of Ray's that this version has not.
+    Fields that are None are omitted. Raises TypeError for an unknown field or a wrong type, ValueError for a wrong
+    value, RuntimeEnvSetupError for a Ray field that this version does not support.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class RuntimeEnv(dict[str, Any]):
 
     @classmethod
     def of(cls, value: Mapping[str, Any]) -> RuntimeEnv:
-        """A checked copy of what a program has given. Raises as the constructor does."""
+        """A validated copy of a user's mapping. Raises like the constructor."""
         if not isinstance(value, Mapping):
             raise TypeError(f"runtime_env must be a dict or a RuntimeEnv, not {value!r}")
         for name in value:
@@ -116,7 +116,7 @@ class RuntimeEnv(dict[str, Any]):
 
     @property
     def says_something(self) -> bool:
-        """Whether a worker has to do anything for it."""
+        """Whether it needs any setup in a worker."""
         return any(self.get(name) for name in FIELDS if name not in ("config", "excludes"))
 
     @property
@@ -135,11 +135,11 @@ class RuntimeEnv(dict[str, Any]):
         return RuntimeEnv.of, (dict(self),)
 
 
-# --- what travels -----------------------------------------------------------------------------------------------------
+# --- merging and encoding ---------------------------------------------------------------------------------------------
 
 
 def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
-    """The environment of a child that says `child`, under a parent that runs in `parent`."""
+    """Merges a child's `runtime_env` over its parent's."""
     merged = {**parent, **child}
     if "env_vars" in parent and "env_vars" in child:
         merged["env_vars"] = {**parent["env_vars"], **child["env_vars"]}
@@ -147,7 +147,7 @@ def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
 
 
 def encode(environment: RuntimeEnv) -> str:
-    """A packed environment as it travels: JSON, the same for equal environments; empty for one that says nothing."""
+    """Encodes a packaged environment as canonical JSON; '' if it needs no setup."""
     if not environment.says_something:
         return ""
     data = {name: value for name, value in environment.items() if name != "excludes"}
@@ -157,25 +157,25 @@ def encode(environment: RuntimeEnv) -> str:
 
 
 def decode(text: str) -> RuntimeEnv:
-    """What `encode` has made. Raises ValueError or TypeError for what it can't have made."""
+    """The inverse of `encode`. Raises ValueError or TypeError for invalid input."""
     return RuntimeEnv.of(json.loads(text)) if text else RuntimeEnv()
 
 
 def key_of(environment: RuntimeEnv) -> str:
-    """The name of a packed environment: a hash of what it says, `config` left out."""
+    """The key of a packaged environment: a hash of its fields except `config`."""
     said = {name: value for name, value in environment.items() if name != "config"}
     return content_hash(encode(RuntimeEnv.of(said)).encode()).hex()
 
 
 def expand(variables: Mapping[str, str], base: Mapping[str, str]) -> dict[str, str]:
-    """The variables with each `${NAME}` replaced by its value in `base`; by nothing where that has none."""
+    """Replaces each `${NAME}` in the values with its value in `base`, or '' if unset."""
     return {
         name: _VARIABLE.sub(lambda match: base.get(match[1], ""), value) if "${" in value else value
         for name, value in variables.items()
     }
 
 
-# --- the checks -------------------------------------------------------------------------------------------------------
+# --- validation -------------------------------------------------------------------------------------------------------
 
 
 def _refuse(others: Mapping[str, Any]) -> None:
@@ -264,7 +264,7 @@ def _hook(value: Any) -> Any:
     try:
         signature = inspect.signature(value)
     except Exception:  # written in C, or with annotations that can't be evaluated, which Python 3.14 does here
-        return value  # it says so itself when it is called
+        return value  # a wrong signature fails when it is called
     try:
         signature.bind()
     except TypeError as error:

@@ -1,1 +1,1 @@
-"""The object store of a node: where objects lie in the arena (pure logic), and the arena itself (`arena`, a shell)."""
+"""A node's object store: the allocation and spilling logic (pure), and the shared memory itself (`arena`, a shell)."""

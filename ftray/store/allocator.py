@@ -1,23 +1,22 @@
-"""Where objects lie in the arena: a best-fit allocator that keeps to memory already touched.
+"""A best-fit allocator for the arena that prefers memory already touched.
 
-Role: pure. It hands out ranges of offsets; it never sees the memory.
+Role: pure. It allocates offset ranges and never accesses the memory.
 
 Rules:
-- Sizes are rounded up to whole pages, so that each object can be mapped by itself.
-- **Warm first.** The first touch of a page of shared memory costs twenty times more than a copy into it. Everything
-  below the high-water mark has been given out before and counts as warm. An allocation goes above the mark only if no
-  free block below fits, and then takes a free block that ends at the mark along, to touch as little as possible.
-- Of warm blocks the smallest that fits is taken; of equal ones the one freed last, whose bytes are the likeliest to be
-  in the processor's cache.
-- Neighbouring free blocks are one block, always: fragmentation never outlives what caused it.
+- Sizes are rounded up to whole pages, so that each object can be mapped separately.
+- **Warm first.** The first touch of a shared memory page costs twenty times more than a copy into it. Everything below
+  the high-water mark has been allocated before and counts as warm. An allocation goes above the mark only if no free
+  block below fits, and then includes any free block that ends at the mark, to touch as little as possible.
+- The smallest warm block that fits is used. Ties go to the one freed last, which is likeliest to be in the CPU cache.
+- Adjacent free blocks are always merged, so fragmentation never outlives its cause.
 
-Free blocks are found by their size through a bitmap in two levels (integers as bit sets), each about the square root of
-the arena's pages wide: 2 KB for a terabyte. Each operation is a few dictionary steps and shifts, whatever the number of
+Free blocks are indexed by size in a two-level bitmap (integers as bit sets). Each level is about the square root of the
+arena's page count wide: 2 KB for a terabyte. Each operation takes a few dictionary steps and shifts, for any number of
 blocks.
 
-Rejected: a sorted list of blocks (moving its tail at each change is linear, and felt with 100,000 blocks); size classes
-of powers of two (half of a large block lost, where objects are gigabytes); a buddy system (the same, and it can't merge
-odd neighbours).
+Rejected: a sorted list of blocks (linear updates, noticeable with 100,000 blocks); power-of-two size classes (they
+waste half of a large block, and objects can be gigabytes); a buddy system (the same, and it cannot merge odd
+neighbours).
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ PAGE_BYTES: Final = 4096
 
 
 class AllocatorError(ValueError):
-    """A size or an offset that makes no sense: freed twice, never given out, not positive. Nothing was changed."""
+    """An invalid size or offset: double free, never allocated, or not positive. Nothing was changed."""
 
 
 class Allocator:
-    """Ranges of `capacity_bytes`, in multiples of `alignment` bytes.
+    """Allocates ranges of `capacity_bytes`, in multiples of `alignment` bytes.
 
-    What does not fill a whole `alignment` at the end of the arena is not used. Raises AllocatorError for a capacity
-    below one `alignment`, or an alignment that is not positive.
+    A remainder smaller than `alignment` is unused. Raises AllocatorError for a capacity below one `alignment`, or an
+    alignment that is not positive.
     """
 
     __slots__ = (
@@ -51,16 +50,16 @@ class Allocator:
         self._pages = capacity_bytes // alignment
         self.capacity_bytes = self._pages * alignment
         self._used: dict[int, int] = {}
-        """Pages of each block given out, by its first page."""
+        """Pages of each allocated block, by its first page."""
         self._used_pages = 0
         self._mark = 0
-        """The first page never given out."""
+        """The high-water mark: the first page never allocated."""
         self._free: dict[int, int] = {}
         """Pages of each free block below the mark, by its first page."""
         self._ends: dict[int, int] = {}
         """The first page of each free block, by the page after its last."""
         self._sizes: dict[int, dict[int, None]] = {}
-        """The first pages of free blocks of each size; the last was freed last."""
+        """The first pages of free blocks of each size, in the order freed."""
         self._shift = max(6, self._pages.bit_length() // 2)
         self._words: dict[int, int] = {}
         """Bit sets of the sizes in use, `1 << _shift` sizes to a word."""
@@ -95,7 +94,7 @@ class Allocator:
         return start * self.alignment
 
     def free(self, offset: int) -> None:
-        """Gives back what `allocate` returned. Raises AllocatorError, and changes nothing, for any other offset."""
+        """Frees an offset from `allocate`. Raises AllocatorError, and changes nothing, for any other offset."""
         start, rest = divmod(offset, self.alignment)
         pages = 0 if rest else self._used.pop(start, 0)
         if not pages:
@@ -112,26 +111,26 @@ class Allocator:
             start = before
         self._insert(start, pages)
 
-    # --- what there is -----------------------------------------------------------------------------------------------
+    # --- statistics --------------------------------------------------------------------------------------------------
 
     @property
     def used_bytes(self) -> int:
-        """Bytes given out, in whole pages."""
+        """Allocated bytes, in whole pages."""
         return self._used_pages * self.alignment
 
     @property
     def free_bytes(self) -> int:
-        """Bytes not given out, in however many blocks."""
+        """Unallocated bytes, across all blocks."""
         return (self._pages - self._used_pages) * self.alignment
 
     @property
     def warm_bytes(self) -> int:
-        """Bytes below the high-water mark: given out at least once."""
+        """Bytes below the high-water mark: allocated at least once."""
         return self._mark * self.alignment
 
     @property
     def biggest_free_bytes(self) -> int:
-        """The largest size that `allocate` would not refuse."""
+        """The largest size that `allocate` can satisfy."""
         biggest = self._pages - self._ends.get(self._mark, self._mark)
         if self._top:
             word = self._top.bit_length() - 1
@@ -139,16 +138,16 @@ class Allocator:
         return biggest * self.alignment
 
     def rounded(self, size: int) -> int:
-        """What `size` bytes take up."""
+        """`size` rounded up to pages."""
         return -(-size // self.alignment) * self.alignment
 
     def blocks(self) -> Iterator[tuple[int, int]]:
-        """Offset and size in bytes of each block given out, in no order."""
+        """Offset and size in bytes of each allocated block, unordered."""
         for start, pages in self._used.items():
             yield start * self.alignment, pages * self.alignment
 
     def check(self) -> None:
-        """Raises AssertionError if the books are not consistent. Linear; for tests and simulation."""
+        """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
         page, free_before = 0, False
         for start, pages, free in sorted(
             [(start, pages, False) for start, pages in self._used.items()]

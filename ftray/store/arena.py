@@ -1,22 +1,20 @@
-"""The arena: the shared memory of one node, as its processes map it.
+"""The arena: a node's shared memory, as its processes map it.
 
-Role: shell. A `memfd` has no name, so nothing is ever left in `/dev/shm`. Workers inherit its descriptor, a driver is
-given it (`wire/descriptors.py`). Its size is sealed: nobody can truncate it under the others, which would kill them.
+Role: shell. A `memfd` has no name, so nothing is ever left in `/dev/shm`. Workers inherit its descriptor, and a driver
+receives it (`wire/descriptors.py`). Its size is sealed, because truncating it would kill the processes that map it. If
+the system refuses a memfd, an unlinked file in `/dev/shm` or the temporary directory is used. That file is reserved in
+full, because touching a page without backing space kills the process.
 
-Where the system refuses a memfd, a file without a name does: in `/dev/shm`, or among the temporary files. It is all
-reserved at once, since a page for which there is no room ends whoever touches it.
+In each process, writers share one read-write map of the whole arena. Each reader gets a read-only map of one object, an
+instance of an `mmap` subclass. Every view (memoryview, slice, numpy array) keeps it alive through the buffer protocol,
+so its finalizer runs exactly when the last view is gone.
 
-Writers share one read-write map of the whole arena in each process. Each reader of an object gets a read-only map of
-that object alone, an instance of a subclass of `mmap`: whatever looks into it (memoryviews, slices, numpy arrays) keeps
-it alive through the buffer protocol, so its finaliser tells exactly when the last of them is gone.
+A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python 3.13, a descriptor,
+because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a copy instead. Values
+are immutable, so only the zero-copy saving is lost.
 
-A map costs 6 us, an entry in the kernel's table (65,530 for each process by default) and, before Python 3.13, a
-descriptor, for `mmap` duplicates the one it is given. Past a number of maps, or when the system refuses one, the
-reader gets a copy of the bytes instead: values are immutable, so all that is lost is the saving.
-
-Rejected: `multiprocessing.shared_memory` (files with names, a tracker process); one read-only map for all objects
-(nothing tells when the last view of one of them is gone); `weakref.finalize` (a registry entry and a closure for each
-view, where `__del__` is the same finaliser for nothing).
+Rejected: `multiprocessing.shared_memory` (named files, a tracker process); one read-only map for all objects (no signal
+when an object's last view is gone); `weakref.finalize` (a registry entry and a closure per view; `__del__` is free).
 """
 
 from __future__ import annotations
@@ -42,10 +40,9 @@ MAPS_MAX: Final = 16_384
 
 
 def memory_file(name: str, size_bytes: int = 0) -> int:
-    """The descriptor of a new file in memory that is in no folder; `/proc` shows its name.
+    """Creates an unlinked in-memory file and returns its descriptor; `/proc` shows its name.
 
-    `size_bytes` is what it will take: where that may be missing later, it is reserved. Raises OSError that says what
-    was refused.
+    `size_bytes` is reserved if the space could run out later. Raises OSError that says what was refused.
     """
     try:
         return _memfd(name)
@@ -58,7 +55,7 @@ def memory_file(name: str, size_bytes: int = 0) -> int:
 def _memfd(name: str) -> int:
     flags = MFD_CLOEXEC | MFD_ALLOW_SEALING
     try:
-        # Hardened systems want to hear that nothing in it will be executed (`vm.memfd_noexec`).
+        # Hardened systems require the file to be non-executable (`vm.memfd_noexec`).
         return _memfd_create(name, flags | MFD_NOEXEC_SEAL)
     except OSError as error:
         if error.errno != errno.EINVAL:
@@ -120,7 +117,7 @@ def identity_of(fd: int) -> bytes:
 
 
 class _ReadMap(mmap.mmap):
-    """The map of one object; alive as long as anything looks into it."""
+    """The map of one object; alive as long as any view of it is."""
 
     __slots__ = ("live", "on_release")
 
@@ -128,7 +125,7 @@ class _ReadMap(mmap.mmap):
     on_release: Callable[[], None]
 
     def __del__(self) -> None:
-        # Anywhere: in any thread, within the garbage collector, while locks are held. One atomic step each.
+        # May run in any thread, in the garbage collector, or with locks held. Each step is atomic.
         try:
             on_release = self.on_release
         except AttributeError:
@@ -143,7 +140,7 @@ class Arena:
     __slots__ = ("fd", "size_bytes", "maps_max", "_live", "_mapped_bytes", "_write_map")
 
     def __init__(self, fd: int, size_bytes: int) -> None:
-        """Takes over the descriptor. Raises ValueError if what is behind it is smaller, OSError if nothing is."""
+        """Takes ownership of the descriptor. Raises ValueError if its file is too small, OSError if it is invalid."""
         actual = os.fstat(fd).st_size
         if size_bytes <= 0 or actual < size_bytes:
             raise ValueError(f"an arena of {size_bytes} bytes was announced, descriptor {fd} has {actual}")
@@ -159,7 +156,7 @@ class Arena:
         self._live: dict[int, None] = {}
         self._write_map: mmap.mmap | None = None
         self._mapped_bytes = 0
-        """Up to here this process has written through its map."""
+        """The highest offset that this process has populated in its write map."""
 
     @classmethod
     def create(cls, size_bytes: int) -> Arena:
@@ -176,7 +173,7 @@ class Arena:
             try:
                 fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
             except OSError:
-                pass  # it is no memfd
+                pass  # not a memfd
             return cls(fd, size_bytes)
         except BaseException:
             os.close(fd)
@@ -184,13 +181,13 @@ class Arena:
 
     @property
     def live_maps(self) -> int:
-        """Maps of objects that something looks into now."""
+        """The number of object maps that still have views."""
         return len(self._live)
 
     def write_view(self, offset: int, size: int, fresh: bool = False) -> memoryview:
         """A writable view, for the creator of an object until it is sealed. Raises ValueError outside of the arena.
 
-        `fresh`: nobody has written there yet; most of it is to be written by `write_at`.
+        `fresh`: the range is untouched, and most of it will be written by `write_at`.
         """
         self._check(offset, size)
         if self._write_map is None:
@@ -200,7 +197,7 @@ class Arena:
         return memoryview(self._write_map)[offset : offset + size]
 
     def _populate(self, offset: int, size: int) -> None:
-        """Maps pages that exist, many at once: a third less than a fault for each when they are written."""
+        """Maps existing pages in bulk, which takes a third less time than one page fault each."""
         begin = max(offset, self._mapped_bytes) // mmap.PAGESIZE * mmap.PAGESIZE
         self._mapped_bytes = offset + size
         assert self._write_map is not None
@@ -210,8 +207,9 @@ class Arena:
             pass  # before Linux 5.14: then each page is mapped when it is written
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
-        """Writes through the file instead of a map: half the time for memory that nobody has touched, many times as
-        long for memory that somebody has. Raises ValueError outside of the arena, OSError."""
+        """Writes through the file instead of a map: half the time for untouched memory, many times as long for warm
+        memory. Raises ValueError outside of the arena, OSError.
+        """
         left = memoryview(data).cast("B")
         self._check(offset, left.nbytes)
         while left.nbytes:
@@ -220,18 +218,17 @@ class Arena:
             except OSError as error:
                 if error.errno != errno.EFBIG:
                     raise
-                # This process may not write large files (`ulimit -f`), which does not concern maps.
+                # The file size limit (`ulimit -f`) does not apply to maps.
                 self.write_view(offset, left.nbytes)[:] = left
                 return
             offset += written
             left = left[written:]
 
     def read_view(self, offset: int, size: int, on_release: Callable[[], None]) -> memoryview:
-        """A read-only view of an object.
+        """A read-only view of an object. Raises ValueError outside of the arena.
 
-        `on_release` is called once, when nothing looks into it any more, from wherever that happens, the garbage
-        collector included: it may append to a deque and do nothing else. For an empty object, and where a copy is given
-        instead of a map, it is called before this returns. Raises ValueError outside of the arena.
+        `on_release` is called once, when the last view is gone. It may run anywhere, including the garbage collector,
+        so it may only append to a deque. For an empty object or a copy, it is called before this returns.
         """
         self._check(offset, size)
         if size and len(self._live) < self.maps_max:
@@ -256,14 +253,14 @@ class Arena:
         return copied
 
     def close(self) -> None:
-        """Closes the descriptor; twice is once. Views that are alive stay valid, and tell when they are gone."""
+        """Closes the descriptor; idempotent. Live views stay valid and still call `on_release`."""
         if self.fd >= 0:
             write_map, self._write_map = self._write_map, None
             if write_map is not None:
                 try:
                     write_map.close()
                 except BufferError:
-                    pass  # somebody is writing through it: it goes with that view
+                    pass  # a write view is alive: the map closes with it
             os.close(self.fd)
             self.fd = -1
 

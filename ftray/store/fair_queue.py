@@ -1,9 +1,9 @@
-"""A queue that is fair between clients: one of each in turn, and first come first served within one.
+"""A fair queue: round-robin between clients, FIFO within each.
 
-Role: pure. Items are opaque; each has a size, of which the sum is kept.
+Role: pure. Items are opaque; the queue tracks the sum of their sizes.
 
-Rules: whoever was served goes behind all others; a client that comes anew goes behind them too. So one that asks for a
-thousand things delays the others by one at a time.
+Rules: a client that was just served goes to the back, as does a new one. So a client with a thousand requests delays
+the others by only one at a time.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ T = TypeVar("T")
 
 
 class FairQueue(Generic[T]):
-    """See the module. All operations take constant time, but `drop`, which takes time for each item dropped."""
+    """Round-robin queues by client. Operations take constant time, except `drop`: linear in the items dropped."""
 
     __slots__ = ("_bytes", "_by_client", "_length")
 
     def __init__(self) -> None:
         self._by_client: dict[bytes, deque[tuple[T, int]]] = {}
-        """In the order in which they are served next."""
+        """In service order."""
         self._length = 0
         self._bytes = 0
 
@@ -31,17 +31,17 @@ class FairQueue(Generic[T]):
 
     @property
     def waiting_bytes(self) -> int:
-        """The sizes of all that waits."""
+        """The total size of queued items."""
         return self._bytes
 
     def push(self, client: bytes, item: T, size: int) -> None:
-        """Puts an item behind the client's others."""
+        """Appends an item to the client's queue."""
         self._by_client.setdefault(client, deque()).append((item, size))
         self._length += 1
         self._bytes += size
 
     def heads(self) -> Iterator[tuple[bytes, T]]:
-        """The first item of each client, whose turn is next first. The queue must not change meanwhile."""
+        """The first item of each client, in service order. The queue must not change during iteration."""
         for client, items in self._by_client.items():
             yield client, items[0][0]
 
@@ -56,7 +56,7 @@ class FairQueue(Generic[T]):
         return item
 
     def drop(self, client: bytes) -> list[T]:
-        """Takes out all that a client waits for."""
+        """Removes and returns all of a client's items."""
         items = self._by_client.pop(client, ())
         self._length -= len(items)
         self._bytes -= sum(size for _, size in items)

@@ -1,12 +1,12 @@
-"""The shared memory of another node on this machine: objects are copied from there without a socket.
+"""Copies objects directly from the shared memory of another node on this machine, without a socket.
 
-Role: shell. The other node says where its arena is (`Place`); whether that can be opened from here is found out by
-trying, since two nodes with one address may be in different containers. The arena's random identity proves that it is
-the sender's: machines booted from one image have the same pids, descriptors and inodes. Older releases send and expect
-device and inode in those bytes, so they never match, and the transfer uses the socket.
+Role: shell. The other node sends its arena's location (`Place`). The receiver simply tries to open it, since two nodes
+with one address may be in different containers. The arena's random identity proves that it is the sender's: machines
+booted from one image have the same pids, descriptors and inodes. Older releases send and expect device and inode in
+those bytes, so they never match, and the transfer uses the socket.
 
-Rejected: `preadv` from the descriptor (the kernel copies at a third of the speed); slices of memoryviews (they hold the
-interpreter's lock, and with it the node's loop).
+Rejected: `preadv` from the descriptor (the kernel copies at a third of the speed); memoryview slices (they hold the
+GIL, which blocks the node's loop).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PLACE = Struct("<II16sQQ")
 
 
 class Place(NamedTuple):
-    """An arena, as another process can find and recognise it, and an object in it."""
+    """Locates and identifies an arena, and an object in it, for another process."""
 
     pid: int
     fd: int
@@ -34,7 +34,7 @@ class Place(NamedTuple):
 
 
 def place_in(fd: int, offset: int) -> bytes:
-    """What to tell a neighbour of an object in this process's arena."""
+    """Packs the `Place` of an object in this process's arena."""
     return PLACE.pack(os.getpid(), fd, identity_of(fd), os.fstat(fd).st_size, offset)
 
 
@@ -60,7 +60,7 @@ def _libc() -> Any:
 
 
 class Neighbour:
-    """Another node's arena, mapped read-only. Raises OSError if it can't be had."""
+    """Another node's arena, mapped read-only. Raises OSError if that fails."""
 
     def __init__(self, place: Place) -> None:
         self.identity = place.identity
@@ -75,8 +75,7 @@ class Neighbour:
         self._address = address
 
     def read_into(self, view: memoryview, offset: int) -> None:
-        """Copies from there, without holding up other threads. Raises OSError outside of the arena, or when it is
-        closed."""
+        """Copies from the arena without holding the GIL. Raises OSError if out of bounds or closed."""
         if not 0 <= offset <= offset + view.nbytes <= self._size:
             raise OSError(f"{view.nbytes:,} bytes at {offset:,} of an arena with {self._size:,}")
         if view.nbytes:
@@ -84,7 +83,7 @@ class Neighbour:
             _libc().memmove(target, self._address + offset, view.nbytes)
 
     def close(self) -> None:
-        """Its memory may go."""
+        """Unmaps the arena."""
         size, self._size = self._size, 0
         if size:
             _libc().munmap(self._address, size)

@@ -1,15 +1,15 @@
-"""Which objects of other nodes are fetched next.
+"""Decides which objects to pull from other nodes next.
 
-Role: pure. One pull for an object, however many wait for it.
+Role: pure. There is one pull per object, for any number of waiters.
 
 Rules
-- What a `get` waits for comes before the arguments of tasks, and these before what is fetched ahead of need; among
-  equals, first come, first served. Who wants a queued one more urgently moves it up.
-- Not more than `bytes_max` are on their way at a time, but always one: so what is running is soon done, and the room
-  that it has taken is of use. Room is taken for a whole object when its turn comes, and never for one that waits.
-- What nobody wants any more is given up, running or not.
+- Priority: objects for a `get`, then task arguments, then prefetches; FIFO within each. A more urgent request promotes
+  a queued pull.
+- At most `bytes_max` are in flight, but always at least one pull, so running pulls finish soon and their space is put
+  to use. Space for the whole object is allocated when its pull starts, never while it is queued.
+- A pull without waiters is cancelled, running or not.
 
-Rejected: all at once (each holds room that the others wait for); the smallest first (a large one would wait for ever).
+Rejected: all at once (each holds space that the others wait for); the smallest first (a large one would starve).
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from collections.abc import Collection, Hashable
 from heapq import heappop, heappush
 
 GET, ARGUMENT, AHEAD = 0, 1, 2
-"""Why an object is wanted, the most urgent first."""
+"""Priorities, the most urgent first."""
 
 
 class Pull:
-    """An object that is wanted."""
+    """A queued or running pull."""
 
     __slots__ = ("object_id", "running", "size", "urgency", "wanted_by")
 
@@ -35,7 +35,7 @@ class Pull:
 
 
 class PullQueue:
-    """See the module."""
+    """A priority queue of pulls with a limit on the bytes in flight."""
 
     __slots__ = ("_bytes", "_count", "_heap", "_number", "bytes_max", "pulls")
 
@@ -43,14 +43,14 @@ class PullQueue:
         self.bytes_max = bytes_max
         self.pulls: dict[bytes, Pull] = {}
         self._heap: list[tuple[int, int, Pull]] = []
-        """By urgency and number; entries that are not true any more are passed over."""
+        """By urgency and number; stale entries are skipped."""
         self._number = 0
         self._bytes = 0
         self._count = 0
-        """Of what is running."""
+        """The number of running pulls."""
 
     def want(self, object_id: bytes, size: int, urgency: int, who: Hashable) -> None:
-        """`who` wants the object."""
+        """Adds `who` as a waiter for the object."""
         pull = self.pulls.get(object_id)
         if pull is None:
             pull = self.pulls[object_id] = Pull(object_id, size, urgency)
@@ -63,7 +63,7 @@ class PullQueue:
         heappush(self._heap, (urgency, self._number, pull))
 
     def give_up(self, object_id: bytes, who: Hashable) -> bool:
-        """`who` does not want it any more. True if a running pull is of no use to anybody: stop it, then say `done`."""
+        """Removes a waiter. True if a running pull has none left: stop it, then call `done`."""
         pull = self.pulls.get(object_id)
         if pull is None:
             return False
@@ -75,7 +75,7 @@ class PullQueue:
         return pull.running
 
     def begin(self) -> list[Pull]:
-        """Those whose turn has come: they run from now on."""
+        """Returns the pulls that may start now, and marks them as running."""
         begun = []
         while self._heap:
             urgency, _, pull = self._heap[0]
@@ -92,7 +92,7 @@ class PullQueue:
         return begun
 
     def done(self, object_id: bytes) -> Collection[Hashable]:
-        """A running pull has ended, one way or the other. Returns who wanted it."""
+        """Removes a running pull that succeeded or failed. Returns its waiters."""
         pull = self.pulls.pop(object_id)
         self._count -= 1
         self._bytes -= pull.size

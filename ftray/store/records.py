@@ -1,6 +1,6 @@
-"""What the object table answers, and what it keeps of each object.
+"""The result types and per-object records of the object table.
 
-Role: pure data. `table.py` has the rules, and gives these names on.
+Role: pure data. `table.py` has the rules and re-exports these names.
 """
 
 from __future__ import annotations
@@ -9,25 +9,25 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 DISK: Final = b""
-"""The client whose pins are those of the disk: what is being written or read is not moved."""
+"""The pseudo-client that pins objects during disk I/O, so that they are not moved."""
 NOWHERE: Final = -1
 """The offset of an object that is not in memory."""
 IDLE, SPILLING, RESTORING = 0, 1, 2
 
 
 class StoreError(Exception):
-    """A client asked for something that makes no sense; nothing was changed. The text is for its reply."""
+    """A client's request is invalid; nothing was changed. The text is for the reply."""
 
 
 class Created(NamedTuple):
-    """Room at `offset`, and the cached copies that had to go for it."""
+    """Space allocated at `offset`, and the cached copies evicted for it."""
 
     offset: int
     evicted: tuple[bytes, ...] = ()
 
 
 class CreatedFile(NamedTuple):
-    """No memory, but leave to write a file of this number."""
+    """Memory is full, but the client may write the file with this number."""
 
     number: int
 
@@ -43,9 +43,9 @@ class Exists(NamedTuple):
 
 
 class Full(NamedTuple):
-    """No room, in bytes: what is needed, what is free in all and at a piece, and what could be evicted.
+    """Out of space. In bytes: needed, total free, largest free block and evictable.
 
-    With `needed` above `capacity`, it will never fit. `evicted` went in vain, as what is free is in pieces.
+    With `needed` above `capacity`, it will never fit. Evicting `evicted` did not help, because of fragmentation.
     """
 
     needed: int
@@ -57,14 +57,14 @@ class Full(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a pinned object lies."""
+    """The location of a pinned object in the arena."""
 
     offset: int
     size: int
 
 
 class FilePlace(NamedTuple):
-    """In which file a pinned object lies, of how many bytes, and their checksum."""
+    """The file, size and checksum of a pinned object."""
 
     number: int
     size: int
@@ -78,13 +78,13 @@ class Lost(NamedTuple):
 
 
 class Job(NamedTuple):
-    """Bytes to move between memory and a file. A write makes the file with the job's own number."""
+    """A transfer between memory and a file. A write creates the file with the job's number."""
 
     number: int
     offset: int
     size: int
     file: int = 0
-    """What to read; 0 for a write."""
+    """The file to read; 0 for a write."""
     checksum: int = 0
 
 
@@ -107,7 +107,7 @@ ON_DISK: Final = OnDisk.ON_DISK
 
 
 class Dropped(NamedTuple):
-    """What a dead client left: creations that were undone, and objects that it had pinned."""
+    """Cleanup after a dead client: its aborted creations and released objects."""
 
     aborted: list[bytes]
     released: list[bytes]
@@ -123,32 +123,31 @@ class StoreStats(NamedTuple):
     biggest_free_bytes: int
     objects: int
     freed_objects: int
-    """Freed, but still looked into."""
+    """Freed, but still pinned."""
     evicted_total: int
-    """Since the start: copies that left memory because room was needed."""
+    """Copies evicted for space since startup."""
     spillable_bytes: int = 0
-    """Primary copies that nobody looks into and that have no file yet: a part of `pinned`."""
+    """Primary copies without client pins and without a file: a part of `pinned`."""
     spilled_objects: int = 0
-    """Those that are on disk alone, not in memory, and their sizes."""
+    """Count and size of the objects that are only on disk."""
     spilled_bytes: int = 0
     spill_files: int = 0
-    """All files, those of objects that are in memory too included, and their sizes."""
+    """Count and size of all files, including those of objects also in memory."""
     spill_file_bytes: int = 0
     spilled_bytes_total: int = 0
-    """Since the start: written to disk, and read back into memory."""
+    """Since startup: bytes written to disk, and restored to memory."""
     restored_bytes_total: int = 0
 
 
 class ObjectRow(NamedTuple):
-    """For `ftray memory`: one generation of an object, and every reason why it is there."""
+    """For `ftray memory`: one generation of an object, and everything that keeps it."""
 
     object_id: bytes
     offset: int
     """NOWHERE if it is not in memory."""
     size: int
     state: str
-    """'creating', 'sealed', 'spilling', 'spilled', 'restoring', 'lost', or 'freed' (or superseded) and still looked
-    into."""
+    """'creating', 'sealed', 'spilling', 'spilled', 'restoring', 'lost', or 'freed' (or superseded) but still pinned."""
     owner: bytes
     creator: bytes
     primary: bool
@@ -175,27 +174,26 @@ class StoredObject:
         """NOWHERE if it is not in memory."""
         self.size = size
         self.room = room
-        """Bytes that it takes up in memory, in whole pages; 0 for an empty object, which has no place."""
+        """Bytes allocated in memory, in whole pages; 0 for an empty object."""
         self.owner = owner
         self.creator = creator
         self.primary = primary
         self.attempt = attempt
-        """Which run of its task has made it."""
+        """The task attempt that created it."""
         self.sealed = False
         self.doomed = False
-        """Freed or superseded: it goes with its last pin."""
+        """Freed or superseded: deleted when its last pin is released."""
         self.pins: dict[bytes, int] = {}
         self.busy = IDLE
         self.file = 0
-        """The number of its file, and the checksum of what is in it; 0 if it has none. Before it is sealed it has one
-        only if there was no room in memory."""
+        """The number and checksum of its file; 0 without one. An unsealed object has a file only if memory was full."""
         self.checksum = 0
         self.lost = ""
-        """Why there is no copy any more."""
+        """Why the copy was lost."""
 
     @property
     def is_spilled(self) -> bool:
-        """Whether it is on disk alone."""
+        """Whether it is only on disk."""
         return self.file != 0 and self.offset == NOWHERE
 
     def row(self) -> ObjectRow:

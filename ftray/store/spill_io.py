@@ -1,19 +1,16 @@
-"""The bytes of one spilled object, to a file and back.
+"""Writes and reads the file of one spilled object.
 
-Role: shell; runs in threads of the raylet, and in processes that write or read a file themselves. A file has nothing
-but the object's bytes. Its length and checksum are the raylet's to know, so that a file in the wrong place is found out
-too.
+Role: shell; runs in raylet threads, and in clients that write or read a file directly. A file holds only the object's
+bytes. The raylet keeps its length and checksum, so a misplaced file is detected too.
 
-Rules: CRC-32, in pieces that stay in the processor's cache. It finds every torn, swapped or flipped piece but one in
-four billion, at 7 GB/s, and gives the interpreter lock away meanwhile. The room is reserved before the first byte is
-written: a full disk is then known at once, and not when a late write-back can tell nobody. Nothing is synced: the
-files end with their node.
+Rules: the checksum is CRC-32, computed in chunks that fit the CPU cache. It misses one in four billion torn, swapped or
+flipped chunks, runs at 7 GB/s and releases the GIL. Space is reserved before the first write, so a full disk is
+reported at once and not lost in a late write-back. Nothing is synced, because the files do not outlive their node.
 
-Rejected: BLAKE2 and SHA-256 (1.4 and 2 GB/s, slower than the disk's cache, against forgers that could change the
-memory as well); Adler-32 (4 GB/s here, and weak); a header in the file (one more thing to be damaged);
-mapping files instead of reading them (a disk error would be a signal that ends the reader, and the checksum would be of
-bytes that may be read again later); several objects in one file (a file costs 50 us, the smallest object as much to
-copy).
+Rejected: BLAKE2 and SHA-256 (1.4 and 2 GB/s, slower than the page cache, and an attacker could change the memory too);
+Adler-32 (4 GB/s here, and weak); a header in the file (one more thing to be damaged); mapping files (a disk error would
+kill the reader with a signal, and bytes could be reread after the checksum); several objects per file (a file costs 50
+us, as much as copying the smallest object).
 """
 
 from __future__ import annotations
@@ -28,25 +25,25 @@ from ftray import system
 
 CHUNK_BYTES: Final = 1 << 20
 FULL_ERRORS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-"""What the system says of a full disk, a used-up quota, a file beyond the limit."""
+"""Errors for a full disk, an exhausted quota and the file size limit."""
 _NO_RESERVING: Final = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
-"""What some file systems and C libraries say to it: a full disk is then known when it is written to."""
+"""Errors where reserving is unsupported. A full disk is then detected on write."""
 _LOST_ERRORS: Final = frozenset((errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EIO, errno.ESTALE))
-"""Reading it again won't help."""
+"""Read errors that a retry will not fix."""
 
 
 class SpillDamagedError(Exception):
-    """The file is not what was written; the text says how."""
+    """The file differs from the data written; the text says how."""
 
 
 class SpillStoppedError(Exception):
-    """The node stops."""
+    """The node is stopping."""
 
 
 def write_file(path: str, pieces: Sequence[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
-    """Writes a new file of these pieces; returns the checksum. Makes the directory if it is not there.
+    """Writes the pieces to a new file and returns the checksum. Creates the directory if needed.
 
-    Raises OSError, or SpillStoppedError when `is_stopped` says so; the file is then gone again.
+    Raises OSError, or SpillStoppedError when `is_stopped` returns true; the file is then removed.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
@@ -85,14 +82,14 @@ def _write(fd: int, pieces: list[memoryview], is_stopped: Callable[[], bool]) ->
     except BaseException:
         system.close(fd)
         raise
-    system.close(fd)  # network file systems say only here that there was no room
+    system.close(fd)  # network file systems report a full disk only here
     return checksum
 
 
 def read_file(path: str, checksum: int, target: memoryview) -> None:
-    """Fills `target` from a file, which must have exactly those bytes.
+    """Fills `target` from a file, which must match its size and the checksum.
 
-    Raises SpillDamagedError if it has not, or can't be read now or later; other OSErrors may pass.
+    Raises SpillDamagedError on a mismatch or a permanent read error. Other OSErrors may be transient.
     """
     try:
         fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -109,7 +106,7 @@ def read_file(path: str, checksum: int, target: memoryview) -> None:
 
 
 def _read(fd: int, checksum: int, target: memoryview) -> str:
-    """What is wrong with the file, or nothing."""
+    """Describes the file's damage, or returns ''."""
     size = target.nbytes
     there = system.file_size(fd)
     if there != size:
@@ -128,7 +125,7 @@ def _read(fd: int, checksum: int, target: memoryview) -> str:
 
 
 def unlink_file(path: str) -> None:
-    """Removes a file; one that is gone is no error."""
+    """Removes a file, ignoring errors."""
     try:
         system.unlink(path)
     except OSError:

@@ -1,30 +1,28 @@
-"""The store under pressure: who gets room and when, what is spilled for it, and how readers get back what was.
+"""Object store pressure: queues requests for space, spills objects and restores them for readers.
 
-Role: pure. `SpillingStore` puts queues and decisions around the object table: events in, effects out (`take_effects`).
-Clients are named by their worker ids, requests by opaque tokens. The shell calls `settle` after each batch of events,
-and again every few milliseconds while `waiting`.
+Role: pure. `SpillingStore` adds queues and policy to the object table: events in, effects out (`take_effects`). Worker
+ids identify clients, opaque tokens identify requests. The shell calls `settle` after each batch of events, and every
+few milliseconds while `waiting`.
 
 Rules:
-- Room is made by what costs least: cached copies go first (restored ones too, their files are there), then primaries
-  that no client has pinned are written to disk, the least recently used first. Over `threshold_bytes` they are
-  written ahead of need, and stay in memory until somebody needs the room.
-- Two lanes ask for room, creations and restores, and take turns. Creations queue fairly between clients. The lane whose
-  turn it is waits for room that is coming, and the other one with it, so that neither is starved by the other.
-- **A restore never waits for what may not come.** Where room can't be made by spilling and evicting alone, the readers
-  are told to read the file themselves, into memory of their own. So a reader that holds some objects and waits for
-  others can't deadlock, whatever is pinned.
-- **Nor does a creation.** Where no room is coming, since what is in memory is in use, its creator writes a file itself;
-  what is larger than the whole memory does so at once.
-- A creation for which the disk has no room either is stuck: others that fit may go before it, and after `room_wait_ms`
-  of this it is refused. While spilling makes progress nobody is refused, and what can never fit is refused at once.
-- Processes hold pins on what they may read again. Before anybody is refused (or sent to the file) they are asked to let
-  go of those that nothing looks into, and are waited for, for `ASK_PATIENCE_MS` at most.
-- A write that fails changes nothing: the object stays in memory. From then on spilling is not counted on until a
-  write succeeds; one write at a time is tried again, after pauses that double, and only while somebody needs room.
+- Space is freed in order of cost. Cached copies are evicted first (including restored ones, which have files). Then
+  primaries without client pins are spilled, least recently used first. Above `threshold_bytes` they are written in
+  advance, and stay in memory until the space is needed.
+- Two lanes, creations and restores, take turns to get space. Creations queue fairly between clients. While the current
+  lane waits for space that is being freed, the other waits too, so neither starves.
+- **A restore never waits for space that may not come.** If spilling and eviction cannot free enough, readers read the
+  file directly into private memory. So a reader that holds some objects and waits for others cannot deadlock.
+- **Nor does a creation.** If the objects in memory are in use, the creator writes a file directly. An object larger
+  than the store goes to a file at once.
+- A creation that does not fit on disk either is stuck. Others that fit may overtake it, and it is refused after
+  `room_wait_ms`. Nothing is refused while spilling makes progress. An object that can never fit is refused at once.
+- Clients keep pins on objects that they may read again. Before refusing a request or sending it to a file, the store
+  asks them to release unused pins, and waits up to `ASK_PATIENCE_MS`.
+- After a failed write the object stays in memory, and the store does not rely on spilling until a write succeeds. It
+  retries one write at a time, with exponential backoff, and only while space is needed.
 
-Rejected: restores before creations, always (readers that come back for ever would starve creators); refusing by the age
-of a request (a slow disk is no reason to fail a job); one lane for reads and writes (a restore would wait behind
-writes that wait for it).
+Rejected: always restores first (returning readers would starve creators); refusing by request age (a slow disk is no
+reason to fail a job); one lane for reads and writes (a restore would wait behind writes that wait for it).
 """
 
 from __future__ import annotations
@@ -50,33 +48,33 @@ from ftray.store.table import (
 )
 
 WRITES_MAX: Final = 4
-"""Jobs given out to a lane at once: enough that the lane never waits, few enough that what is decided is still true."""
+"""Concurrent jobs per lane: enough to keep it busy, few enough that decisions do not go stale."""
 READS_MAX: Final = 4
 ASK_PATIENCE_MS: Final = 100.0
-"""How long holders may take to answer before others go on without them."""
+"""How long the store waits for pin holders to answer."""
 ASK_PAUSE_MS: Final = 50.0
-"""Between two questions to holders, the first of which brought nothing."""
+"""The pause after a request to pin holders that freed nothing."""
 ASK_AHEAD_MS: Final = 1_000.0
-"""Between two questions to holders when nobody waits for room."""
+"""The interval between requests to pin holders while nothing waits for space."""
 WRITERS_PATIENCE_MS: Final = 100.0
-"""How long a creation waits for others that are being written, since they may be spilled then."""
+"""How long a creation waits for unsealed objects, which can be spilled once sealed."""
 RETRY_MS: Final = 100.0
 RETRY_MS_MAX: Final = 30_000.0
 
 
 class Limits(NamedTuple):
-    """When the store is under pressure, and for how long."""
+    """Thresholds and timeouts for spilling."""
 
     threshold_bytes: int
-    """With more than this in memory that is not on disk as well, primaries are written ahead of need."""
+    """When more than this is only in memory, primaries are written in advance."""
     file_bytes_max: int
-    """All spill files together; 0 is no limit but the disk's."""
+    """The total size of spill files; 0 is limited only by the disk."""
     room_wait_ms: float
     """How long a creation may be stuck."""
 
 
 class Refusal(Enum):
-    """Why there is no room."""
+    """Why a creation was refused."""
 
     INVALID = "invalid"
     FULL = "full"
@@ -84,7 +82,7 @@ class Refusal(Enum):
 
 
 class Refused(NamedTuple):
-    """A creation is refused; `text` is what the disk said, or the client's mistake."""
+    """A creation is refused; `text` is the disk error or the client's mistake."""
 
     why: Refusal
     full: Full | None
@@ -104,26 +102,26 @@ class RoomAnswer(NamedTuple):
 
 
 class PinAnswer(NamedTuple):
-    """Effect: the answer to a pin request, in the order asked for; what has a place is pinned."""
+    """Effect: the answer to a pin request, in request order. Objects with a location are pinned."""
 
     token: Hashable
     results: tuple[Readable, ...]
 
 
 class Move(NamedTuple):
-    """Effect: write a file (`job.file` is 0), or read one; ended by `written`, `read` and their kin."""
+    """Effect: write a file (`job.file` is 0) or read one. Report with `written`, `read` or `*_failed`."""
 
     job: Job
 
 
 class Unlink(NamedTuple):
-    """Effect: these files are not needed any more."""
+    """Effect: delete these files."""
 
     numbers: tuple[int, ...]
 
 
 class AskHolders(NamedTuple):
-    """Effect: these clients shall let go of what they don't look into; each is answered by `holder_answered`."""
+    """Effect: ask these clients to release unused pins. Report each reply with `holder_answered`."""
 
     request: int
     clients: tuple[bytes, ...]
@@ -145,9 +143,9 @@ class _Creation:
         self.client, self.owner, self.primary, self.attempt = client, owner, primary, attempt
         self.asked_ms = asked_ms
         self.has_tried = has_tried
-        """It could not write its file."""
+        """Writing its file has failed."""
         self.stuck_ms: float | None = None
-        """Since when no room is coming."""
+        """Since when it has been stuck."""
 
 
 class _PinRequest:
@@ -172,25 +170,25 @@ class _Lane(Enum):
 
 
 class SpillingStore:
-    """See the module."""
+    """An object table with queued creations, pin requests, spilling and restoring."""
 
     def __init__(self, capacity_bytes: int, limits: Limits) -> None:
         self.table = ObjectTable(capacity_bytes)
         self.limits = limits
         self.read_direct_bytes_total = 0
-        """What readers were told to read from files themselves."""
+        """Bytes that readers were told to read directly from files."""
         self._effects: list[Effect] = []
         self._creations: FairQueue[_Creation] = FairQueue()
         self._restores: dict[bytes, int] = {}
-        """Objects to restore for which no room was taken yet, and their sizes, in the order of their coming."""
+        """Sizes of the objects that wait for space to be restored, in arrival order."""
         self._restore_bytes = 0
         self._restores_turn = True
         self._short = False
-        """Somebody was found to have no room."""
+        """A request lacked space in this `settle`."""
         self._stalled_ms: float | None = None
-        """Since when the creation was stuck that was refused last, if none was served since."""
+        """When the last refused creation got stuck, if none was served since."""
         self._waiters: dict[bytes, list[tuple[_PinRequest, int]]] = {}
-        """By object that is being written or restored, requests that wait for it, with the position in each."""
+        """For each object being written or restored: the waiting requests, and its position in each."""
         self._pending: dict[bytes, dict[_PinRequest, None]] = {}
         """Unanswered pin requests by client."""
         self._writes = 0
@@ -206,18 +204,19 @@ class SpillingStore:
         self._next_ask_ms = 0.0
         self._next_ask_ahead_ms = 0.0
         self._loose_when_asked = 0
-        """How much was free or could be made so when holders were asked."""
+        """Free or reclaimable bytes when the holders were asked."""
         self._in_vain = False
-        """They were asked, and nothing has come of it (yet)."""
+        """The last request to holders has freed nothing so far."""
 
-    # --- events of clients -------------------------------------------------------------------------------------------
+    # --- client events -----------------------------------------------------------------------------------------------
 
     def create(
         self, token: Hashable, object_id: bytes, size: int, client: bytes, owner: bytes, now_ms: float,
         primary: bool = True, attempt: int = 0, waited_ms: float = 0.0,
     ) -> None:  # fmt: skip
-        """Room for a new object: a RoomAnswer comes, now or later. `waited_ms`: the client has asked so long ago, and
-        could not write the file that it was given leave for (`file_failed`)."""
+        """Requests space for a new object; a RoomAnswer follows now or later. `waited_ms` is the time since the
+        client's first request, if it then failed to write its file (`file_failed`).
+        """
         creation = _Creation(
             token, object_id, size, client, owner, primary, attempt, now_ms - waited_ms, waited_ms > 0.0
         )
@@ -237,22 +236,22 @@ class SpillingStore:
         self._failed(disk_full, text, now_ms)
 
     def seal(self, object_id: bytes, client: bytes, checksum: int = 0) -> None:
-        """The bytes are there. Raises StoreError if the client is not writing the object."""
+        """Seals a written object. Raises StoreError if the client is not writing it."""
         self.table.seal(object_id, client, checksum)
         self._wake(object_id)
 
     def abort(self, object_id: bytes, client: bytes) -> None:
-        """The writer gives up: who waits for the object hears that it is not here. Raises StoreError."""
+        """Aborts a creation; waiters learn that the object is missing. Raises StoreError."""
         self.table.abort(object_id, client)
         self._wake(object_id)
 
     def free(self, object_id: bytes, owner: bytes | None = None, attempt: int = -1) -> None:
-        """As `StoreTable.free`."""
+        """See `ObjectTable.free`."""
         self.table.free(object_id, owner, attempt)
         self._wake(object_id)
 
     def pin(self, token: Hashable, object_ids: tuple[bytes, ...], client: bytes) -> None:
-        """A client wants to look into these: a PinAnswer comes when each is readable, or known not to be here."""
+        """Pins objects for a client. A PinAnswer follows when each is readable or known to be missing."""
         request = _PinRequest(token, client, len(object_ids))
         for position, object_id in enumerate(object_ids):
             if not self._try_pin(request, position, object_id):
@@ -263,16 +262,16 @@ class SpillingStore:
             self._effects.append(PinAnswer(token, tuple(request.results)))
 
     def release(self, object_id: bytes, client: bytes) -> None:
-        """A client looks into it no more. Raises StoreError for a pin that it has not."""
+        """Releases a client's pin. Raises StoreError if it has none."""
         self.table.release(object_id, client)
 
     def holder_answered(self, client: bytes, request: int) -> None:
-        """A client that was asked has let go of what it could."""
+        """Records that a client has released its unused pins."""
         if request == self._ask_number:
             self._answered(client)
 
     def drop_client(self, client: bytes, heir: bool = False) -> None:
-        """A process is dead: its pins and requests go, what it was writing, and, without an heir, what it owned."""
+        """Drops a dead process's pins, requests and unsealed objects and, without a successor, those it owned."""
         given_up = [creation.object_id for creation in self._creations.drop(client)]
         for request in self._pending.pop(client, ()):
             request.dead = True
@@ -284,7 +283,7 @@ class SpillingStore:
         for object_id in (*dropped.aborted, *owned, *given_up):
             self._wake(object_id)
 
-    # --- events of the disk ------------------------------------------------------------------------------------------
+    # --- disk events -------------------------------------------------------------------------------------------------
 
     def written(self, number: int, checksum: int) -> None:
         """A file is complete."""
@@ -293,19 +292,19 @@ class SpillingStore:
         self.table.spilled(number, checksum)
 
     def write_failed(self, number: int, disk_full: bool, text: str, now_ms: float) -> None:
-        """A file could not be written, and is not there."""
+        """A write failed and left no file."""
         self._writes -= 1
         self.table.not_spilled(number)
         self._failed(disk_full, text, now_ms)
 
     def read(self, number: int) -> None:
-        """The bytes are in memory again."""
+        """A restore is complete."""
         object_id = self._reading.pop(number)
         self.table.restored(number)
         self._wake(object_id)
 
     def read_failed(self, number: int, lost: str) -> None:
-        """They are not. `lost` says why the file is of no use; if it is empty, readers may have more luck with it."""
+        """A restore failed. `lost` says why the file is unusable; if it is empty, readers try the file directly."""
         object_id = self._reading.pop(number)
         self.table.not_restored(number, lost)
         if lost:
@@ -313,11 +312,11 @@ class SpillingStore:
         else:
             self._send_to_file(object_id)
 
-    # --- deciding ----------------------------------------------------------------------------------------------------
+    # --- decisions ---------------------------------------------------------------------------------------------------
 
     @property
     def waiting(self) -> bool:
-        """Whether somebody waits for room: then `settle` is to be called again, even if nothing happens."""
+        """Whether a request waits for space. If so, call `settle` again even without events."""
         return bool(self._creations or self._restores)
 
     @property
@@ -325,7 +324,7 @@ class SpillingStore:
         return len(self._creations)
 
     def settle(self, now_ms: float) -> None:
-        """Decides what comes of the events since the last time, and of the time that has passed."""
+        """Acts on the events and the time elapsed since the last call."""
         self._short = False
         if self.waiting:
             self._serve(now_ms)
@@ -334,22 +333,22 @@ class SpillingStore:
         if self._short or crowded:
             self._spill(now_ms)
         if crowded and not self.waiting and not table.spillable_bytes and not self._writes:
-            # Nobody waits yet, and what there is is held by processes that may not need it any more.
+            # No request waits yet, but the store is full of pins that may be unused.
             if now_ms >= self._next_ask_ahead_ms and self._may_ask(now_ms):
                 self._next_ask_ahead_ms = now_ms + ASK_AHEAD_MS
 
     def take_effects(self) -> list[Effect]:
-        """What is to be done, in order."""
+        """Returns and clears the pending effects, in order."""
         effects, self._effects = self._effects, []
         unlinks = self.table.take_unlinks()
         if unlinks:
             effects.append(Unlink(tuple(unlinks)))
         return effects
 
-    # --- room --------------------------------------------------------------------------------------------------------
+    # --- space -------------------------------------------------------------------------------------------------------
 
     def _try_create(self, creation: _Creation) -> Created | Exists | Refused | None:
-        """The answer, or None if only room is lacking."""
+        """The outcome, or None if only space is lacking."""
         c = creation
         try:
             made = self.table.create(c.object_id, c.size, c.client, c.owner, c.primary, c.attempt)
@@ -358,9 +357,10 @@ class SpillingStore:
         return None if isinstance(made, Full) else made
 
     def _try_file(self, creation: _Creation, now_ms: float) -> CreatedFile | None:
-        """Leave to write a file, unless the disk has no room for it.
+        """Lets the creator write a file, unless the disk has no space for it.
 
-        Each creation may try the disk once. After that it does so only where nothing can be spilled that would try it.
+        Each creation may try the disk once. It tries again only if there is nothing to spill, which would test the
+        disk.
         """
         c = creation
         if self._over_limit(c.size):
@@ -375,7 +375,7 @@ class SpillingStore:
         return bool(most) and self.table.file_bytes + size > most
 
     def _serve(self, now_ms: float) -> None:
-        """Gives out what room there is, to the two lanes in turns."""
+        """Allocates the available space to the two lanes in turn."""
         while True:
             lanes = [self._serve_creation, self._serve_restore]
             if self._restores_turn:
@@ -400,7 +400,7 @@ class SpillingStore:
                         creation.stuck_ms = self._stalled_ms = None
                         return _Lane.BLOCKED
                 if creation.stuck_ms is None:
-                    # Behind one that was refused, it has waited as well: a queue is not refused one wait each.
+                    # Time queued behind a refused creation counts, so that timeouts do not add up.
                     since = self._stalled_ms
                     if since is None:
                         since = creation.asked_ms if creation.has_tried else now_ms
@@ -426,17 +426,17 @@ class SpillingStore:
     def _answer_creation(self, creation: _Creation, outcome: Outcome) -> None:
         self._effects.append(RoomAnswer(creation.token, outcome))
         if isinstance(outcome, Refused):
-            self._wake(creation.object_id)  # an earlier attempt of this client may have been waited for
+            self._wake(creation.object_id)  # readers may be waiting for this client's earlier attempt
 
     def _refuse(self, full: Full) -> Refused:
-        """Only the disk can be to blame: what has no room in memory goes there."""
+        """The cause is always the disk, since objects that do not fit in memory go there."""
         most = self.limits.file_bytes_max
         if most and self.table.file_bytes + full.needed > most:
             return Refused(Refusal.DISK_FULL, full, _over(most))
         return Refused(Refusal.DISK_FULL if self._disk_full else Refusal.FULL, full, self._disk_text)
 
     def _is_hopeless(self, full: Full) -> bool:
-        """Whether nothing that anybody lets go of would make room."""
+        """Whether the object cannot fit, whatever is released."""
         most = self.limits.file_bytes_max
         return full.needed > full.capacity and (not self.table.file_bytes or 0 < most < full.needed)
 
@@ -457,7 +457,7 @@ class SpillingStore:
                 self._effects.append(Move(job))
             elif job is not None:
                 self._send_to_file(object_id)
-            else:  # it was freed, or nobody wants it any more
+            else:  # it was freed, or has no waiters left
                 self._wake(object_id)
             return _Lane.SERVED
         return _Lane.IDLE
@@ -469,7 +469,7 @@ class SpillingStore:
         return Full(room, free, stats.biggest_free_bytes, stats.evictable_bytes, stats.capacity_bytes)
 
     def _is_coming(self, full: Full) -> bool:
-        """Whether writes will make the room, without anybody's help."""
+        """Whether spilling alone will free enough space."""
         moving = self.table.spillable_bytes + self.table.spilling_bytes
         return moving > 0 and not self._failures and full.needed <= full.free + full.evictable + moving
 
@@ -485,7 +485,7 @@ class SpillingStore:
             size = table.next_spill_bytes()
             if not size:
                 return
-            # What is free may be in pieces: then one at a time, until it fits.
+            # Free space may be fragmented: then spill one at a time until the object fits.
             short = self._short and (table.capacity_bytes - table.solid_bytes < wanted or not self._writes)
             if not short and table.solid_bytes <= self.limits.threshold_bytes:
                 return
@@ -506,7 +506,7 @@ class SpillingStore:
     # --- holders -----------------------------------------------------------------------------------------------------
 
     def _may_ask(self, now_ms: float) -> bool:
-        """Asks holders for what they don't look into; False if they were asked, and there is nothing to wait for."""
+        """Asks holders to release unused pins. False if there is no answer to wait for."""
         if self._asked:
             if now_ms < self._asked_until_ms:
                 return True
@@ -531,13 +531,13 @@ class SpillingStore:
             self._in_vain = False
 
     def _loose(self) -> int:
-        """What is free, or can be made so."""
+        """Free or reclaimable bytes."""
         return self.table.capacity_bytes - self.table.solid_bytes + self.table.spillable_bytes
 
     # --- readers -----------------------------------------------------------------------------------------------------
 
     def _try_pin(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
-        """Pins one, or finds it missing; False if it is not readable yet, and then waits for it."""
+        """Pins an object or finds it missing. If it is not readable yet, queues the request and returns False."""
         found = self.table.pin(object_id, request.client)
         if found is ON_DISK and self.table.owner_of_copy(object_id) is not None:
             # A copy on disk lasts only while it is pinned, so it cannot wait for a restore.
@@ -566,13 +566,13 @@ class SpillingStore:
             self._effects.append(PinAnswer(request.token, tuple(request.results)))
 
     def _wake(self, object_id: bytes) -> None:
-        """The object is not what it was: who waits for it looks again."""
+        """Retries the requests that wait for an object whose state changed."""
         for request, position in self._waiters.pop(object_id, ()):
             if not request.dead and self._try_pin(request, position, object_id):
                 self._got(request)
 
     def _send_to_file(self, object_id: bytes) -> None:
-        """There is no room for it: who waits for it reads its file."""
+        """Tells the waiters to read the object's file, since memory is full."""
         for request, position in self._waiters.pop(object_id, ()):
             if request.dead:
                 continue

@@ -1,36 +1,31 @@
-"""What lies in a node's arena: objects, who holds them there, and what may go when room is needed.
+"""The object table of a node's store: objects, their pins, and eviction.
 
-Role: pure; the raylet is its shell. Clients are processes of this node, named by their worker ids.
+Role: pure; the raylet is its shell. Clients are processes of this node, identified by worker id.
 
 Rules:
-- An object is **created** (room is taken, its creator writes), then **sealed** (immutable, others may pin it), then
-  **freed** by its owner. Creating pins it for the creator, until the creator releases it.
-- A *client pin* says that a process may look into the bytes. They are counted for each client, and a client's death
-  ends its own and nobody else's. The *primary pin* is the owner's: this copy is the one that must not be lost.
-- Memory is reused when no pin is left: never while anything may still look into it. A freed object can't be pinned
-  any more, but those who look into it already go on.
-- What has neither pin is a cached copy: it may be evicted, the least recently released first, and only when an
-  object that needs the room will fit for it.
-- A primary that no client has pinned may be **spilled**: `begin_spill` gives out the least recently released one, the
-  shell writes its file, and from `spilled` on it is like a cached copy: its memory goes when it is needed, and the
-  object is then on disk alone. `begin_restore` takes room for it again, the shell reads the file, and after
-  `restored` it is a copy whose file is still there: it is dropped without being written again. While bytes are on
-  their way the disk has a pin on them, as any client has.
-- A file goes with its generation (`take_unlinks`). One that turns out to be damaged leaves an object that is *lost*:
-  who asks for it is told why, until its owner frees it or it is made again.
-- What finds no room in memory may be written to a file by its creator (`create_file`). From then on it is as if it had
-  been spilled.
-- Ids come back, for a task that runs again makes the same ones. What a later attempt makes takes the place of what an
-  earlier one has made, sealed or not: the owner was never told of that, or it would not have run the task again. An
-  earlier attempt that comes late changes nothing. Of the same attempt a sealed object stays as it is, and one that is
-  still being written is superseded. Those who look into the older bytes, or write them, keep them to themselves until
-  they let go. So there may be several *generations* of one id, of which only the newest, if it was not freed, can be
-  found. Releases name the id alone; with pins on several generations, all are held until as many were released as were
-  taken.
+- An object is **created** (space is allocated, its creator writes), then **sealed** (immutable, others may pin it),
+  then **freed** by its owner. The creator holds a pin until it releases it.
+- A *client pin* lets a process read the bytes. Pins are counted per client, and a client's death drops only its own.
+  The *primary pin* is the owner's: it marks the copy that must not be lost.
+- Memory is reused only when no pin is left. A freed object cannot be pinned again, but existing readers continue.
+- An object with neither pin is a cached copy. Those are evicted least recently released first, and only if that frees
+  enough space for the new object.
+- A primary without client pins may be **spilled**. `begin_spill` picks the least recently released one and the shell
+  writes its file. After `spilled` its memory can be evicted like a cached copy's, which leaves it only on disk.
+  `begin_restore` allocates space again and the shell reads the file. After `restored` the file remains, so eviction
+  needs no second write. During I/O the disk holds a pin like any client.
+- A file is deleted with its generation (`take_unlinks`). A damaged file makes the object *lost*: readers get the reason
+  until its owner frees it or it is reconstructed.
+- If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
+- A retried task reuses its object ids. A later attempt's object replaces an earlier one's, sealed or not: the owner
+  never learned of that one, or it would not have retried. An earlier attempt that arrives late changes nothing. Within
+  one attempt, a sealed object stays and an unsealed one is superseded. Readers and writers of the older bytes keep them
+  until they release them. So an id may have several *generations*, and lookups find only the newest, unless it is
+  freed. A release names only the id: a client's pins on several generations are all held until its releases match them.
 
-Rejected: refusing an id while an old generation is still looked into (a reader that keeps an array would block the
-task's retry for ever); handing out pin numbers (readers would carry them, for a case that hardly ever happens);
-writing and dropping in one step (what is written ahead of need can stay in memory until somebody needs the room).
+Rejected: refusing an id while an old generation is pinned (a reader that keeps an array would block the retry forever);
+pin numbers (readers would carry them for a rare case); writing and evicting in one step (an object written in advance
+can stay in memory until the space is needed).
 """
 
 from __future__ import annotations
@@ -74,8 +69,8 @@ __all__ = [
 class ObjectTable:
     """The objects of one node's store.
 
-    All operations take constant time, but those that name a client or an owner, which take time in proportion to
-    what they answer. Raises AllocatorError for a capacity without room for one page.
+    Operations take constant time, except those on a whole client or owner, which are linear in their result. Raises
+    AllocatorError for a capacity below one page.
     """
 
     __slots__ = (
@@ -88,27 +83,28 @@ class ObjectTable:
     def __init__(self, capacity_bytes: int) -> None:
         self._allocator = Allocator(capacity_bytes, PAGE_BYTES)
         self._objects: dict[bytes, StoredObject] = {}
-        """The generation that can be found, by id."""
+        """The current generation, by id."""
         self._doomed: dict[bytes, list[StoredObject]] = {}
-        """Generations that can't, and are pinned."""
+        """Freed or superseded generations that are still pinned."""
         self._freed_count = 0
         self._creating_bytes = 0
         self._clients: dict[bytes, dict[StoredObject, None]] = {}
-        """What each client has pinned."""
+        """The objects that each client has pinned."""
         self._owned: dict[bytes, dict[bytes, None]] = {}
-        """Ids of the findable objects of each owner."""
+        """Ids of each owner's current objects."""
         self._cached: OrderedDict[bytes, StoredObject] = OrderedDict()
-        """What may leave memory at once: sealed and without any pin, or primary with a file and without a client's
-        pin. Least recently released first. (A plain dict is slow to pop from the front.)"""
+        """Evictable objects: sealed without any pin, or primaries with a file and no client pin. Least recently
+        released first. (A plain dict is slow to pop from the front.)
+        """
         self._evictable_bytes = 0
         self._evicted_total = 0
         self._released: dict[tuple[bytes, bytes], int] = {}
         """Releases counted by (client, id) where the client has pins on several generations."""
         self._spillable: OrderedDict[bytes, StoredObject] = OrderedDict()
-        """Sealed primaries that are in memory alone and that no client has pinned, least recently released first."""
+        """Sealed primaries without a file or client pins, least recently released first."""
         self._spillable_bytes = 0
         self._jobs: dict[int, StoredObject] = {}
-        """What is on its way to or from the disk."""
+        """Objects being spilled or restored."""
         self._jobs_total = 0
         self._spilling_bytes = 0
         self._spilled_count = self._spilled_bytes = self._spilled_total = self._restored_total = 0
@@ -120,12 +116,11 @@ class ObjectTable:
     def create(
         self, object_id: bytes, size: int, client: bytes, owner: bytes, primary: bool = True, attempt: int = 0
     ) -> Created | Exists | Full:
-        """Takes room for an object of `size` bytes, which `client` will write and then seal or abort.
+        """Allocates space for an object of `size` bytes, which `client` will write and then seal or abort.
 
-        `primary`: this is the copy that must not be lost (as opposed to a cached one); asked of an object that exists,
-        it makes that one primary. `attempt`: which run of its task makes it; what an earlier one has made goes. What
-        the client was writing under this id before is undone. Raises StoreError for a size that is negative or not a
-        whole number.
+        `primary`: this copy must not be lost; an existing copy is promoted. `attempt` is the task attempt; an earlier
+        attempt's object is replaced. The client's own unsealed object with this id is aborted. Raises StoreError for a
+        size that is negative or not an integer.
         """
         if not isinstance(size, int) or isinstance(size, bool) or size < 0:
             raise StoreError(f"an object can't have a size of {size!r} bytes")
@@ -137,7 +132,7 @@ class ObjectTable:
                 if primary:
                     self.promote(object_id)
                 return Exists(found.offset, found.size)
-            self._doom(found)  # at once: its room may be what the new one needs
+            self._doom(found)  # at once: the new object may need its space
             found = None
         mine = self._writing(object_id, client)
         if mine is not None:
@@ -153,7 +148,7 @@ class ObjectTable:
         return Created(offset, tuple(evicted))
 
     def promote(self, object_id: bytes) -> bool:
-        """This copy is the one that must not be lost from now on. False if it is not here, whole."""
+        """Makes this copy the primary. False if there is no complete copy here."""
         if object_id not in self:
             return False
         entry = self._objects[object_id]
@@ -164,7 +159,7 @@ class ObjectTable:
         return True
 
     def demote(self, object_id: bytes) -> None:
-        """Another node has the primary copy now: this one may go when room is needed."""
+        """Makes this copy evictable, because another node now has the primary."""
         entry = self._objects.get(object_id)
         if entry is not None and entry.sealed and entry.primary:
             self._uncache(entry)
@@ -174,7 +169,7 @@ class ObjectTable:
     def create_file(
         self, object_id: bytes, size: int, client: bytes, owner: bytes, attempt: int = 0, primary: bool = True
     ) -> CreatedFile:
-        """After `create` has found no room: the client will write the object into a file, then seal or abort."""
+        """After `create` found no space: the client will write the object to a file, then seal or abort."""
         self._jobs_total += 1
         entry = StoredObject(object_id, NOWHERE, size, self._allocator.rounded(size), owner, client, primary, attempt)
         entry.file = self._jobs_total
@@ -186,7 +181,7 @@ class ObjectTable:
         return CreatedFile(entry.file)
 
     def _enter(self, entry: StoredObject) -> None:
-        """A new generation, of which the creator has a pin."""
+        """Adds a new generation, pinned by its creator."""
         found = self._objects.get(entry.object_id)
         if found is not None:
             self._doom(found)
@@ -195,7 +190,7 @@ class ObjectTable:
         self._add_pin(entry, entry.creator)
 
     def seal(self, object_id: bytes, client: bytes, checksum: int = 0) -> None:
-        """The creator has written it all, and keeps its pin. `checksum` is that of a file.
+        """Marks the object as complete; the creator keeps its pin. `checksum` is that of its file, if any.
 
         Raises StoreError if the client is not writing this object.
         """
@@ -210,20 +205,17 @@ class ObjectTable:
             self._creating_bytes -= entry.room
 
     def abort(self, object_id: bytes, client: bytes) -> None:
-        """The creator gives up: the object may be created again.
-
-        Raises StoreError if the client is not writing this object.
-        """
+        """Aborts a creation, so the object may be created again. Raises StoreError if the client is not writing it."""
         entry = self._writing(object_id, client)
         if entry is None:
             raise StoreError(f"object {object_id.hex()} can't be aborted: this client is not writing it")
         self._undo(entry)
 
     def free(self, object_id: bytes, owner: bytes | None = None, attempt: int = -1) -> None:
-        """The owner needs the value no more: it can't be found from now on, and goes with its last pin. With an
-        `attempt`, only if that run of its task has made it here.
+        """Frees an object: lookups no longer find it, and it is deleted with its last pin. With an `attempt`, only if
+        that attempt created it here.
 
-        An object that is not here is no error. Raises StoreError if `owner` is given and is not the object's.
+        A missing object is ignored. Raises StoreError if `owner` is given and is not the object's.
         """
         entry = self._objects.get(object_id)
         if entry is None or (attempt >= 0 and (attempt != entry.attempt or not entry.primary)):
@@ -235,7 +227,7 @@ class ObjectTable:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def pin(self, object_id: bytes, client: bytes) -> Place | Unsealed | OnDisk | Lost | None:
-        """Pins a sealed object that is in memory, once more each time. None: it is not here. Else nothing is pinned."""
+        """Adds a pin to a sealed object in memory. Any result but `Place` pins nothing; None means missing."""
         entry = self._objects.get(object_id)
         if entry is None:
             return None
@@ -249,17 +241,17 @@ class ObjectTable:
         return Place(entry.offset, entry.size)
 
     def owner_of_copy(self, object_id: bytes) -> bytes | None:
-        """None if the object is not here, or is the primary one."""
+        """The owner of a cached copy; None for a primary or missing object."""
         entry = self._objects.get(object_id)
         return entry.owner if entry is not None and not entry.primary else None
 
     def owner_of_primary(self, object_id: bytes) -> bytes | None:
-        """None unless the primary copy is here, whole."""
+        """The owner, if the complete primary copy is here; else None."""
         entry = self._objects.get(object_id)
         return entry.owner if entry is not None and entry.primary and entry.sealed and not entry.lost else None
 
     def pin_file(self, object_id: bytes, client: bytes) -> FilePlace | None:
-        """Pins an object that has a file, so that the client may read that. None: it has none."""
+        """Pins an object so that the client may read its file. None if it has no file."""
         entry = self._objects.get(object_id)
         if entry is None or not entry.file or not entry.sealed:
             return None
@@ -267,9 +259,9 @@ class ObjectTable:
         return FilePlace(entry.file, entry.size, entry.checksum)
 
     def release(self, object_id: bytes, client: bytes, n: int = 1) -> bool:
-        """Drops `n` of the client's pins. Returns whether room was made (or could be now, by eviction).
+        """Drops `n` of the client's pins. Returns whether space became free or evictable.
 
-        Raises StoreError if the client has not that many, or is still writing the object.
+        Raises StoreError if the client has fewer pins, or is still writing the object.
         """
         if n < 1:
             raise StoreError(f"can't release {n} pins")
@@ -284,20 +276,20 @@ class ObjectTable:
             return False
         return self._drop_pins(entry, client)
 
-    # --- to the disk and back ----------------------------------------------------------------------------------------
+    # --- spilling and restoring --------------------------------------------------------------------------------------
 
     def next_spill_bytes(self) -> int:
-        """The size of what `begin_spill` would give out, 0 if nothing."""
+        """The size of the next object to spill, or 0."""
         for entry in self._spillable.values():
             return entry.size
         return 0
 
     def postpone_spill(self) -> None:
-        """What `begin_spill` would give out goes behind all others."""
+        """Moves the next object to spill to the back of the queue."""
         self._spillable.move_to_end(next(iter(self._spillable)))
 
     def begin_spill(self) -> Job | None:
-        """The least recently released primary without a file is to be written; ended by `spilled` or `not_spilled`."""
+        """Starts spilling the least recently released primary without a file. End with `spilled` or `not_spilled`."""
         if not self._spillable:
             return None
         entry = next(iter(self._spillable.values()))
@@ -305,7 +297,7 @@ class ObjectTable:
         return self._begin(entry, SPILLING)
 
     def spilled(self, number: int, checksum: int) -> None:
-        """The bytes are in the file of this number. Raises StoreError for a job that there is not."""
+        """Records a completed spill. Raises StoreError for an unknown job."""
         entry = self._end(number, SPILLING)
         self._spilling_bytes -= entry.room
         entry.file, entry.checksum = number, checksum
@@ -315,13 +307,13 @@ class ObjectTable:
         self._drop_pins(entry, DISK)
 
     def not_spilled(self, number: int) -> None:
-        """They could not be written: all is as before, but other objects are tried first. Raises StoreError."""
+        """Records a failed spill; other objects are tried first. Raises StoreError."""
         entry = self._end(number, SPILLING)
         self._spilling_bytes -= entry.room
         self._drop_pins(entry, DISK)
 
     def begin_restore(self, object_id: bytes) -> Job | Full | None:
-        """Takes room for an object that is on disk alone; ended by `restored` or `not_restored`. None: it is not."""
+        """Allocates space for an object that is only on disk, else None. End with `restored` or `not_restored`."""
         entry = self._objects.get(object_id)
         if entry is None or not entry.is_spilled or not entry.sealed:
             return None
@@ -335,13 +327,13 @@ class ObjectTable:
         return self._begin(entry, RESTORING)
 
     def restored(self, number: int) -> None:
-        """The bytes are in memory again. Raises StoreError for a job that there is not."""
+        """Records a completed restore. Raises StoreError for an unknown job."""
         entry = self._end(number, RESTORING)
         self._restored_total += entry.size
         self._drop_pins(entry, DISK)
 
     def not_restored(self, number: int, lost: str = "") -> None:
-        """They are not; `lost` says why, if the file is damaged and the object is lost by that. Raises StoreError."""
+        """Records a failed restore; `lost` is the reason if the file is damaged. Raises StoreError."""
         entry = self._end(number, RESTORING)
         self._leave_memory(entry)
         if lost:
@@ -350,21 +342,21 @@ class ObjectTable:
         self._drop_pins(entry, DISK)
 
     def damaged(self, object_id: bytes, why: str) -> None:
-        """Somebody has read the file of an object that is on disk alone, and it is not what was written."""
+        """Marks an object that is only on disk as lost, because a reader found its file damaged."""
         entry = self._objects.get(object_id)
         if entry is not None and entry.is_spilled and not entry.lost:
             entry.lost = why
             self._remove_file(entry)
 
     def take_unlinks(self) -> list[int]:
-        """Numbers of files that are not needed any more."""
+        """Returns and clears the numbers of the files to delete."""
         unlinks, self._unlinks = self._unlinks, []
         return unlinks
 
     # --- deaths ------------------------------------------------------------------------------------------------------
 
     def drop_client(self, client: bytes) -> Dropped:
-        """The client is gone: its pins are, and what it was writing is undone."""
+        """Releases a dead client's pins and aborts its creations."""
         dropped = Dropped([], [])
         for entry in list(self._clients.get(client, ())):
             self._released.pop((client, entry.object_id), None)
@@ -380,7 +372,7 @@ class ObjectTable:
         """Ids of the objects here that are this owner's, to free them when it is dead."""
         return list(self._owned.get(owner, ()))
 
-    # --- what there is -----------------------------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------------------------------
 
     def __contains__(self, object_id: object) -> bool:
         """Whether the object is here (in memory or on disk), sealed and not freed."""
@@ -388,7 +380,7 @@ class ObjectTable:
         return entry is not None and entry.sealed and not entry.lost
 
     def primaries(self) -> Iterator[tuple[bytes, int, bytes]]:
-        """Id, size and owner of each object whose primary copy is here, whole."""
+        """Id, size and owner of each complete primary copy."""
         for entry in self._objects.values():
             if entry.primary and entry.sealed and not entry.lost:
                 yield entry.object_id, entry.size, entry.owner
@@ -398,11 +390,11 @@ class ObjectTable:
         return [client for client in self._clients if client != DISK]
 
     def size_of(self, object_id: bytes) -> int:
-        """The size of an object that can be found. Raises KeyError for others."""
+        """The size of a current object. Raises KeyError for others."""
         return self._objects[object_id].size
 
     def rounded(self, size: int) -> int:
-        """What so many bytes take up in memory."""
+        """`size` rounded up to pages."""
         return self._allocator.rounded(size)
 
     @property
@@ -411,12 +403,12 @@ class ObjectTable:
 
     @property
     def solid_bytes(self) -> int:
-        """What does not leave memory without a further decision: not evictable, and not being written to disk."""
+        """Bytes in memory that are neither evictable nor being spilled."""
         return self._allocator.used_bytes - self._evictable_bytes - self._spilling_bytes
 
     @property
     def creating_bytes(self) -> int:
-        """What is being written, and may leave memory when it is sealed."""
+        """Bytes of unsealed objects, which may leave memory once sealed."""
         return self._creating_bytes
 
     @property
@@ -429,11 +421,11 @@ class ObjectTable:
 
     @property
     def file_bytes(self) -> int:
-        """The sizes of all files that are or are being written."""
+        """The total size of all files, including those being written."""
         return self._file_bytes + self._spilling_bytes
 
     def stats(self) -> StoreStats:
-        """Sums, without a scan."""
+        """Totals, without a scan."""
         used = self._allocator.used_bytes
         return StoreStats(
             capacity_bytes=self._allocator.capacity_bytes,
@@ -454,15 +446,15 @@ class ObjectTable:
         )
 
     def rows(self) -> Iterator[ObjectRow]:
-        """Every object here, with all that keeps it."""
+        """Every object here, with its pins."""
         for entry in self._all():
             yield entry.row()
 
     def check(self) -> None:
-        """Raises AssertionError if the books are not consistent. Linear; for tests and simulation."""
+        """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
         check_table(self)
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _all(self) -> Iterator[StoredObject]:
         yield from self._objects.values()
@@ -519,7 +511,7 @@ class ObjectTable:
             self._clients.setdefault(client, {})[entry] = None
 
     def _drop_pins(self, entry: StoredObject, client: bytes) -> bool:
-        """All of the client's pins on a sealed generation. Returns whether room was made or could be."""
+        """Drops all the client's pins on a sealed generation. Returns whether space became free or evictable."""
         del entry.pins[client]
         held = self._clients[client]
         del held[entry]
@@ -533,12 +525,12 @@ class ObjectTable:
         return self._settle(entry)
 
     def _settle(self, entry: StoredObject) -> bool:
-        """Without pins, what is in memory may be evicted or spilled. Returns whether it may be."""
+        """Queues an unpinned object in memory for eviction or spilling. Returns whether it is evictable."""
         if entry.pins:
             return False
         if entry.offset == NOWHERE:
             if not entry.primary and not entry.doomed and not entry.lost:
-                self._doom(entry)  # a copy is not worth a file that nobody reads
+                self._doom(entry)  # a cached copy on disk is kept only while it is read
             return False
         if not entry.primary or entry.file:
             self._cached[entry.object_id] = entry
@@ -550,7 +542,7 @@ class ObjectTable:
         return False
 
     def _undo(self, entry: StoredObject) -> None:
-        """Ends a creation: the only pin is its creator's."""
+        """Aborts a creation, whose only pin is its creator's."""
         if not entry.file:
             self._creating_bytes -= entry.room
         if not entry.doomed:
@@ -558,7 +550,7 @@ class ObjectTable:
         self._drop_pins(entry, entry.creator)
 
     def _doom(self, entry: StoredObject) -> None:
-        """It can't be found any more, and goes with its last pin."""
+        """Hides a generation from lookups; it is deleted with its last pin."""
         self._uncache(entry)
         del self._objects[entry.object_id]
         ids = self._owned[entry.owner]
@@ -584,7 +576,7 @@ class ObjectTable:
             self._allocator.free(entry.offset)
 
     def _uncache(self, entry: StoredObject) -> None:
-        """It is pinned or goes."""
+        """Removes an entry from the eviction and spill queues."""
         if self._cached.get(entry.object_id) is entry:
             del self._cached[entry.object_id]
             self._evictable_bytes -= entry.room
@@ -593,7 +585,7 @@ class ObjectTable:
             self._spillable_bytes -= entry.room
 
     def _take(self, room: int, evicted: list[bytes]) -> int | None:
-        """The offset of so much room, made by evicting if need be; None, and nothing evicted, if that can't help."""
+        """Allocates space, evicting if needed. Returns None, without evicting, if eviction cannot help."""
         if not room:
             return 0
         if room > self._allocator.free_bytes + self._evictable_bytes:
@@ -605,7 +597,7 @@ class ObjectTable:
         return offset
 
     def _evict(self) -> bytes:
-        """The least recently released cached copy leaves memory; a primary's file stays."""
+        """Evicts the least recently released object; a primary's file stays."""
         object_id, entry = next(iter(self._cached.items()))
         if entry.primary:
             self._uncache(entry)

@@ -1,6 +1,6 @@
-"""Whether the books of an object table are consistent.
+"""Checks the invariants of an object table.
 
-Role: pure, for tests and simulation; linear in what the table holds.
+Role: pure, for tests and simulation; linear in the table's size.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def check_table(table: ObjectTable) -> None:
-    """Raises AssertionError if the books are not consistent."""
+    """Raises AssertionError if an invariant is broken."""
     table._allocator.check()
     entries = list(table._all())
     here = [entry for entry in entries if entry.room and entry.offset != NOWHERE]
