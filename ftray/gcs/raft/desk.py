@@ -1,13 +1,13 @@
-"""Who has asked a replica what, and what is told them.
+"""A replica's pending requests and their replies.
 
-Role: logic. Questions are collected between turns; answers are collected within one, and given by `release` when all
-that they rest on is durable.
+Role: logic. Requests are collected between turns. Replies are collected during a turn, and `release` delivers them once
+everything they depend on is durable.
 
 Rules
-- Everybody who asks is answered once. An exception in a callback is logged and hurts no other.
-- Changes are published before the results of the same turn, so whoever has a result finds its effect in every watch.
-- A fresh read is answered when a majority has answered a message that was sent after the read came (its *round*): so no
-  other leader had been elected by then.
+- Every request gets one reply. An exception in a callback is logged and affects no other.
+- A turn's changes are published before its results, so a caller with a result finds its effect in every watch.
+- A fresh read is answered when a majority has acknowledged a message sent after the read arrived (its *round*). That
+  proves that no other leader had been elected by then.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ UNKNOWN = "another head leads now: the outcome is not known here"
 
 
 class Desk:
-    """See the module."""
+    """Request queues and callbacks."""
 
     def __init__(self, revision: Callable[[], int]) -> None:
         self.busy = False
@@ -42,31 +42,31 @@ class Desk:
         self.requests: list[tuple[Request, ReplyCallback]] = []
         self.table_requests: list[tuple[TableChange, ReplyCallback]] = []
         self.hand_overs: list[tuple[bytes, ReplyCallback]] = []
-        """Who is to lead instead of this one (empty: any), and who asks."""
+        """Leadership transfers: the successor (empty: any) and the callback."""
         self.reads: list[Confirmed] = []
         """Fresh reads that have no round yet."""
         self.on_change: list[ChangeCallback] = []
         self.on_reset: list[Callable[[], None]] = []
         self.round = 0
-        """Of this leader's messages; a new one for fresh reads."""
+        """The round on this leader's messages; fresh reads start a new one."""
         self._revision = revision
         self._waiting: dict[int, tuple[int, ReplyCallback]] = {}
-        """By entry, its term and who waits for it."""
+        """By entry index: its term and callback."""
         self._reading: list[tuple[int, Confirmed]] = []
         self._answers: list[tuple[ReplyCallback, Result]] = []
-        """Given by the next `release`; the same for `_confirmed`."""
+        """Delivered by the next `release`; likewise `_confirmed`."""
         self._handing_over: ReplyCallback | None = None
-        """Who waits until another head leads."""
+        """The callback of the transfer in progress."""
         self._confirmed: list[tuple[Confirmed, bool]] = []
 
     @property
     def pending(self) -> bool:
-        """Whether something was asked since the last turn."""
+        """Whether a request has arrived since the last turn."""
         return bool(self.requests or self.table_requests or self.reads or self.hand_overs)
 
     @property
     def waited_for(self) -> bool:
-        """Whether anybody waits for an answer."""
+        """Whether any request awaits a reply."""
         return self.pending or bool(self._waiting or self._reading)
 
     def take_requests(self) -> list[tuple[Request, ReplyCallback]]:
@@ -84,11 +84,11 @@ class Desk:
     # --- within a turn ------------------------------------------------------------------------------------------------
 
     def wait(self, index: int, term: int, reply: ReplyCallback) -> None:
-        """The entry will have been applied, or another one in its place."""
+        """Replies when this index is applied, with this entry or another."""
         self._waiting[index] = (term, reply)
 
     def applied(self, index: int, term: int, result: Result) -> None:
-        """What has become of an entry."""
+        """Records an entry's result."""
         known = self._waiting.pop(index, None)
         if known is not None:
             if known[0] == term:
@@ -104,20 +104,20 @@ class Desk:
 
     @property
     def handing_over(self) -> bool:
-        """Somebody waits until another head leads."""
+        """Whether a caller waits for a leadership transfer."""
         return self._handing_over is not None
 
     def wait_for_leader(self, reply: ReplyCallback) -> None:
         self._handing_over = reply
 
     def handed_over(self, code: Code, message: str) -> None:
-        """What has become of the lead."""
+        """Records the result of the transfer."""
         reply, self._handing_over = self._handing_over, None
         if reply is not None:
             self.answer(reply, code, message)
 
     def begin_reads(self) -> bool:
-        """At the leader: fresh reads get a round. Returns whether there are any, so that peers must be asked."""
+        """On the leader: assigns a round to fresh reads. Returns whether any need the peers' confirmation."""
         if not self.reads:
             return False
         self.round += 1
@@ -126,39 +126,39 @@ class Desk:
         return True
 
     def end_reads(self, reached: int) -> None:
-        """A majority has answered that round."""
+        """A majority has acknowledged that round."""
         for round, confirmed in self._reading:
             if round <= reached:
                 self._confirmed.append((confirmed, True))
         self._reading = [each for each in self._reading if each[0] > reached]
 
     def refuse_reads(self) -> None:
-        """This replica does not lead."""
+        """Fails all reads: this replica does not lead."""
         reads, self.reads = [*self.reads, *(each for _, each in self._reading)], []
         self._reading = []
         for confirmed in reads:
             self._call(partial(confirmed, False))
 
     def fail_waiting(self, message: str) -> None:
-        """Who waits for an entry is told that the outcome is not known."""
+        """Fails requests that wait for an entry; their outcome is unknown."""
         waiting, self._waiting = self._waiting, {}
         for _, reply in waiting.values():
             self._refuse(reply, Code.NOT_LEADER, message)
 
     def refuse(self, code: Code, message: str) -> None:
-        """What was asked since the last turn is not done."""
+        """Rejects the requests received since the last turn."""
         for _, reply in [*self.take_requests(), *self.take_table_requests(), *self.take_hand_overs()]:
             self._refuse(reply, code, message)
         self.refuse_reads()
 
     def _refuse(self, reply: ReplyCallback, code: Code, message: str) -> None:
-        """At once: it rests on nothing that must be durable."""
+        """Replies at once: a rejection needs nothing durable."""
         self._call(partial(reply, Result(code, message, self._revision())))
 
     # --- after it -----------------------------------------------------------------------------------------------------
 
     def release(self, changes: Sequence[Change] = ()) -> None:
-        """Tells everybody."""
+        """Delivers changes, results and confirmations."""
         if changes:
             for callback in tuple(self.on_change):
                 self._call(partial(callback, changes))
@@ -170,12 +170,12 @@ class Desk:
             self._call(partial(read, fresh))
 
     def reset(self) -> None:
-        """The state is another one."""
+        """Announces that the state was replaced."""
         for callback in tuple(self.on_reset):
             self._call(callback)
 
     def close(self, message: str) -> None:
-        """Answers everybody that the replica is gone. What was not released yet is not known to be durable."""
+        """Fails every request. Unreleased results fail too, since they may not be durable."""
         self._answers = [
             (reply, Result(Code.NOT_LEADER, message, self._revision())) for reply, _ in self._answers
         ]
@@ -196,7 +196,7 @@ class Desk:
 
 
 def register(callbacks: list[T], callback: T) -> Callable[[], None]:
-    """Adds a callback, and returns a function that takes it away."""
+    """Adds a callback. Returns a function that removes it."""
     callbacks.append(callback)
 
     def end() -> None:

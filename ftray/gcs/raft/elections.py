@@ -1,21 +1,21 @@
-"""When a replica may campaign: not before a majority would vote for it.
+"""Pre-vote: a replica campaigns only when a majority would vote for it.
 
-Role: logic around an engine; time is asked of the replica, randomness of its generator.
+Role: logic around an engine; the replica supplies time and randomness.
 
 Rules
-- When the election timeout has passed, or the link to the leader has closed, the replica asks its peers first
-  (pre-vote). That changes nothing at them. Only with a majority of promises it begins a real election with a new term:
-  so a replica that was cut off comes back without unseating a leader that the others are content with.
-- A promise is given to whoever has all that this replica has, unless this replica hears a leader itself.
-- A link to the leader that closes most likely means that its process died. All followers see that at about the same
-  time; each waits a small random delay, and asks again a few times, in case others have not seen it yet.
-- Of two replicas that ask at the same time, the one with the shorter log or the smaller id withdraws: on a slow network
-  they would split the vote. It does so once, because the other may be unable to receive answers.
+- When the election timeout expires or the link to the leader closes, the replica requests pre-votes, which change no
+  state at its peers. Only a majority of them starts a real election with a new term. So a partitioned replica rejoins
+  without deposing a working leader.
+- A replica grants a pre-vote to a peer whose log is at least as up to date, unless it has a live leader itself.
+- A closed link to the leader most likely means that its process died. All followers notice at about the same time; each
+  waits a short random delay, and retries a few times in case the others have not noticed yet.
+- Of two simultaneous requesters, the one with the shorter log or the smaller id withdraws: on a slow network they would
+  split the vote. It does so once, because the other may be unable to receive answers.
 - Timeouts do not run while this replica's own vote is being synced. Their lengths come from `timeouts.py`.
-- An election that the leader asked for (it is stopping) needs no question.
+- An election that the leader requested (it is stopping) needs no pre-vote.
 
-Rejected: the library's `timeout_now`, injected when a link closes (a follower whose own link broke would unseat a good
-leader); ignoring votes while a leader is heard (then a hand-over needs an exception to it, on the wire).
+Rejected: injecting the library's `timeout_now` when a link closes (a follower whose own link broke would depose a good
+leader); ignoring votes while a leader is live (leadership transfer would need an exception on the wire).
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ LOSS_DELAY_MS = 8.0
 LOSS_RETRIES = 8
 LOSS_RETRY_MS = (4.0, 20.0)
 ELECTION_MS = (8.0, 25.0)
-"""How long an election after such a loss may take before the next attempt; also how long one who has promised waits."""
+"""Time allowed for an election after such a loss; also the wait after granting a pre-vote."""
 ATTEMPTS_TIMED = 16
 """Answers to so many earlier attempts still measure the round trip."""
 NEVER_MS = float("inf")
 
 
 class Elections:
-    """One replica's way to campaigns."""
+    """One replica's pre-votes and election timers."""
 
     def __init__(
         self,
@@ -65,18 +65,18 @@ class Elections:
         self._heard_ms = -NEVER_MS
         self._attempt = 0
         self._asked_term = 0
-        """The term in which this attempt was begun; in a later one its promises are void."""
+        """The term in which this attempt began; its pre-votes are void in a later one."""
         self._promises: set[bytes] | None = None
-        """Who has promised in this attempt; None while none is under way."""
+        """Peers that granted a pre-vote in this attempt; None between attempts."""
         self._granted = False
-        """A majority has promised: the next tick is to campaign."""
+        """A majority has granted: the next tick campaigns."""
         self._lost_at_ms = NEVER_MS
-        """When to ask because the leader's link has closed."""
+        """When to request pre-votes after the leader's link has closed."""
         self._retries = 0
         self._voters: frozenset[bytes] = frozenset()
-        """The others that vote."""
+        """The other voters."""
         self._votes = False
-        """Whether this replica does."""
+        """Whether this replica votes."""
         self._term_of_votes = -1
         self._votes_seen: set[bytes] = set()
 
@@ -113,7 +113,7 @@ class Elections:
         self._lost_at_ms = now_ms + self._rng.uniform(0.0, LOSS_DELAY_MS)
 
     def hears_leader(self, now_ms: float) -> bool:
-        """Something was heard of a leader not so long ago that there is none, or none that reaches this replica."""
+        """Whether a leader's message arrived recently enough to assume that it is reachable."""
         return now_ms - self._heard_ms < 2 * self._timeouts.silence_ms(now_ms)
 
     def first_vote(self, peer: bytes) -> bool:
@@ -127,7 +127,7 @@ class Elections:
         return True
 
     def plan(self, now_ms: float) -> None:
-        """Before each tick: keeps the library from campaigning on its own, and asks if it is time."""
+        """Before each tick: stops the library from campaigning on its own, and requests pre-votes when due."""
         engine = self._engine
         if engine.term != self._term:
             self._term, self._heard_ms = engine.term, -NEVER_MS
@@ -186,7 +186,7 @@ class Elections:
         theirs, ours = (request.last_term, request.last_index), (engine.last_term, engine.last_index)
         granted = request.term >= engine.term and theirs >= ours and not hears_leader and not self._granted
         if granted:
-            self._delay_retry(now_ms)  # Two who campaign at once may both fail.
+            self._delay_retry(now_ms)  # Two simultaneous candidates may both fail.
             outranked = (theirs, peer) > (ours, engine.me.replica_id)
             if self._promises is not None and outranked and peer not in self._withdrew_for:
                 self._withdrew_for.add(peer)
@@ -200,7 +200,7 @@ class Elections:
         if asked_ms is not None:
             self._timeouts.on_round_trip(now_ms - asked_ms)
         if answer.term > engine.term:
-            # Without a leader this replica would never learn of that term, and never be promised anything.
+            # Without a leader, this replica would never learn of that term or get a pre-vote.
             if not engine.leads and now_ms - self._heard_ms >= self._timeouts.silence_ms(now_ms):
                 engine.observe(answer.term)
                 self._promises = None
@@ -215,7 +215,7 @@ class Elections:
             self._again(now_ms, LOSS_RETRY_MS)
 
     def _again(self, now_ms: float, delay_ms: tuple[float, float]) -> None:
-        """After the loss of a leader: asks again before the election timeout, a few times."""
+        """After losing the leader: retries a few times before the election timeout."""
         if self._retries > 0 and self._lost_at_ms == NEVER_MS:
             self._retries -= 1
             self._lost_at_ms = now_ms + self._draw(delay_ms)

@@ -1,6 +1,6 @@
-"""Why a replica of several refuses to start, or stops.
+"""Errors that stop a Raft replica or prevent its start.
 
-Role: pure. Each message says what is wrong, with the values that disagree, and what to do about it.
+Role: pure. Each message names the problem, the values that disagree, and the remedy.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ class RaftError(GcsError):
 
 
 class MembershipMismatchError(RaftError):
-    """The heads that this replica was started with are not those that it knows."""
+    """The heads given at startup differ from the known membership."""
 
 
 class ReplicaRefusedError(RaftError):
-    """The peers don't take this replica for a member: its disk is another one, or was emptied."""
+    """The peers reject this replica: its disk was swapped or emptied."""
 
 
 class ReplicaRemovedError(RaftError):
@@ -25,7 +25,7 @@ class ReplicaRemovedError(RaftError):
 
 
 class DivergedError(RaftError):
-    """An entry that was committed here would have been replaced: the state here can't be trusted."""
+    """A committed entry would have been overwritten, so the local state can't be trusted."""
 
 
 class NewerCommandError(RaftError):

@@ -1,14 +1,14 @@
-"""Leadership on its way from this head to another one.
+"""Leadership transfer from this head to another.
 
 Role: logic around an engine; a part of `Leading`.
 
 Rules
-- While it goes on no commands are taken, so that a follower soon has the whole log. Only then it is asked for an
-  election: the library's `timeout_now`, which it answers by campaigning.
-- Nobody is waited for for ever. When no head was named, another one is asked after a while. After GIVE_UP_MS this head
-  takes commands again, unless it is about to stop: a follower that is frozen would stop the cluster otherwise.
+- During a transfer the leader accepts no commands, so that a follower soon has the whole log. Only then does it send
+  the library's `timeout_now`, which makes that follower campaign.
+- If no successor was named, another one is tried after a while. After GIVE_UP_MS the leader accepts commands again,
+  unless it is stopping: otherwise a frozen follower would halt the cluster.
 - The limits below hold on a fast network and disk. Each grows with the measured time to replicate an entry.
-- Who asked is answered when another head leads.
+- The caller gets its result when another head leads.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ if TYPE_CHECKING:
 
 RETRY_MS = 10.0
 NEXT_MS = 100.0
-"""So long one head is asked before another one is."""
+"""Time given to one successor before trying another."""
 GIVE_UP_MS = 1_000.0
 SILENT_MS = 300.0
-"""A head that has not answered for so long is not chosen; a leader with nothing to say is answered every 30 ms."""
+"""A head silent for this long is not chosen; an idle leader sends heartbeats every 30 ms."""
 BEHIND_MAX = 1_000
-"""Entries that a head may lack that is to lead: it gets them in a moment."""
+"""Entries that a successor may lack; it catches up on these quickly."""
 
 
 class HandOver:
-    """See the module."""
+    """The state of a leadership transfer."""
 
     def __init__(self, engine: Engine, raft_log: RaftLog, me: bytes, desk: Desk, timeouts: Timeouts) -> None:
         self.on = False
-        """Another head is to lead."""
+        """A transfer is in progress."""
         self._engine = engine
         self._log = raft_log
         self._me = me
         self._desk = desk
         self._to = b""
-        """Who is to lead; empty: any."""
+        """The successor; empty: any."""
         self._timeouts = timeouts
         self._began_ms = NEVER_MS
         self._asked = b""
         self._next_ms = -NEVER_MS
-        """When another one is to be asked."""
+        """When to try another successor."""
         self._asked_ms = -NEVER_MS
 
     def why_not(self, to: bytes, now_ms: float) -> str:
@@ -82,7 +82,7 @@ class HandOver:
         return ""
 
     def begin(self, now_ms: float, to: bytes = b"", reply: ReplyCallback | None = None) -> None:
-        """At the leader: lets that head lead, or any; `reply` gets the result when another one does."""
+        """On the leader: starts a transfer to that head, or any. `reply` is called when another head leads."""
         if not self.on:
             self.on, self._to = True, to
             self._began_ms = now_ms
@@ -97,7 +97,7 @@ class HandOver:
         return self._began_ms + max(GIVE_UP_MS, 6 * self._timeouts.replication_ms(now_ms))
 
     def go_on(self, now_ms: float, stopping: bool) -> None:
-        """At the leader, after each tick while it is to give the lead away."""
+        """On the leader: advances the transfer after each tick."""
         engine = self._engine
         if self.on and now_ms >= self._until_ms(now_ms):
             member = find(self._log.members, self._to or self._asked)
@@ -122,7 +122,7 @@ class HandOver:
         return self._asked
 
     def follow(self, now_ms: float) -> None:
-        """While another one leads, or nobody does: tells who asked, if anybody did."""
+        """While not leading: replies to the caller of a transfer, if any."""
         self.on = False
         leader = self._engine.leader
         if not self._desk.handing_over:

@@ -1,17 +1,17 @@
-"""What heads say to each other while nothing happens, without a turn of the replica.
+"""The fast path for idle heartbeats, which skips the replica's turn.
 
 Role: logic around an engine; a part of `RaftReplica`.
 
-A leader that has nothing to say is heard every 30 ms, and each follower answers that it lacks nothing. So this is most
-of what an idle head does. A turn, with a tick of the library, would take three times as long, and find nothing to do.
+An idle leader sends a heartbeat every 30 ms, and followers acknowledge it. That is most of an idle head's work. A full
+turn, with a tick of the library, would take three times as long and find nothing to do.
 
 Rules
-- Only what changes nothing goes this way, but for the times at which the other was heard. Whatever names another term,
-  another leader, an entry, or anything that is to be applied or written takes a turn.
-- Of answers that say the same, one in `ANSWER_EACH` is given: the leader wants to hear of a majority within 400 ms, and
-  each of these answers wakes it. One that names a new round is given at once.
-- What is noted here is what the library would note, and an election timeout is drawn in the same place.
-- Nothing else waits for a turn (the replica looks): what is said here overtakes nothing.
+- Only messages that change nothing but last-contact times take this path. Another term, another leader, an entry, or
+  anything to apply or write needs a turn.
+- Only one in `ANSWER_EACH` identical acknowledgements is sent: each wakes the leader, which needs a majority only every
+  400 ms. An acknowledgement of a new round is sent at once.
+- This path records what the library would, and draws an election timeout at the same point.
+- The replica uses it only when nothing waits for a turn, so these messages overtake nothing.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ ANSWER_EACH = 3
 
 
 class Idle:
-    """See the module."""
+    """Sends and acknowledges idle heartbeats."""
 
     def __init__(
         self, engine: Engine, elections: Elections, leading: Leading, desk: Desk, raft_log: RaftLog,
@@ -45,12 +45,12 @@ class Idle:
         self._log = raft_log
         self._now_ms = now_ms
         self._answered = m.Ack(0, 0, 0, False, False)
-        """The last answer to a leader that was given here,"""
+        """The last acknowledgement sent on this path."""
         self._unanswered = 0
-        """and how often it was not repeated."""
+        """How many repeats of it were skipped."""
 
     def beat(self, send: Callable[[bytes, m.Append], object]) -> bool:
-        """At a leader that has nothing to say: says so to all, if it is time for that. False: it takes a turn."""
+        """On an idle leader: sends heartbeats if they are due. False if a turn is needed."""
         engine, desk = self._engine, self._desk
         if not self._leading.ready or desk.waited_for or self._log.dirty:
             return False
@@ -64,7 +64,7 @@ class Idle:
         return True
 
     def answer(self, peer: m.Hello | None, event: m.PeerMessage) -> m.Ack | bool | None:
-        """What to answer a member that has nothing new to say; True: nothing. None: it takes a turn."""
+        """The reply to a member's idle message. True: no reply. None: a turn is needed."""
         if peer is None:
             return None
         if type(event) is m.Append:

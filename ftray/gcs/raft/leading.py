@@ -1,13 +1,13 @@
-"""What a replica does while it leads: takes commands, confirms reads, changes the table of members, hands over.
+"""The leader's work: accepting commands, confirming reads, changing the membership, transferring leadership.
 
-Role: logic around an engine; a part of `RaftReplica`, made when the replica begins to take part.
+Role: logic around an engine; a part of `RaftReplica`, created when the replica becomes active.
 
 Rules
-- Commands are taken once the entry that began the term is applied: then the state has all that was ever acknowledged.
-- One change of the members is under way at a time. What remains to be done of one (a learner that has caught up votes,
-  the head that it replaces goes) follows from the table, so the next leader carries on.
-- A leader does not remove itself: it hands over, and the next one does it.
-- No command is taken that a member can't read, because its ftray is older: it would stop.
+- Commands are accepted once the term's first entry is applied: the state then has every acknowledged write.
+- One membership change runs at a time. Its remaining steps (promote a learner that has caught up, remove the head it
+  replaces) follow from the table, so the next leader continues it.
+- A leader does not remove itself: it transfers leadership, and its successor removes it.
+- A command is rejected if a member's ftray is too old to read it, since that member would stop.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _MEMBERSHIP = bytes([MEMBERSHIP])
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a regular entry holds, as in the journal of a single replica."""
+    """The payload of a regular entry, as in a single replica's journal."""
 
     client_id: bytes
     sequence: int
@@ -55,13 +55,13 @@ _decode_entry = msgspec.msgpack.Decoder(Entry).decode
 
 
 def decode_entry(command: bytes) -> tuple[Entry, AnyCommand, int]:
-    """What a regular entry of the log says, with the command's checksum. Raises CommandError, msgspec.DecodeError."""
+    """A regular log entry, its command and the command's checksum. Raises CommandError, msgspec.DecodeError."""
     entry = _decode_entry(memoryview(command)[1:])
     return entry, decode_command(entry.command), checksum_of(entry.command)
 
 
 class Leading:
-    """See the module."""
+    """The leader role of one replica."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Leading:
         older_than: Callable[[int], list[str]],
         timeouts: Timeouts,
     ) -> None:
-        """`older_than` tells which heads can't read commands of an edition."""
+        """`older_than` lists the heads that can't read commands of an edition."""
         self.stopping = False
         """The replica is about to stop."""
         self._endpoint = endpoint
@@ -91,7 +91,7 @@ class Leading:
         self._value_bytes_max = value_bytes_max
         self._older_than = older_than
         self._rounds: dict[bytes, int] = {}
-        """The latest round that each peer has answered in this term."""
+        """The latest round that each peer has acknowledged in this term."""
         self._led_term = -1
         self._hand_over = HandOver(engine, raft_log, me, desk, timeouts)
         self._timeouts = timeouts
@@ -100,20 +100,20 @@ class Leading:
 
     @property
     def resigning(self) -> bool:
-        """Takes no commands, and hands over."""
+        """Whether leadership is being transferred, so commands are rejected."""
         return self.stopping or self._hand_over.on
 
     @property
     def ready(self) -> bool:
-        """Whether commands are taken."""
+        """Whether commands are accepted."""
         return self._engine.leads and self._engine.own_term_applied and not self.resigning
 
     def others(self) -> list[bytes]:
-        """The voters beside this one."""
+        """The other voters."""
         return [each.replica_id for each in self._log.members if each.voter and each.replica_id != self._me]
 
     def next_wake_ms(self, now_ms: float) -> float:
-        """When to try again to hand over."""
+        """When to retry the transfer."""
         if self.resigning and self._engine.leads:
             return now_ms + RETRY_MS
         return self._hand_over.next_wake_ms(now_ms)
@@ -121,7 +121,7 @@ class Leading:
     # --- before the tick ----------------------------------------------------------------------------------------------
 
     def take_requests(self, ready: bool, now_ms: float) -> None:
-        """Puts what was asked into the log, or refuses it."""
+        """Appends pending requests to the log, or rejects them."""
         desk, engine = self._desk, self._engine
         if engine.leads and desk.begin_reads():
             engine.hurry()
@@ -161,7 +161,7 @@ class Leading:
         return placed
 
     def _check(self, request: Request) -> AnyCommand | Result:
-        """The command, or the answer to one that is not to be written."""
+        """The decoded command, or its result if it must not be written."""
         state = self._state()
         known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
         if known is not None:
@@ -182,7 +182,7 @@ class Leading:
         return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
 
     def on_ack(self, peer: bytes, ack: m.Ack | m.SnapshotAck, now_ms: float) -> None:
-        """A member has answered. What it said in another term counts for nothing."""
+        """Handles a member's acknowledgement. One from another term does not count."""
         engine = self._engine
         if ack.term > engine.term:
             engine.observe(ack.term)
@@ -199,7 +199,7 @@ class Leading:
             engine.on_ack(peer, ack)
 
     def is_no_news(self, peer: bytes, ack: m.Ack) -> bool:
-        """Whether an acknowledgement is the same as the one before. That its sender has been heard is noted then."""
+        """Whether an acknowledgement repeats the previous one. If so, records the contact."""
         engine = self._engine
         if (
             not ack.success or ack.reset or not engine.leads or ack.term != engine.term

@@ -1,22 +1,21 @@
-"""pysyncobj, and the only place that knows its private names.
+"""The adapter for pysyncobj, and the only module that uses its private names.
 
-Role: shell around one `SyncObj`. `Engine` is the Raft of one replica: it is given messages and ticks, and hands
-messages, applied entries and nothing else to its owner. It has no thread, socket, file or clock of its own.
+Role: shell around one `SyncObj`. `Engine` is one replica's Raft: it takes messages and ticks, and passes only messages
+and applied entries to its owner. It has no thread, socket, file or clock of its own.
 
-What is changed of the library, and how
-- A private copy of its module is loaded, in which the clock, the journal's factory, the poller and pickle are ours.
-  Other users of pysyncobj in the process notice nothing. (The clock is that of the engine whose method is running,
-  so that many replicas with different clocks can live in one simulator.)
-- `SyncObj` is subclassed; the subclass replaces a few private methods: applying (bytes for our state, nothing is
-  unpickled), reading entries (bounded batches, no copies of the whole log), random timeouts (our generator), and its
-  compaction (ours is in `log.py`).
-- The fields named in `FIELDS` are read or set. `check_names` looks for all of them whenever an engine is made, and the
-  tests do too: a version in which they moved is refused, and doesn't misbehave.
+Changes to the library
+- A private copy of its module is loaded, with our clock, journal factory, poller and pickle. Other users of pysyncobj
+  in the process are unaffected. The clock is that of the running engine, so one simulator can hold many replicas with
+  different clocks.
+- A subclass of `SyncObj` overrides a few private methods: applying (raw bytes, nothing is unpickled), reading entries
+  (bounded batches, no copies of the whole log), random timeouts (our generator), and compaction (ours is in `log.py`).
+- The fields in `FIELDS` are read or set. `check_names` verifies them for each new engine and in the tests, so a version
+  that renamed them is rejected instead of misbehaving.
 
-What the library leaves to its caller, where that is done, and which test fails without it: docs/raft.md.
+docs/raft.md lists what the library leaves to its caller, where ftray does it, and the test for each.
 
-Rejected: patching the library in place (all its users in the process would get our clock); its own queue of commands
-(it forwards them to leaders, with outcomes that are then not known).
+Rejected: patching the library in place (all its users in the process would get our clock); its own command queue (it
+forwards commands to the leader, with unknown outcomes).
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.raft.window import Window
 
 VERSION_MIN = (0, 3, 16)
-"""Before it, term and vote were lost by a restart."""
+"""Earlier versions lose term and vote on restart."""
 VERSION_TESTED = (0, 3, 17)
 
 BATCH_BYTES = 256 << 10
-"""Entries in one message: no more than this, or one entry."""
+"""Maximum bytes of entries per message, unless it has only one."""
 
 _P = "_SyncObj__"
 METHODS = (
@@ -84,7 +83,7 @@ def _load() -> ModuleType:
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
     finally:
-        socket.inet_ntop = inet_ntop  # where it has put its own, for Windows, which works nowhere else
+        socket.inet_ntop = inet_ntop  # the import installs a Windows-only replacement
     check_module(module, version("pysyncobj"))
     replaced: dict[str, Any] = {
         "monotonicTime": lambda: _clock(),
@@ -142,16 +141,16 @@ class PeerNode(_lib.Node):  # type: ignore[misc]
 
 
 class Owner(Protocol):
-    """What an engine asks of its replica."""
+    """The callbacks that an engine needs from its replica."""
 
     @property
     def round(self) -> int:
-        """What goes with the leader's messages."""
+        """The round to put on the leader's messages."""
         ...
 
     @property
     def round_seen(self) -> int:
-        """What goes with an answer to the leader."""
+        """The round to put on replies to the leader."""
         ...
 
     def on_send(self, peer: bytes, message: m.PeerMessage) -> None:
@@ -168,7 +167,7 @@ class Owner(Protocol):
 
 
 class _Transport(_lib.Transport):  # type: ignore[misc]
-    """Turns what the library sends into messages of ours, with the term on each."""
+    """Converts the library's messages to ours, adding the term to each."""
 
     def __init__(self, engine: Engine, owner: Owner, log: RaftLog) -> None:
         super().__init__(None, None, [])
@@ -186,7 +185,7 @@ class _Transport(_lib.Transport):  # type: ignore[misc]
                     peer, term, entries[-1][1], sum(len(entry[0]) for entry in entries)
                 ):
                     self._engine.skip(peer, entries[0][1])
-                    entries = ()  # that it is there the peer must hear all the same
+                    entries = ()  # the peer still needs a heartbeat
                 out = m.Append(
                     term, owner.round, message["commit_index"], message["prevLogIdx"], message["prevLogTerm"],
                     tuple(entries),
@@ -198,7 +197,7 @@ class _Transport(_lib.Transport):  # type: ignore[misc]
             case "next_node_idx":
                 next_index, reset = message["next_node_idx"], message["reset"]
                 if reset and self._log[0][1] <= next_index <= self._engine.last_index:
-                    next_index = self._log.first_of_term(next_index)  # not one entry with each message
+                    next_index = self._log.first_of_term(next_index)  # back up by a term, not by one entry
                 out = m.Ack(term, owner.round_seen, next_index, reset, message["success"])
             case "request_vote":
                 out = m.VoteRequest(term, message["last_log_index"], message["last_log_term"])
@@ -207,20 +206,20 @@ class _Transport(_lib.Transport):  # type: ignore[misc]
             case "timeout_now":
                 out = m.TimeoutNow(term)
             case _:
-                return False  # commands forwarded to a leader: that is not used here
+                return False  # forwarding commands to a leader is not used
         owner.on_send(peer, out)
         return True
 
 
 class _NoSerializer:
-    """Snapshots travel in messages of ours; `Owner.on_send` sees from the message that one is needed."""
+    """Snapshots use our own messages; `_Transport.send` detects that one is needed."""
 
     def getTransmissionData(self, node: object) -> None: ...
     def cancelTransmisstion(self, node: object) -> None: ...
 
 
 class _Raft(_lib.SyncObj):  # type: ignore[misc]
-    """The library's object with the methods that are ours."""
+    """`SyncObj` with our overrides."""
 
     def __init__(self, engine: Engine, owner: Owner, rng: random.Random, log: RaftLog, conf: Any) -> None:
         self._ftray_owner = owner
@@ -245,7 +244,7 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
             return []
         start = from_index - first
         if max_bytes is None:
-            # Without a count it is the entry before those of a message: what follows it is `RaftLog.add`'s business.
+            # No count: only the entry preceding a message's entries. `RaftLog.add` handles what follows it.
             return log[start : start + (1 if count is None else count)]  # type: ignore[no-any-return]
         end, size = start, 0
         while end < len(log):
@@ -282,7 +281,7 @@ class Engine:
         self._nodes: dict[bytes, PeerNode] = {}
         self.window = Window()
         self._skipped: dict[PeerNode, int] = {}
-        """What is known of peers that were skipped in this tick."""
+        """The real next index of peers skipped in this tick."""
         self.me = self.node(me)
         self._enter()
         conf = _lib.SyncObjConf(
@@ -291,9 +290,9 @@ class Engine:
             raftMaxTimeout=timing.election_max_ms / 1000.0,
             appendEntriesPeriod=timing.append_ms / 1000.0,
             leaderFallbackTimeout=timing.fallback_ms / 1000.0,
-            connectionTimeout=1e9,  # that is for its own sockets
+            connectionTimeout=1e9,  # only for its own sockets
             appendEntriesUseBatch=False,  # followers learn at once what is committed
-            appendEntriesBatchSizeBytes=1 << 62,  # so it never cuts an entry into pieces, which it does wrongly
+            appendEntriesBatchSizeBytes=1 << 62,  # its splitting of large entries is faulty
             dynamicMembershipChange=False,
             useFork=False,
         )
@@ -305,7 +304,7 @@ class Engine:
             self._raft._SyncObj__raftLastApplied = log.snapshot_index
 
     def _enter(self) -> None:
-        """From here on the library's clock is this engine's."""
+        """Points the library's clock at this engine's."""
         global _clock
         _clock = self._clock
 
@@ -315,7 +314,7 @@ class Engine:
             node = self._nodes[peer] = PeerNode(peer)
         return node
 
-    # --- what it knows ------------------------------------------------------------------------------------------------
+    # --- state --------------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -349,7 +348,7 @@ class Engine:
 
     @property
     def own_term_applied(self) -> bool:
-        """At the leader: the entry that it began its term with is applied, and so all that was committed before."""
+        """On the leader: whether its term's first entry, and so every earlier commit, is applied."""
         first = self._raft._SyncObj__noopIDx
         return first is not None and self.last_applied >= first
 
@@ -370,7 +369,7 @@ class Engine:
         return float(self._raft._SyncObj__lastResponseTime.get(self.node(peer), 0.0)) * 1000.0
 
     def rests_under(self, leader: bytes) -> bool:
-        """As a follower of that leader: nothing is to be applied, and no election was asked for."""
+        """Whether this replica follows that leader, with nothing to apply and no election requested."""
         raft = self._raft
         return bool(
             raft._SyncObj__raftLeader == self.node(leader)
@@ -396,7 +395,7 @@ class Engine:
             return float(self._raft._SyncObj__newAppendEntriesTime) * 1000.0 + 0.1
         return float(self._raft._SyncObj__raftElectionDeadline) * 1000.0 + 0.1
 
-    # --- what it is told ----------------------------------------------------------------------------------------------
+    # --- inputs -------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         self._enter()
@@ -412,7 +411,7 @@ class Engine:
 
     def on_append(self, peer: bytes, event: m.Append) -> None:
         """A leader of this term or a later one sends entries."""
-        # What is not known to agree with the leader's log is not committed, though it may be here.
+        # Commit only entries known to match the leader's log.
         verified = event.previous_index + len(event.entries)
         self._receive(peer, {
             "type": "append_entries", "term": event.term, "commit_index": min(event.commit, verified),
@@ -420,7 +419,7 @@ class Engine:
         })  # fmt: skip
 
     def on_leader(self, peer: bytes, term: int) -> None:
-        """A leader of this term or a later one is there; nothing is known of the log here."""
+        """Records contact with a leader of this or a later term, without touching the log."""
         self._receive(peer, {"type": "append_entries", "term": term, "commit_index": 0, "serialized": None})
 
     def on_ack(self, peer: bytes, ack: m.Ack) -> None:
@@ -431,8 +430,8 @@ class Engine:
         elif self.window.acknowledged(peer, next_index - 1):
             self.hurry()
         if not ack.success:
-            # Of several messages on their way that don't fit, the first says how far to go back. The later ones only
-            # say that there is a gap: going forward again to it would bring the same messages, for ever.
+            # Of several rejections in flight, only the first says how far to back up. The later ones only report a gap:
+            # moving forward to it would repeat the same messages forever.
             next_index = min(next_index, self._raft._SyncObj__raftNextIndex.get(self.node(peer), next_index))
         self._receive(peer, {
             "type": "next_node_idx", "reset": ack.reset, "success": ack.success, "next_node_idx": next_index,
@@ -451,8 +450,10 @@ class Engine:
         self._receive(peer, {"type": "timeout_now", "term": term})
 
     def beat(self) -> list[bytes] | None:
-        """At the leader: if a tick would only send empty messages now, notes that they are sent, and returns the peers
-        that get one. None if there is more to do, or nothing."""
+        """On the leader: if a tick would only send heartbeats, records them as sent and returns their recipients.
+
+        Returns None if there is more to do, or nothing.
+        """
         raft, last_index = self._raft, self.last_index
         now, period = self._clock(), raft._SyncObj__conf.appendEntriesPeriod
         if (
@@ -472,9 +473,11 @@ class Engine:
         return [node.replica_id for node in linked]
 
     def skip(self, peer: bytes, next_needed: int | None = None) -> None:
-        """While the library sends: that peer gets nothing more now, because it needs a snapshot, or because enough is
-        on its way to it (`next_needed` is what comes next). (The library goes on asking for its part of a snapshot,
-        until 30 ms have passed, unless the peer seems to have all entries.)"""
+        """Stops the library's current send to a peer that needs a snapshot or whose window is full.
+
+        `next_needed` is where to resume. Unless the peer appears to have all entries, the library keeps requesting
+        snapshot data for 30 ms.
+        """
         node, next_index = self.node(peer), self._raft._SyncObj__raftNextIndex
         self._skipped.setdefault(node, next_index[node] if next_needed is None else next_needed)
         next_index[node] = self.last_index + 1
@@ -503,7 +506,7 @@ class Engine:
         self._raft._SyncObj__newAppendEntriesTime = -1.0
 
     def heard_from(self, peer: bytes) -> None:
-        """At the leader: the peer is there, though what it said is no acknowledgement."""
+        """On the leader: records contact with the peer, even without an acknowledgement."""
         node, times = self.node(peer), self._raft._SyncObj__lastResponseTime
         if node in times:
             now_ms = self._now_ms()
@@ -511,7 +514,7 @@ class Engine:
             times[node] = now_ms / 1000.0
 
     def postpone(self) -> None:
-        """No election before another timeout."""
+        """Restarts the election timeout."""
         raft = self._raft
         raft._SyncObj__raftElectionDeadline = self._clock() + raft._SyncObj__generateRaftTimeout()
 
@@ -520,7 +523,7 @@ class Engine:
         self._raft._SyncObj__raftElectionDeadline = -1.0
 
     def observe(self, term: int) -> None:
-        """A later term is known to have begun: no leader is known in it."""
+        """Adopts a later term, whose leader is unknown."""
         raft = self._raft
         if term > self.term:
             self._enter()
@@ -548,7 +551,7 @@ class Engine:
         )
 
     def set_peers(self, voters: Iterable[bytes], learners: Iterable[bytes]) -> None:
-        """The table of members is another one."""
+        """Updates the membership."""
         raft = self._raft
         now = self._clock()
         raft._SyncObj__otherNodes = {self.node(peer) for peer in voters}
@@ -565,7 +568,7 @@ class Engine:
                 del each[node]
 
     def installed(self, index: int) -> None:
-        """State and log are those of a snapshot after this entry."""
+        """Records that a snapshot up to this entry was installed."""
         self._raft._SyncObj__raftLastApplied = index
         self._raft._SyncObj__raftCommitIndex = index
 

@@ -1,19 +1,18 @@
-"""The log as the library sees it, kept in ftray's journal.
+"""The Raft log in the form that the library expects, stored in ftray's journal.
 
-Role: shell around a journal. In memory a list of entries; what changes is collected, and `sync` writes it as one frame.
+Role: shell around a journal. Entries are a list in memory; `sync` writes the pending changes as one frame.
 
-What is in the journal
-- `ENTRY`: an entry. One whose index is not after the last one replaces that entry and all after it.
-- `META`: the term, the vote, the commit index, and the first table of members. Written with each batch; the last one
-  counts.
-- `SNAPSHOT`: state and table of members after an entry; first in its file.
+Journal records
+- `ENTRY`: an entry. If its index is not past the last one, it replaces that entry and all later ones.
+- `META`: term, vote, commit index, and the first membership table. Written with each batch; the last one wins.
+- `SNAPSHOT`: state and membership after an entry; first in its file.
 
 Rules
-- An entry that is here already (same index, same term) is left alone. Only one that contradicts is cut off, with all
-  after it. The library cuts off whatever follows the entry that a message refers to, so that a late or repeated
-  message takes back entries that were acknowledged.
-- What is committed is never cut off: `DivergedError` instead.
-- A batch that could not be written stays, and is written by the next `sync`.
+- An entry that is already present (same index and term) is left alone. Only a conflict truncates the log. The library
+  would truncate after the entry that a message refers to, so a late or duplicate message would remove acknowledged
+  entries.
+- Committed entries are never truncated: `DivergedError` is raised instead.
+- A batch that could not be written is kept for the next `sync`.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ from ftray.gcs.state.errors import JournalCorruptError, JournalVersionError
 from ftray.gcs.sync_policy import SyncPolicy
 
 KEEP_ENTRIES = 4096
-"""Entries before a snapshot that stay in memory, so that a follower that is a little behind needs no snapshot..."""
+"""Entries before a snapshot that stay in memory, so that a slightly lagging follower needs no snapshot."""
 KEEP_BYTES = 8 << 20
-"""...but no more of them than this."""
+"""The size limit for those entries."""
 
 _NO_OP_COMMAND = bytes([NO_OP])
 
@@ -44,7 +43,7 @@ Entry = tuple[bytes, int, int]
 
 
 class JournalLike(Protocol):
-    """What is used of `ftray.gcs.journal.Journal`; a simulated disk offers the same."""
+    """The used subset of `ftray.gcs.journal.Journal`; a simulated disk implements it too."""
 
     replica_id: bytes
     cluster_id: bytes
@@ -77,7 +76,7 @@ class _Meta(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Snapshot(msgspec.Struct, array_like=True, frozen=True):
-    """What a snapshot holds beside the state."""
+    """A snapshot's state and membership."""
 
     members: Table
     members_index: int
@@ -108,7 +107,7 @@ class _SnapshotSource:
 
 
 class RaftLog:
-    """The library's journal. Read with `replay` before anything else."""
+    """The library's journal. Call `replay` first."""
 
     def __init__(self, journal: JournalLike) -> None:
         self.journal = journal
@@ -118,14 +117,14 @@ class RaftLog:
         self.first_members: Table = ()
         """The table that the cluster was formed with, or that this head joined with; empty before."""
         self.first_index = 0
-        """The entry that the first table stands in, for a head that joined; it is in the log of its peers."""
+        """For a head that joined: the index of its first table in the peers' log."""
         self.active = False
         """The first table is agreed upon."""
         self.snapshot_index = 0
-        """The entry after which the snapshot in the journal was made; 0 without one."""
+        """The last entry covered by the journal's snapshot; 0 without one."""
         self._entries: list[Entry] = []
         self._tables: list[tuple[int, Table]] = []
-        """Tables in the log, and the one in the snapshot, with their entries."""
+        """Tables in the log and the snapshot, with their entry indexes."""
         self._pending: list[Record] = []
         self._meta_due = False
         self._syncing = self._meta_syncing = False
@@ -135,8 +134,7 @@ class RaftLog:
     def replay(self) -> bytes | None:
         """Reads the journal. Returns the state in its snapshot, if there is one.
 
-        Raises JournalCorruptError (records that don't follow from each other), JournalVersionError, and what
-        `Journal.replay` raises.
+        Raises JournalCorruptError (inconsistent records), JournalVersionError, and the errors of `Journal.replay`.
         """
         state: bytes | None = None
         for record in self.journal.replay():
@@ -179,7 +177,7 @@ class RaftLog:
     def _corrupt(self, what: str) -> JournalCorruptError:
         return JournalCorruptError(str(getattr(self.journal, "path", "")), 0, what)
 
-    # --- what the library calls ---------------------------------------------------------------------------------------
+    # --- interface for the library ------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -192,7 +190,7 @@ class RaftLog:
         return self._entries[item]
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Takes an entry, unless it is here already."""
+        """Appends an entry, unless it is already present."""
         entries = self._entries
         if entries:
             first, last = entries[0][1], entries[-1][1]
@@ -228,7 +226,7 @@ class RaftLog:
         return self.vote
 
     def setRaftCommitIndex(self, index: int) -> None:
-        self.commit = index  # written with the next batch: what it says can be learnt again
+        self.commit = index  # written with the next batch: it can be relearned if lost
 
     def getRaftCommitIndex(self) -> int:
         return self.commit
@@ -252,12 +250,15 @@ class RaftLog:
 
     @property
     def _knows_later(self) -> bool:
-        """Whether the log has a table that counts. A head that was added begins with the table in which it stands, and
-        then gets the log from its beginning, with all former tables: they are over, and it is in none of them."""
+        """Whether the log has a table that supersedes the first.
+
+        An added head starts with the table that lists it, then receives the whole log. The earlier tables in that log
+        are obsolete and do not list it.
+        """
         return bool(self._tables) and self._tables[-1][0] >= self.first_index
 
     def members_at(self, index: int) -> tuple[Table, int]:
-        """The table after entry `index`, and its entry."""
+        """The table in force after entry `index`, and its own index."""
         for position, members in reversed(self._tables):
             if position <= index:
                 return members, position
@@ -308,9 +309,9 @@ class RaftLog:
         return not self._syncing
 
     def begin_compaction(self, index: int, state: Source, wait: bool = False) -> Compacting:
-        """Begins to replace what is before entry `index` by the state after it. When that has been done: `compacted`.
+        """Starts replacing the entries up to `index` with the state after it. Call `compacted` when it is done.
 
-        Raises what `Journal.begin_compaction` and `sync` raise.
+        Raises the errors of `Journal.begin_compaction` and `sync`.
         """
         if self.unwritten:
             self.sync()
@@ -322,20 +323,20 @@ class RaftLog:
         return self.journal.begin_compaction(source, term, index, [*later, self._meta()], wait=wait)
 
     def compacted(self, index: int) -> None:
-        """The journal begins with the state after entry `index` now: entries before it need not be in memory."""
+        """The journal now starts with a snapshot at entry `index`, so earlier entries can leave memory."""
         self.snapshot_index = index
         self._forget_before(index)
 
     def install(self, body: Snapshot, data: bytes, index: int, term: int) -> None:
-        """Replaces everything by a snapshot that a peer sent. Raises DivergedError, and what `compact` raises."""
-        if index <= self.commit:  # the entry is here, and another one
+        """Replaces everything with a peer's snapshot. Raises DivergedError, and the errors of `compact`."""
+        if index <= self.commit:  # a different entry is committed at that index
             raise DivergedError(
                 f"a snapshot after entry {index} of term {term} contradicts what was committed here: the state of this "
                 "head can't be trusted. Replace it (ftray heads replace); it is then filled from the others"
             )
         self.sync()
         self.journal.compact(data, term, index, [self._meta(index)])
-        self._set_anchor(body, index, term)  # not before: without room for it, what is here is not committed by it
+        self._set_anchor(body, index, term)  # last: if the write fails, the commit index must not move
 
     def has(self, index: int, term: int) -> bool:
         """Whether this entry is in the log, or was before its snapshot."""
@@ -345,7 +346,7 @@ class RaftLog:
         return index <= self._entries[-1][1] and self._entries[index - first][2] == term
 
     def first_of_term(self, index: int) -> int:
-        """The first entry with the term of entry `index`, not before what is committed."""
+        """The first uncommitted entry with the term of entry `index`."""
         first = self._entries[0][1]
         term, floor = self._entries[index - first][2], max(first, self.commit) + 1
         while index > floor and self._entries[index - 1 - first][2] == term:

@@ -1,17 +1,17 @@
-"""Who belongs to the cluster: the table of heads, and which changes to it are safe.
+"""Cluster membership: the table of heads, and the changes to it that are safe.
 
-Role: pure. The table is replicated: it is an entry of the log, in force from the moment a replica has the entry (as
-Raft's single-server changes are), and a part of every snapshot.
+Role: pure. The table is a log entry, in force as soon as a replica has it (as in Raft's single-server changes), and a
+part of every snapshot.
 
 Rules
-- One voter comes or goes with each entry, and the next entry is made when the last one is committed: so any two
-  majorities, of the old table and of the new one, share a head.
-- A new head begins as a learner: it is given the log, and counts for nothing. It votes when it has caught up.
-- A head is its disk. One that comes back with another disk is another head, which takes the former's place
-  (`replaces`): first the new one votes, then the old one goes, so that the quorum is never smaller than before.
+- Each entry adds or removes one voter, and the next waits until it is committed. So majorities of the old and the new
+  table always overlap.
+- A new head starts as a learner: it receives the log but does not count. It votes once it has caught up.
+- A head's identity is its disk. With another disk it is a new head, which `replaces` the old one. The new one votes
+  before the old one is removed, so the quorum never shrinks.
 
-Rejected: joint consensus (two majorities for each commit, for changes of several heads at once, which nobody needs);
-names or addresses as identities (a head with an emptied disk would vote a second time).
+Rejected: joint consensus (two majorities per commit, to change several heads at once, which is not needed); names or
+addresses as identities (a head with an emptied disk would vote twice).
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class Member(msgspec.Struct, frozen=True, array_like=True, order=True):
     """One head."""
 
     replica_id: bytes
-    """16 bytes, made with its disk."""
+    """16 bytes, created with its journal."""
     endpoint: str
     voter: bool = True
     replaces: bytes = b""
-    """The member that goes when this one votes."""
+    """The member to remove once this one votes."""
 
 
 Table = tuple[Member, ...]
@@ -55,7 +55,7 @@ def find(members: Iterable[Member], replica_id: bytes) -> Member | None:
 
 
 def show(members: Iterable[Member]) -> str:
-    """The table in a message."""
+    """Formats the table for messages."""
     return ", ".join(
         f"{member.endpoint} (replica {member.replica_id.hex()[:8]}{'' if member.voter else ', not voting yet'})"
         for member in sorted(members, key=lambda member: member.endpoint)
@@ -63,7 +63,7 @@ def show(members: Iterable[Member]) -> str:
 
 
 def add(members: Table, replica_id: bytes, endpoint: str, replaces: bytes = b"") -> Table | str:
-    """The table with a learner more, or why not."""
+    """The table with a new learner, or an error message."""
     known = find(members, replica_id)
     if known is not None:
         return f"replica {replica_id.hex()} is a member already, as {known.endpoint}"
@@ -89,7 +89,7 @@ def promote(members: Table, replica_id: bytes) -> Table:
 
 
 def remove(members: Table, replica_id: bytes) -> Table | str:
-    """The table without that head, or why not."""
+    """The table without that head, or an error message."""
     member = find(members, replica_id)
     if member is None:
         return f"there is no replica {replica_id.hex()}: the heads are {show(members)}"
@@ -103,7 +103,7 @@ def remove(members: Table, replica_id: bytes) -> Table | str:
 
 
 def next_step(members: Table, caught_up: Sequence[bytes]) -> Table | None:
-    """The leader's next step of the changes that are under way, if any; learners in `caught_up` may vote."""
+    """The table after the next step of a pending change, if any. Learners in `caught_up` may be promoted."""
     for member in members:
         if member.voter and member.replaces:
             without = remove(members, member.replaces)

@@ -1,24 +1,23 @@
-"""What a head remembers of the other heads' disks, so that one which has gone back in time is recognised.
+"""Detects peers whose disk was rolled back or copied.
 
-Role: logic; asks nobody, and forgets all when its process ends.
+Role: logic; passive, and its records are lost when the process ends.
 
-A head's directory may come back from a backup, or with a machine that was restored, or be copied and started a second
-time. Its identity is right then, and yet what it has promised since is forgotten: it could vote twice in a term, and
-its acknowledgements were counted for writes that it does not have. No head can see that in its own directory; those
-that have heard it can.
+A head's directory may be restored from a backup or with a machine, or be copied and started twice. The identity is then
+valid, but later promises are forgotten: the head could vote twice in a term, and it lacks writes that it acknowledged.
+A head cannot detect this itself; peers that received its messages can.
 
 Rules
-- A head's term never falls. As long as it stays in a term, what it has acknowledged in that term, or has sent while it
-  led, stays in its log. Both are durable before they are told (`replica.py`), so a crash breaks neither. Whoever comes
-  back with less is refused, and stops.
-- A process draws a number when it starts (`boot`). When two numbers replace each other again and again, two processes
-  run with one identity. (Once or twice is no proof: a greeting of a process that is dead may have been held up.)
+- A head's term never decreases. Within a term, the entries that it acknowledged, or sent as leader, stay in its log.
+  Both are durable before they are sent (`replica.py`), so a crash breaks neither. A head that returns with less is
+  refused, and stops.
+- Each process draws a `boot` number at startup. If two numbers keep replacing each other, two processes share one
+  identity. Once or twice is no proof: a dead process's `Hello` may have been delayed.
 
-What this does not see: a copy that comes when all who remember have been restarted, or that has met only those who do
-not know. So a directory must not be copied; `docs/heads.md` says it.
+A copy goes undetected if all peers that knew the head have restarted, or if it meets only peers that did not know it.
+So a directory must not be copied, as `docs/heads.md` says.
 
-Rejected: to keep this in the journal (a sync more for each message that says something new); a count of starts in the
-directory (a supervisor that starts an old copy again and again overtakes it).
+Rejected: keeping this in the journal (an extra sync for each message with news); a start counter in the directory (a
+supervisor that keeps restarting an old copy overtakes it).
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 
 BOOTS_KEPT = 16
 RETURNS_MAX = 3
-"""So often each of two processes may take the other one's place."""
+"""How often each of two processes may replace the other."""
 
 
 class _Known:
@@ -41,23 +40,23 @@ class _Known:
     def __init__(self, boot: int) -> None:
         self.term = 0
         self.index = 0
-        """The last entry that it has, for as long as it stays in that term."""
+        """The last entry that it must have while it stays in that term."""
         self.boot = boot
         self.boots: dict[int, int] = {}
-        """Those before, latest last, and how often each has come back."""
+        """Earlier boot numbers, latest last, and how often each has returned."""
         self.returns = 0
-        """How often the present one has."""
+        """How often the current one has returned."""
 
 
 class Memory:
-    """See the module. Heads are named by their ids."""
+    """The highest term, index and boot numbers seen from each head, by id."""
 
     def __init__(self, raft_log: RaftLog) -> None:
         self._log = raft_log
         self._known: dict[bytes, _Known] = {}
 
     def heard(self, peer: bytes, message: TermMessage) -> None:
-        """A member has said this."""
+        """Records a member's message."""
         known = self._known.get(peer)
         if known is None or message.term < known.term:
             return
@@ -69,10 +68,10 @@ class Memory:
             known.index = max(known.index, message.next_index - 1)
 
     def why_not(self, hello: Hello) -> str:
-        """Why the head that greets so can't be the one that it says it is; '' if nothing speaks against it."""
+        """Why this `Hello` contradicts the head's earlier messages; '' if it does not."""
         known = self._known.get(hello.replica_id)
         if known is None or hello.boot == known.boot:
-            return ""  # of one process, a greeting over a second link may be older than what has come over the first
+            return ""  # same process: a Hello on a second link may be older than messages on the first
         who = f"replica {hello.replica_id.hex()} at {hello.endpoint}"
         if known.returns >= RETURNS_MAX and known.boots.get(hello.boot, 0) >= RETURNS_MAX:
             return (
@@ -80,7 +79,7 @@ class Memory:
                 "them, and let it join with an empty directory of its own (ftray heads add)"
             )
         if hello.boot in known.boots:
-            return ""  # what a process has said once and what comes of it later may be in any order, too
+            return ""  # an earlier process's messages may also arrive out of order
         if hello.term < known.term or (hello.term == known.term and hello.last_index < known.index):
             return (
                 f"{who} comes with term {hello.term} and {hello.last_index} entries, and has been at term {known.term} "
@@ -92,7 +91,7 @@ class Memory:
         return ""
 
     def greeted(self, hello: Hello) -> None:
-        """A member has greeted, and nothing spoke against it."""
+        """Records an accepted `Hello`."""
         known = self._known.get(hello.replica_id)
         if known is None:
             known = self._known[hello.replica_id] = _Known(hello.boot)
@@ -102,5 +101,5 @@ class Memory:
             known.boot, known.returns = hello.boot, returns
             if len(known.boots) > BOOTS_KEPT:
                 del known.boots[next(iter(known.boots))]
-        if hello.term > known.term:  # its entries it need not have acknowledged to anybody
+        if hello.term > known.term:  # it may never have acknowledged its entries
             known.term, known.index = hello.term, 0

@@ -1,15 +1,15 @@
-"""What replicas say to each other.
+"""Messages between Raft replicas.
 
-Role: pure. Every message names the sender's **term**: what belongs to another term than the receiver's is dropped,
-because it was said of a log that may have changed since.
+Role: pure. Every message carries the sender's **term**. A message from another term than the receiver's is dropped,
+because it refers to a log that may have changed.
 
 Rules
-- Four bytes of CRC-32 come first: what a faulty network or memory has changed on the way is no message, and never a
-  different command. (TCP's own checksum misses one damaged packet in 65,536.)
-- Numbers have a range, so that what is computed from them fits into the journal.
+- A 4-byte CRC-32 comes first, so a message corrupted by the network or by memory is rejected, never read as another
+  command. (TCP's own checksum misses one damaged packet in 65,536.)
+- Numbers are bounded, so that values computed from them fit into the journal.
 
-Rejected: the library's dictionaries as they are (nothing checks their fields, and its acknowledgements and votes can't
-be told from those of an earlier election).
+Rejected: the library's plain dictionaries (their fields are unchecked, and its acknowledgements and votes look the same
+as those of an earlier election).
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ class Hello(_Message, frozen=True, tag=0):
     members: tuple[Member, ...]
     """The table of members as the sender knows it; empty if it knows none yet."""
     members_index: Number
-    """The log entry that the table stands in; 0 for the first table."""
+    """The table's log index; 0 for the first table."""
     active: bool
-    """The sender takes part with this table. Otherwise it has only written it down."""
+    """The sender is active with this table. Otherwise it has only prepared it."""
     joining: bool
     """The sender waits to be added by a command."""
     term: Number = 0
     last_index: Number = 0
     """The last entry of the sender's log."""
     edition: Number = 1
-    """Of the commands that the sender can read (`gcs/state/commands.py`)."""
+    """The command edition that the sender can read (`gcs/state/commands.py`)."""
 
 
 class Refused(_Message, frozen=True, tag=1):
@@ -66,9 +66,9 @@ class Refused(_Message, frozen=True, tag=1):
     reason: str
     members_index: Number
     removed: bool
-    """The receiver's id is not in the table. False: the two can't be of one cluster."""
+    """The receiver's id is not in the table. False: the two can't share a cluster."""
     forgot: bool = False
-    """The receiver is not what it was: it must stop."""
+    """The receiver's disk was rolled back or copied: it must stop."""
 
 
 class Append(_Message, frozen=True, tag=2):
@@ -82,7 +82,7 @@ class Append(_Message, frozen=True, tag=2):
 
 
 class Ping(_Message, frozen=True, tag=3):
-    """The leader is there, but what the receiver needs is a snapshot."""
+    """A heartbeat without entries, as for a receiver that needs a snapshot."""
 
     term: Number
     round: Number
@@ -91,7 +91,7 @@ class Ping(_Message, frozen=True, tag=3):
 class Ack(_Message, frozen=True, tag=4):
     term: Number
     round: Number
-    """Of the message that it answers."""
+    """The round of the acknowledged message."""
     next_index: Number
     """The next entry that the sender needs; what comes before it has arrived if `success`."""
     reset: bool
@@ -109,7 +109,7 @@ class Vote(_Message, frozen=True, tag=6):
 
 
 class PreVoteRequest(_Message, frozen=True, tag=7):
-    """Would you vote for me? Changes nothing at the receiver."""
+    """Asks whether the receiver would vote for the sender. Changes no state."""
 
     term: Number
     last_index: Number
@@ -124,7 +124,7 @@ class PreVote(_Message, frozen=True, tag=8):
 
 
 class TimeoutNow(_Message, frozen=True, tag=9):
-    """The leader hands over."""
+    """The leader transfers leadership to the receiver."""
 
     term: Number
 
@@ -164,7 +164,7 @@ def encode(message: PeerMessage) -> bytes:
 
 
 def decode(data: bytes | bytearray | memoryview) -> PeerMessage:
-    """The message in `data`. Raises msgspec.DecodeError for anything that is none."""
+    """The message in `data`. Raises msgspec.DecodeError if it is invalid."""
     body = memoryview(data)[4:]
     if zlib.crc32(body) != int.from_bytes(data[:4], "little") or not body:
         raise msgspec.DecodeError("its checksum is wrong: it was damaged on the way, or is no message of a head")

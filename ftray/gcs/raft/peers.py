@@ -1,24 +1,23 @@
-"""The links to other heads: who is at the other end, and whether it belongs to the cluster.
+"""The links to other heads: identifies each peer and checks its membership.
 
-Role: logic around links that it does not open: `opened`, `on_hello`, `closed` are told to it.
+Role: logic around links that the shell opens and reports through `opened`, `on_hello` and `closed`.
 
-How a cluster is formed
-1. Each head is started with the same list of heads, and draws an identity with its disk. They tell each other
-   (`Hello`). Who knows all identities writes the table down (*prepared*).
-2. Who has heard that all others have written down the same table takes part (*active*), or who hears from one that
-   does. So no replica votes or acknowledges anything before its identity is known to all, and a head whose disk is
-   emptied later is always recognised.
+Forming a cluster
+1. All heads start with the same list of heads, and each draws an identity with its disk. They exchange `Hello`s. A head
+   that knows all identities persists the table (*prepared*).
+2. A head becomes *active* when all others have prepared the same table, or one is active. So no replica votes or
+   acknowledges before all know its identity, and a disk that is emptied later is always detected.
 
 Rules
-- A head that is not in the table is refused and told why: it was removed, its disk was emptied, or it is of another
-  cluster. One that waits to be added (`joining`) may keep its link, and takes the table over once it stands in it.
-- Who has a later table than ours knows better who belongs to it.
-- A head that comes back with less than it had is refused, and stops (`memory.py`).
-- Of two links between the same two heads the one that the head with the smaller id has dialled stays, except that a
-  restarted head's new link always replaces the one from its former life.
+- A head that is not in the table is refused with the reason: it was removed, its disk was emptied, or it belongs to
+  another cluster. A `joining` head may keep its link, and adopts the table once it is listed.
+- A peer with a later table overrides ours on membership.
+- A head whose disk was rolled back is refused, and stops (`memory.py`).
+- Of two links between the same heads, the one dialled by the smaller id stays. But a restarted head's new link always
+  replaces that of its previous process.
 
-Rejected: trusting the identity seen first (a head with an emptied disk could vote again at a peer that had not met it
-before); a designated first head that forms the cluster (one more thing to configure differently).
+Rejected: trusting the first identity seen (a head with an emptied disk could vote again at a peer that had not met it);
+a designated bootstrap head (one more setting that differs between heads).
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ Link = Hashable
 
 
 REFUSALS_MAX = 100
-"""So many are remembered: strangers may come from any number of addresses."""
+"""Refusals remembered; bounded, since unknown peers may use any number of addresses."""
 
 
 class PeersOwner(Protocol):
-    """What the links ask of their replica."""
+    """The callbacks that `Peers` needs from its replica."""
 
     def queue(self, link: Link, message: PeerMessage) -> None:
         """Sends, after the next sync."""
@@ -58,19 +57,19 @@ class PeersOwner(Protocol):
         ...
 
     def tell(self, link: Link, message: Refused) -> None:
-        """Sends at once: it rests on nothing that must be durable."""
+        """Sends at once: a refusal needs nothing durable."""
         ...
 
     def on_peer(self, peer: bytes) -> None:
-        """There is a link to that member now."""
+        """A link to that member has opened."""
         ...
 
     def on_peer_lost(self, peer: bytes) -> None:
-        """There is no link to that member any more."""
+        """The link to that member is gone."""
         ...
 
     def on_active(self) -> None:
-        """The cluster is formed, as far as this replica is concerned."""
+        """This replica has become active."""
         ...
 
 
@@ -84,7 +83,7 @@ class _Peer:
 
 
 class Peers:
-    """See the module."""
+    """One replica's peer links, and cluster formation."""
 
     def __init__(
         self, owner: PeersOwner, raft_log: RaftLog, cluster_id: bytes, endpoint: str, heads: Iterable[str], boot: int,
@@ -102,7 +101,7 @@ class Peers:
         self._by_id: dict[bytes, Link] = {}
         self._memory = Memory(raft_log)
         self._editions: dict[bytes, int] = {}
-        """Of the commands that each head can read, as it has said last."""
+        """The command edition that each head last reported."""
         self.refusals: dict[str, str] = {}
         """By endpoint, why that head refused this one, or was refused."""
 
@@ -111,14 +110,14 @@ class Peers:
         if not self._log.active and not self._joining:
             self._form()
 
-    # --- who is there -------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def link_to(self, peer: bytes) -> Link | None:
         """The link to a member."""
         return self._by_id.get(peer)
 
     def sender(self, link: Link, message: TermMessage | None = None) -> Hello | None:
-        """Who is at the other end, if what it says counts; it has said that message."""
+        """The peer's `Hello` if it is accepted, else None. Records `message` for rollback detection."""
         peer = self._links.get(link)
         if peer is None or not peer.accepted or peer.hello is None:
             return None
@@ -147,15 +146,17 @@ class Peers:
         )
 
     def _waits(self, hello: Hello) -> bool:
-        """Whether a head is to be added by a command. Also one that was being added when the leader fell: it has taken
-        over a table that was never committed."""
+        """Whether a head waits to be added by a command.
+
+        This includes one that adopted a table which was never committed, because the leader failed.
+        """
         if find(self._log.members, hello.replica_id) is not None:
             return False
         as_it_thinks = find(hello.members, hello.replica_id)
         return hello.joining or (hello.active and as_it_thinks is not None and not as_it_thinks.voter)
 
     def wanted(self) -> list[str]:
-        """Endpoints of heads that there should be a link to, and is none."""
+        """Endpoints of heads that need a link and have none."""
         endpoints = {member.endpoint for member in self._log.members} or {*self._heads, *self._told_heads()}
         endpoints.discard(self._endpoint)
         for peer in self._links.values():
@@ -164,8 +165,10 @@ class Peers:
         return sorted(endpoints)
 
     def _told_heads(self) -> list[str]:
-        """Where the heads are, for one that waits to be added: the list that it was started with may be an old one, or
-        a part, and without the leader. Of the heads that it has met, one that knows the latest table has told it."""
+        """For a joining head: the endpoints in the latest table that a peer has sent.
+
+        Its startup list may be outdated or partial, and lack the leader.
+        """
         tables = [peer.hello for peer in self._links.values() if peer.hello is not None and peer.hello.active]
         if not self._joining or not tables:
             return []
@@ -218,7 +221,7 @@ class Peers:
         """Raises ReplicaRemovedError, ReplicaRefusedError: this replica must stop."""
         peer = self._links.get(link)
         where = peer.hello.endpoint if peer is not None and peer.hello is not None else "a peer"
-        news = self.refusals.get(where) != refused.reason  # it is told again with each link
+        news = self.refusals.get(where) != refused.reason  # it is repeated on each new link
         self._note_refusal(where, refused.reason)
         if refused.removed and self._log.active and refused.members_index > self._log.members_index:
             raise ReplicaRemovedError(
@@ -236,13 +239,13 @@ class Peers:
             del self.refusals[next(iter(self.refusals))]
 
     def table_changed(self) -> None:
-        """The table of members is another one: says so, and judges all links anew."""
+        """Announces the new membership, and rechecks all links."""
         for link, peer in list(self._links.items()):
             self._owner.queue(link, self._hello())
             if peer.hello is not None and self._log.active:
                 self._judge(link, peer)
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- admission ----------------------------------------------------------------------------------------------------
 
     def _keep(self, link: Link, peer: _Peer, hello: Hello) -> bool:
         """Whether this is the link to use for that head. Closes the other."""
@@ -316,11 +319,11 @@ class Peers:
     # --- forming ------------------------------------------------------------------------------------------------------
 
     def _form(self, hello: Hello | None = None, link: Link | None = None) -> None:
-        """Goes on towards an active table, after a greeting or at the start."""
+        """Advances cluster formation, at startup or after a `Hello`."""
         if hello is not None and hello.active:
             if find(hello.members, self.me) is not None:
                 self._activate(hello.members, hello.members_index)
-            return  # otherwise they refuse this head themselves, and say why
+            return  # otherwise the peers refuse this head and give the reason
         if self._joining or (hello is not None and hello.joining):
             return
         if hello is not None and hello.heads != self._heads:
@@ -328,7 +331,7 @@ class Peers:
                 f"the heads were started with different lists: {self._endpoint} with {', '.join(self._heads)}; "
                 f"{hello.endpoint} with {', '.join(hello.heads)}. Start all of them with the same list"
             )
-            self._owner.tell(link, Refused(text, 0, False))  # so that both say it, whoever is heard first
+            self._owner.tell(link, Refused(text, 0, False))  # so that both heads report it, in either order
             raise MembershipMismatchError(text)
         ours = self._log.first_members
         if not ours:
@@ -349,7 +352,7 @@ class Peers:
                 self._activate(ours, 0)
 
     def _prepare(self) -> Table:
-        """Writes the table down if the identities of all heads are known. Returns it, or ()."""
+        """Persists the table if the identities of all heads are known. Returns it, or ()."""
         known = {self._endpoint: self.me}
         for peer in self._links.values():
             if peer.hello is not None and peer.hello.endpoint in self._heads and not peer.hello.joining:
@@ -383,7 +386,7 @@ class Peers:
 
 
 def check_heads(raft_log: RaftLog, endpoint: str, heads: Sequence[str], join: bool) -> None:
-    """Raises MembershipMismatchError if a head is started as, or with, others than its disk knows."""
+    """Raises MembershipMismatchError if the endpoint or the list of heads contradicts the journal."""
     members = raft_log.members
     if not members:
         if not heads or (not join and endpoint not in heads):

@@ -1,24 +1,23 @@
-"""One head's replica of the GCS state, which agrees with the others through Raft.
+"""One head's replica of the GCS state, replicated through Raft.
 
-Role: shell without I/O of its own: links, clock and randomness are handed in, and the journal is the only file.
-It stands behind the interface of `ftray.gcs.replica.Replica`.
+Role: shell without I/O of its own: links, clock and randomness are passed in, and the journal is the only file. It
+implements `ftray.gcs.replica.Replica`.
 
-How it is driven
-- `link_opened`, `link_message`, `link_closed` and `propose` only queue. `flush` does the work: everything that has
-  arrived, then Raft's tick, then **one sync of the journal, and only then** what was said to peers and clients leaves.
-  So nothing that is told anybody can be lost by a crash.
+Driving it
+- `link_opened`, `link_message`, `link_closed` and `propose` only queue. `flush` handles the queued events, ticks Raft,
+  **syncs the journal once, and only then** sends to peers and clients. So a crash loses nothing that was announced.
 - On a slow disk the sync runs in the background and turns continue. Messages wait in `outbox.py`; heartbeats and the
   results of committed entries, which are durable on a majority, do not wait.
 - `flush` must be called after each batch of events, and by `next_wake_ms` at the latest.
 
 Rules
-- Whatever makes the state here untrustworthy stops the replica for good: `flush` raises, and `stopped` says why.
-- A full disk only makes it silent: it takes no part until what it has to write is written.
-- A result is given once. `not_leader` says that the outcome is not known: the client repeats its command with the same
-  sequence number at the leader, where it takes effect once.
+- Any error that makes the local state untrustworthy stops the replica for good: `flush` raises, and `stopped` has it.
+- A full disk only silences the replica until its pending records are written.
+- A result is delivered once. `not_leader` means that the outcome is unknown: the client retries at the leader with the
+  same sequence number, and the command takes effect once.
 
-Rejected: applying what is committed only after the sync (the entry was durable on a majority before, and with one head
-the sync comes before the tick).
+Rejected: delaying the apply of committed entries until after the sync (they are already durable on a majority, and with
+one head the sync precedes the tick).
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ _NO_OP = bytes([NO_OP])
 
 
 class RaftReplica:
-    """See the module. Not thread-safe."""
+    """A `Replica` for a cluster with several heads. Not thread-safe."""
 
     def __init__(
         self,
@@ -77,13 +76,12 @@ class RaftReplica:
         value_bytes_max: int = VALUE_BYTES_MAX,
         compact_bytes: int = COMPACT_BYTES,
     ) -> None:
-        """Opens the replica on an opened journal, with every write that was acknowledged there.
+        """Opens the replica on an open journal and recovers every acknowledged write.
 
-        `endpoint` is where peers reach this head; `heads` the endpoints of all heads, with this one. It may be empty
-        for a head that has been a member before. With `join`, `heads` are some of a cluster that this head is to be
-        added to.
+        `endpoint` is where peers reach this head. `heads` lists all heads, including this one; it may be empty for an
+        existing member. With `join`, it lists some heads of the cluster to join.
 
-        Raises MembershipMismatchError, and the errors of `Journal.replay`; the journal is then the caller's to close.
+        Raises MembershipMismatchError and the errors of `Journal.replay`; the caller must then close the journal.
         """
         self.endpoint = endpoint
         self.value_bytes_max = value_bytes_max
@@ -122,9 +120,9 @@ class RaftReplica:
         self._leading: Leading | None = None
         self._idle: Idle | None = None
         self._stalled_ms: float | None = None
-        """Since when the disk takes nothing."""
+        """When writes began to fail."""
         self._replaced = False
-        """The state came in a snapshot: watchers are to be told."""
+        """A snapshot has replaced the state; watchers must be notified."""
         if self._log.active:
             self.on_active()
         self._peers.start()
@@ -133,12 +131,12 @@ class RaftReplica:
 
     @property
     def replica_id(self) -> bytes:
-        """Made with the disk, 16 bytes."""
+        """16 bytes, created with the journal."""
         return self._log.journal.replica_id
 
     @property
     def is_leader(self) -> bool:
-        """Whether commands are taken here. False while the disk is full, or the replica is about to hand over."""
+        """Whether commands are accepted. False while the disk is full or leadership is being transferred."""
         leading = self._leading
         return leading is not None and leading.ready and self._journal is not None and self._stalled_ms is None
 
@@ -146,7 +144,7 @@ class RaftReplica:
     def leader_hint(self) -> str:
         engine, elections = self._engine, self._elections
         if engine is None or elections is None or not (engine.leads or elections.hears_leader(self._now_ms())):
-            return ""  # the library goes on naming the last one, and there may never be another
+            return ""  # the library keeps naming the last leader, possibly forever
         member = membership.find(self._log.members, engine.leader) if engine.leader is not None else None
         return "" if member is None else member.endpoint
 
@@ -156,22 +154,23 @@ class RaftReplica:
         self._desk.requests.append((request, reply))
 
     def confirm(self, confirmed: Confirmed) -> None:
-        """For a fresh read: calls back from a `flush` with True once `state` has everything that was acknowledged
-        anywhere before this call, or with False if this replica does not lead. Raises ReplicaClosedError."""
+        """Calls back from a `flush`: True once `state` has every write acknowledged before this call.
+
+        Calls back with False if this replica is not the leader. Raises ReplicaClosedError.
+        """
         self._require_open()
         self._desk.reads.append(confirmed)
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
-        """Calls back with each batch of changes, from now on. Returns a function that ends it."""
+        """Subscribes to batches of changes. Returns a function that unsubscribes."""
         return register(self._desk.on_change, callback)
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Calls back when `state` was replaced by a snapshot: there are no changes that lead to it. Returns a function
-        that ends it."""
+        """Calls back when a snapshot replaces `state`, without changes. Returns a function that unsubscribes."""
         return register(self._desk.on_reset, callback)
 
     def close(self) -> None:
-        """Stops the replica. What has been asked and not answered is answered `not_leader`. May be repeated."""
+        """Stops the replica. Pending requests fail with `not_leader`. Idempotent."""
         self._end("this head is stopping")
 
     def _end(self, message: str) -> None:
@@ -196,40 +195,44 @@ class RaftReplica:
         return self._peers.guests()
 
     def wanted(self) -> list[str]:
-        """Endpoints of heads to which there should be a link, and is none. The shell dials them, and again."""
+        """Endpoints of heads that need a link and have none. The shell keeps dialling them."""
         return self._peers.wanted() if self._journal is not None else []
 
     def add_head(self, replica_id: bytes, endpoint: str, reply: ReplyCallback, replaces: bytes = b"") -> None:
-        """Adds a head, in place of `replaces` if that is given: it votes once it has caught up, and then the other one
-        goes. `reply` gets the result when the first step is committed. Raises ReplicaClosedError."""
+        """Adds a head. It votes once it has caught up; then the head `replaces`, if given, is removed.
+
+        `reply` gets the result when the first step is committed. Raises ReplicaClosedError.
+        """
         self._require_open()
         self._desk.table_requests.append((lambda table: membership.add(table, replica_id, endpoint, replaces), reply))
 
     def remove_head(self, replica_id: bytes, reply: ReplyCallback) -> None:
-        """Removes a head. The leader itself hands over first, and answers `not_leader`: repeat it at the next one.
-        Raises ReplicaClosedError."""
+        """Removes a head. Raises ReplicaClosedError.
+
+        To remove itself, the leader transfers leadership and replies `not_leader`: retry at the successor.
+        """
         self._require_open()
         self._desk.table_requests.append((lambda table: membership.remove(table, replica_id), reply))
 
     def hand_over(self, to: bytes = b"", reply: ReplyCallback = lambda result: None) -> None:
-        """Lets another head lead: `to`, or any. `reply` gets the result from a `flush`. Raises ReplicaClosedError."""
+        """Transfers leadership to `to`, or any head. `reply` is called from a `flush`. Raises ReplicaClosedError."""
         self._require_open()
         self._desk.hand_overs.append((to, reply))
 
     def resign(self) -> None:
-        """Begins a clean stop: takes no more commands, and hands over. Close when `resigned`, or after a while."""
+        """Begins a graceful stop: rejects commands and transfers leadership. Close when `resigned`, or on timeout."""
         self._resigning = True
         if self._leading is not None:
             self._leading.stopping = True
 
     @property
     def resigned(self) -> bool:
-        """Whether there is nothing left to hand over, or nobody to hand it to."""
+        """Whether this replica no longer leads, or has no peer to transfer to."""
         engine = self._engine
         return engine is None or not engine.leads or not self._peers.connected
 
     def status(self) -> dict[str, Any]:
-        """For tools."""
+        """For the CLI."""
         engine = self._engine
         return {
             "replica": self.replica_id.hex(),
@@ -259,7 +262,7 @@ class RaftReplica:
         self._inbound.append((link, Opened(dialled)))
 
     def link_message(self, link: Link, data: bytes | bytearray | memoryview) -> bool:
-        """A message has come. Returns whether a `flush` is due. What can't be decoded closes the link."""
+        """Handles a message. Returns whether a `flush` is due. An undecodable message closes the link."""
         try:
             event = m.decode(data)
         except msgspec.DecodeError as error:
@@ -286,7 +289,7 @@ class RaftReplica:
         return self._stalled_ms is not None or self._log.journal.busy
 
     def beat(self) -> bool:
-        """At a leader that has nothing else to do: shows the others that it is there. False: `flush` is due instead."""
+        """On an idle leader: sends heartbeats. False if `flush` is due instead."""
         told = self._rests and self._idle is not None and not self._saving.busy and self._idle.beat(self.on_send)
         if told:
             self._release()
@@ -299,7 +302,7 @@ class RaftReplica:
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def next_wake_ms(self) -> float:
-        """When `flush` is to be called at the latest, on the clock that was given; infinity if nothing is due."""
+        """The deadline for the next `flush`, on the given clock; infinity if nothing is due."""
         if self._journal is None:
             return NEVER_MS
         if self._stalled_ms is not None:
@@ -316,9 +319,9 @@ class RaftReplica:
         )  # fmt: skip
 
     def flush(self) -> None:
-        """Does what is due. See the module.
+        """Handles queued events, ticks Raft, syncs, and sends.
 
-        Raises what stops the replica (JournalFailedError, DivergedError, ReplicaRemovedError, ...): it is closed then.
+        Raises fatal errors (JournalFailedError, DivergedError, ReplicaRemovedError, ...) after closing the replica.
         """
         if self._desk.busy:
             raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
@@ -388,7 +391,7 @@ class RaftReplica:
         except JournalWriteError as error:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
-                self._saving.put_off()  # the room that it takes is what is missing, perhaps
+                self._saving.put_off()  # the compaction may be using the missing space
                 log.error("%s; this head is silent until it can write", error)
             return False
         if self._stalled_ms is not None:
@@ -408,7 +411,7 @@ class RaftReplica:
             self._desk.fail_waiting("the disk of this head is full: the outcome is not known")
 
     def _release(self) -> None:
-        """What has become durable is told."""
+        """Sends messages and results that are now durable."""
         self._send(self._outbox.take_all())
         self._release_results()
 
@@ -425,7 +428,7 @@ class RaftReplica:
             self._desk.reset()
         self._desk.release(self.state.take_changes())
 
-    # --- what peers say -----------------------------------------------------------------------------------------------
+    # --- messages from peers ------------------------------------------------------------------------------------------
 
     def _deliver(self, link: Link, event: m.PeerMessage | Opened | Closed, now_ms: float) -> None:
         match event:
@@ -449,11 +452,11 @@ class RaftReplica:
     def _hear(
         self, engine: Engine, elections: Elections, peer: bytes, event: m.PeerMessage, now_ms: float
     ) -> None:
-        """A member says something."""
+        """Dispatches a member's message."""
         match event:
             case m.Append() | m.Ping() | m.SnapshotPart():
                 self._follow(engine, elections, peer, event, now_ms)
-            case m.VoteRequest():  # also without a vote: the sender may know of one that is not in the log here yet
+            case m.VoteRequest():  # even as a learner: the sender may have a newer table in which this head votes
                 engine.on_vote_request(peer, event)
             case m.Vote() if event.term == engine.term and elections.first_vote(peer):
                 engine.on_vote(peer, event.term)
@@ -470,9 +473,9 @@ class RaftReplica:
         self, engine: Engine, elections: Elections, peer: bytes, event: m.Append | m.Ping | m.SnapshotPart,
         now_ms: float,
     ) -> None:  # fmt: skip
-        """The leader of some term speaks."""
+        """Handles a message from the leader of any term."""
         if event.term < engine.term:
-            # It would not learn otherwise that its term is over, and this replica could never follow it.
+            # Otherwise it would not learn that its term is over, and this replica could never follow it.
             self.on_send(peer, m.Ack(engine.term, 0, 0, False, False))
             return
         self.round_seen = event.round
@@ -492,7 +495,7 @@ class RaftReplica:
             elif self._install(engine, taken, event):
                 self.on_send(peer, m.Ack(engine.term, event.round, event.index + 1, True, True))
 
-    # --- what the library says ----------------------------------------------------------------------------------------
+    # --- callbacks from the library -----------------------------------------------------------------------------------
 
     @property
     def round(self) -> int:
@@ -500,18 +503,18 @@ class RaftReplica:
         return self._desk.round
 
     def on_send(self, peer: bytes, message: m.PeerMessage) -> None:
-        """For the engine: a message to a member, after the next sync. Without a link to it, it is dropped."""
+        """For the engine: sends to a member after the next sync. Drops the message if there is no link."""
         link = self._peers.link_to(peer)
         if link is not None:
             self._outbox.add(link, message)
 
     def on_snapshot_needed(self, peer: bytes) -> None:
-        """For the engine: the log does not go back to what that peer needs."""
+        """For the engine: the peer needs entries that were compacted."""
         now_ms = self._now_ms()
         self._sender.needed(peer, now_ms, self._log[0][1], self._timeouts.replication_ms(now_ms))
 
     def on_apply(self, index: int, term: int, command: bytes) -> None:
-        """For the engine: an entry is committed. Raises what must stop the replica."""
+        """For the engine: applies a committed entry. Any exception stops the replica."""
         result = Result(Code.OK, "", self.state.revision)
         if command[:1] == _REGULAR:
             try:
@@ -541,7 +544,7 @@ class RaftReplica:
     # --- leadership and members ---------------------------------------------------------------------------------------
 
     def _follow_table(self) -> None:
-        """Brings the engine up to the table of members in the log."""
+        """Updates the engine with the log's membership."""
         members = self._log.members
         engine, elections = self._engine, self._elections
         if members is self._table or engine is None or elections is None:
@@ -555,7 +558,7 @@ class RaftReplica:
         self._peers.table_changed()
 
     def on_active(self) -> None:
-        """For the links: this replica takes part from now on."""
+        """For `Peers`: this replica has become active."""
         if self._engine is None:
             self._engine = Engine(self, self._log, self.replica_id, self._now_ms, self._rng, self._timeouts)
             self._elections = Elections(self._engine, self._rng, self._timeouts, self.on_send)
@@ -568,12 +571,12 @@ class RaftReplica:
         self._follow_table()
 
     def on_peer(self, peer: bytes) -> None:
-        """For the links: there is one to that member."""
+        """For `Peers`: a link to that member has opened."""
         if self._engine is not None:
             self._engine.connected(peer)
 
     def on_peer_lost(self, peer: bytes) -> None:
-        """For the links: there is none to that member any more."""
+        """For `Peers`: the link to that member is gone."""
         engine, elections = self._engine, self._elections
         self._sender.drop(peer)
         if engine is not None and elections is not None:
@@ -582,27 +585,29 @@ class RaftReplica:
                 elections.lost_leader(self._now_ms())
 
     def queue(self, link: Link, message: m.PeerMessage) -> None:
-        """For the links: sends after the next sync."""
+        """For `Peers`: sends after the next sync."""
         self._outbox.add(link, message)
 
     def queue_close(self, link: Link, reason: str) -> None:
-        """For the links: closes after what was queued."""
+        """For `Peers`: closes after the queued messages."""
         self._outbox.add(link, reason)
 
     def tell(self, link: Link, message: m.Refused) -> None:
-        """For the links: sends at once."""
+        """For `Peers`: sends at once."""
         self._transport.send(link, m.encode(message))
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def compact(self) -> None:
-        """Replaces the journal by a snapshot of the state before it returns, and does nothing else meanwhile. Raises
-        JournalWriteError (the old one goes on), JournalFailedError, ReplicaClosedError."""
+        """Replaces the journal with a snapshot, blocking.
+
+        Raises JournalWriteError (the old journal stays in use), JournalFailedError, ReplicaClosedError.
+        """
         self._require_open()
         self._saving.compactor.at_once()
 
     def begin_compaction(self) -> None:
-        """The same piece by piece, in the turns that follow. Raises the same."""
+        """As `compact`, but in chunks during the following turns."""
         self._require_open()
         self._saving.compactor.begin()
 
@@ -613,9 +618,9 @@ class RaftReplica:
         self.on_send(peer, part_of(made, offset, self._log.term, self.round))
 
     def _install(self, engine: Engine, data: bytes, part: m.SnapshotPart) -> bool:
-        """Goes on from a snapshot that the leader has sent. False if there is no room for it: it will be sent again.
+        """Installs the leader's snapshot. False if the disk is full: it will be resent.
 
-        Raises UnreadableSnapshotError: this head can't follow, and what it has is left as it was. Raises DivergedError.
+        Raises UnreadableSnapshotError (this head can't follow; its data is unchanged) and DivergedError.
         """
         self._saving.give_up()
         body, state = sent(data, self._log.journal.cluster_id)
@@ -627,7 +632,7 @@ class RaftReplica:
         self.state = state
         self._replaced = True
         engine.installed(part.index)
-        engine.postpone()  # that may have taken longer than an election timeout, in which the leader was not heard
+        engine.postpone()  # installing may have outlasted an election timeout, with no heartbeats read
         self._saving.compactor.replaced(len(data))
         return True
 

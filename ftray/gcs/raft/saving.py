@@ -1,14 +1,14 @@
-"""What a replica saves of its state: compactions of its journal, and snapshots for those who lag behind.
+"""A replica's snapshots: journal compaction, and snapshots for lagging followers.
 
-Role: shell around journal and `Compactor`; a part of `RaftReplica`.
+Role: shell around the journal and `Compactor`; a part of `RaftReplica`.
 
 Rules
-- A step of a compaction is taken in a turn, after all that the turn had to tell has left, and not before
-  `STEP_PAUSE_MS` have passed: half of the time at most goes into it.
-- While a snapshot is being sent the journal may grow to twice its limit before it is compacted, so that the receiver
-  finds the entries after it in the log.
-- A follower that needs a snapshot gets the one in the journal. If that can't be sent, a compaction begins, and the
-  follower is served after it: it goes on asking.
+- A compaction step runs after a turn has sent its messages, and at most once per `STEP_PAUSE_MS`. Compaction thus takes
+  at most half of the time.
+- While a snapshot is being sent, the journal may grow to twice its limit before compaction, so that the receiver finds
+  the later entries in the log.
+- A follower that needs a snapshot gets the one in the journal. If that can't be sent, a compaction starts; the follower
+  keeps asking and is served afterwards.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ AGAIN_MS = 1_000.0
 
 
 class Saving:
-    """See the module."""
+    """Schedules compaction steps and owns the snapshot `Sender`."""
 
     def __init__(
         self,
@@ -46,15 +46,15 @@ class Saving:
         picture: Callable[[], tuple[int, Source] | None],
         send: Callable[[bytes, Made, int], object],
     ) -> None:
-        """`picture` gives the last applied entry and the state after it; None before the replica takes part."""
+        """`picture` returns the last applied index and the state after it; None before the replica is active."""
         self._log = raft_log
         self._picture = picture
         self._step_ms = -NEVER_MS
         """When the next step may be taken."""
         self._again_ms = -NEVER_MS
-        """When a compaction that somebody waits for, and that failed, is tried again."""
+        """When to retry a failed compaction that a follower waits for."""
         self._wanted = False
-        """Somebody waits for a snapshot, though the journal may have nothing to gain by one."""
+        """A follower needs a snapshot, even if compaction would not shrink the journal."""
         self._index = 0
         self.compactor = Compactor(
             lambda: raft_log.journal.size_bytes, compact_bytes, snapshot_bytes, self._begin, self._done
@@ -137,7 +137,7 @@ def restore(journal: JournalLike, data: bytes) -> GcsState:
 
 
 def sent(data: bytes, cluster_id: bytes) -> tuple[Snapshot, GcsState]:
-    """What is in a snapshot that the leader has sent, undamaged. Raises UnreadableSnapshotError."""
+    """Decodes an undamaged snapshot from the leader. Raises UnreadableSnapshotError."""
     try:
         body = decode_snapshot_body(data)
         return body, GcsState.restore(body.state, cluster_id)

@@ -1,4 +1,4 @@
-"""What a replica of several asks of the shell that drives it.
+"""The interface between a Raft replica and the shell that drives it.
 
 Role: types only.
 """
@@ -16,13 +16,13 @@ class Timing(NamedTuple):
     election_min_ms: float = 200.0
     election_max_ms: float = 400.0
     append_ms: float = 30.0
-    """How often a leader that has nothing to say is heard."""
+    """The heartbeat interval of an idle leader."""
     fallback_ms: float = 400.0
-    """A leader that hears no majority for so long steps down."""
+    """A leader steps down after this long without contact with a majority."""
 
 
 class Opened(NamedTuple):
-    """What happens to a link, between the messages that come over it."""
+    """A link event, queued in order with the link's messages."""
 
     dialled: bool
 
@@ -32,12 +32,12 @@ class Closed(NamedTuple):
 
 
 class PeerTransport(Protocol):
-    """Links to other heads: ordered, and without loss while they are open. A link is any hashable of the shell's."""
+    """Links to other heads: ordered and lossless while open. A link is any hashable that the shell chooses."""
 
     def send(self, link: Link, data: bytes) -> None:
         """Sends a message. One to a link that has closed is dropped."""
         ...
 
     def close(self, link: Link, reason: str) -> None:
-        """Closes the link when all that was sent has left. `link_closed` need not follow."""
+        """Closes the link after flushing its messages. `link_closed` need not follow."""
         ...

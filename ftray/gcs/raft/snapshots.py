@@ -1,22 +1,22 @@
-"""Snapshots on their way from the leader to a replica that needs more than the log still has.
+"""Snapshot transfer from the leader to a replica that needs compacted entries.
 
-Role: logic; what it sends and installs goes through functions that it is given.
+Role: logic; it sends and installs through functions that are passed in.
 
-What is sent is the snapshot with which the leader's journal begins, read from its file part by part: it costs no
-memory, and is there already, since entries are only missing in the log because a snapshot has taken their place. (A
-leader that has not written its snapshot in this life makes a new one first, of which it knows the checksum.)
+The leader sends the snapshot at the start of its journal, read from the file in chunks. That costs no memory, and the
+snapshot exists already, since only compaction removes entries. A leader whose snapshot was written by an earlier
+process first writes a new one, so that it knows the checksum.
 
 Rules
-- All receivers get the same snapshot while one is being sent. Its file stays open until the last has it, so it does
-  not matter when the journal is compacted meanwhile.
-- One part is under way to each receiver; its acknowledgement asks for the next, so a slow receiver holds nobody up, and
-  heartbeats find their way between the parts.
-- The receiver checks the whole by its checksum, and takes it into use only after it is durable under the journal's name
-  (a new file, renamed). Whatever fails before leaves it as it was.
-- A receiver that has the snapshot's last entry keeps its log: what follows that entry has been acknowledged, perhaps.
+- Concurrent receivers get the same snapshot. Its file stays open until the last one has it, so a compaction meanwhile
+  does no harm.
+- One chunk is in flight per receiver, and its acknowledgement requests the next. So a slow receiver blocks no other,
+  and heartbeats pass between chunks.
+- The receiver verifies the checksum, and uses the snapshot only when it is durable under the journal's name (a new
+  file, renamed). An earlier failure leaves the receiver unchanged.
+- A receiver that has the snapshot's last entry keeps its log: later entries may have been acknowledged.
 
-Rejected: the library's way (pickles, in the order of appends, without acknowledgements or checksum); making a snapshot
-for each follower that needs one (a second of the loop for 500 MB, and as much memory).
+Rejected: the library's transfer (pickles, in append order, without acknowledgements or checksum); a new snapshot for
+each follower (500 MB would block the loop for a second, and take as much memory).
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from ftray.gcs.raft.messages import SnapshotAck, SnapshotPart
 
 PART_BYTES = 256 << 10
 RESEND_MS = 1_000.0
-"""A part that was not acknowledged for so long, plus two round trips, is sent again."""
+"""A chunk is resent after this time, plus two round trips, without an acknowledgement."""
 REFUSED_MAX = 3
-"""A snapshot that was sent whole so many times, and not taken, is taken to be damaged: another one is made."""
+"""A snapshot rejected this many times after a full transfer counts as damaged, and is rewritten."""
 
 
 class Made(Protocol):
@@ -61,7 +61,7 @@ class _Sending:
 
 
 class Sender:
-    """At the leader: the snapshots under way."""
+    """The leader's snapshot transfers in progress."""
 
     def __init__(
         self,
@@ -69,8 +69,11 @@ class Sender:
         send: Callable[[bytes, Made, int], object],
         damaged: Callable[[], object] = lambda: None,
     ) -> None:
-        """`open` gives the snapshot, or None: it is to be asked for again. `send` sends the part at an offset; it
-        raises OSError if that can't be read. `damaged`: what `open` has given is not what was written."""
+        """`open` returns the snapshot, or None to be called again later.
+
+        `send` sends the chunk at an offset, and raises OSError if it can't be read. `damaged` is called when the opened
+        snapshot is corrupt.
+        """
         self._open = open
         self._send = send
         self._damaged = damaged
@@ -78,11 +81,11 @@ class Sender:
 
     @property
     def busy(self) -> bool:
-        """Whether any is under way."""
+        """Whether any transfer is in progress."""
         return bool(self._sending)
 
     def sends_to(self, peer: bytes) -> bool:
-        """Whether one is under way to that peer."""
+        """Whether a transfer to that peer is in progress."""
         return peer in self._sending
 
     def needed(self, peer: bytes, now_ms: float, first_index: int, round_trip_ms: float = 0.0) -> None:
@@ -104,7 +107,7 @@ class Sender:
             return
         total_bytes = sending.made.total_bytes
         if not ack.received_bytes and sending.offset + PART_BYTES >= total_bytes:
-            sending.refused += 1  # it had all of it: the checksum was wrong, or there was no room
+            sending.refused += 1  # it received everything: the checksum was wrong, or its disk was full
             if sending.refused >= REFUSED_MAX:
                 self._spoilt(sending.made)
                 return
@@ -153,7 +156,7 @@ class Receiver:
         self._received = 0
 
     def take(self, part: SnapshotPart) -> bytes | int:
-        """The whole snapshot if this was the last part, or how many bytes are here. Damage begins it anew."""
+        """The whole snapshot after the last chunk, else the bytes received. Damage restarts the transfer."""
         if part.index != self._index or part.crc != self._crc:
             self.reset()
             self._index, self._crc = part.index, part.crc

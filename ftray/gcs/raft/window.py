@@ -1,13 +1,12 @@
-"""How much of the log is on its way to each peer: a leader sends no more than a peer takes.
+"""Flow control: bounds the log entries in flight to each peer.
 
-Role: logic. Without it a leader would queue all that a peer lacks at once. What waits on a link is bounded, so a peer
-that was away while large values were written would be cut off for reading too slowly, come back, and be cut off again.
+Role: logic. Without it a leader would queue everything that a peer lacks at once. A link's backlog is bounded, so a
+peer that missed large writes would be disconnected as a slow reader, reconnect, and be disconnected again.
 
-Rules: up to `WINDOW_BYTES` of entries are on their way, or one message, however large. An acknowledgement makes room;
-when a peer says that it lacks something, or its link changes, nothing counts as under way any more. What was counted in
-another term doesn't count.
+Rules: up to `WINDOW_BYTES` of entries are in flight, or one message of any size. An acknowledgement frees space. A
+rejection or a new link resets the peer's window, and a new term resets all windows.
 
-Rejected: a larger bound on the link (a frozen peer would hold as much memory at the leader as there is log).
+Rejected: a larger bound on the link (a frozen peer would pin as much of the leader's memory as the whole log).
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ WINDOW_BYTES = 8 << 20
 
 
 class Window:
-    """Peers are named by their ids."""
+    """Bytes in flight, by peer id."""
 
     def __init__(self) -> None:
         self._term = 0
         self._sent: dict[bytes, deque[tuple[int, int]]] = {}
-        """Last entry and size of the messages that are not answered, oldest first."""
+        """Last entry and size of each unacknowledged message, oldest first."""
         self._bytes: dict[bytes, int] = {}
         self._held: set[bytes] = set()
-        """Peers for which more waits."""
+        """Peers with entries held back."""
 
     def take(self, peer: bytes, term: int, last_index: int, size_bytes: int) -> bool:
-        """Whether entries up to that one may be sent now; they count as under way then."""
+        """Whether entries up to that one may be sent now. If so, counts them as in flight."""
         if term != self._term:
             self._term = term
             self._sent.clear()
@@ -44,7 +43,7 @@ class Window:
         return True
 
     def acknowledged(self, peer: bytes, index: int) -> bool:
-        """The peer has all up to that entry. Returns whether more waits for it, for which there is room now."""
+        """The peer has everything up to that entry. Returns whether held entries now fit."""
         sent = self._sent.get(peer)
         if not sent or sent[0][0] > index:
             return False
@@ -56,7 +55,7 @@ class Window:
         return False
 
     def forget(self, peer: bytes) -> None:
-        """What was under way has arrived or got lost."""
+        """Resets the peer's window: its messages have arrived or are lost."""
         self._sent.pop(peer, None)
         self._bytes.pop(peer, None)
         self._held.discard(peer)
