@@ -1,6 +1,6 @@
-"""What commands are checked for before they write: ids, names, amounts, owners.
+"""Validation of commands before they write: ids, names, amounts, owners.
 
-Role: pure, reads the store. A check that fails raises `Refusal`.
+Role: pure, reads the store. A failed check raises `Refusal`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Refusal(Exception):
     """The command changes nothing and is answered with this code and message."""
 
     def __init__(self, code: Code, message: str) -> None:
-        if len(message) > MESSAGE_CHARS_MAX:  # an id or name in it is foolishly long
+        if len(message) > MESSAGE_CHARS_MAX:  # it quotes an oversized id or name
             message = f"{message[: MESSAGE_CHARS_MAX - 3]}..."
         super().__init__(message)
         self.code = code

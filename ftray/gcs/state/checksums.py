@@ -1,10 +1,10 @@
-"""CRC-32 of bytes whose beginning is known last.
+"""Combines CRC-32 checksums, for data whose header is known last.
 
-Role: pure. What is written piece by piece has its length and checksum in front, and those cover each other: the
-checksum of a whole is joined here from those of its parts, without a second pass over the bytes.
+Role: pure. Data written in chunks has its length and checksum in front, and those cover each other. Combining the
+checksums of the parts avoids a second pass over the bytes.
 
-How: a CRC is a remainder of polynomials over GF(2). `n` bytes more shift what came before by `8 n` powers of x, so the
-checksum of the first part is multiplied by that power, and that of the second part is added.
+A CRC is a polynomial remainder over GF(2). Appending `n` bytes multiplies the earlier data by x to the power `8 n`. So
+the first part's checksum is multiplied by that power, and the second part's is added.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def joined_crc(first: int, second: int, second_bytes: int) -> int:
 
 
 def _product(a: int, b: int) -> int:
-    """Of two remainders, as a remainder."""
+    """Multiplies two remainders modulo the polynomial."""
     total = 0
     while a:
         if a & _ONE:

@@ -1,15 +1,14 @@
-"""Commands: everything that can change the GCS state, and their encoding.
+"""The commands that change the GCS state, and their encoding.
 
-Role: pure data. A command is one byte of format version and a MessagePack array whose first element is the command's
-tag. Tags are for ever: one that is retired is not used again. 50 to 59 are placement groups'.
+Role: pure data. A command is one byte of format version and a MessagePack array that starts with the command's tag. A
+retired tag is never reused. Tags 50 to 59 are for placement groups.
 
-Rules: a new command raises `EDITION`. A field is never given another meaning, and adding one raises
-`COMMAND_VERSION`, because a replica that ignored a field which another one obeys would hold a different state. Hence
-unknown fields are refused, not skipped. Reads are not commands. A command carries no clock reading that decides
-anything, and no randomness.
+Rules: a new command raises `EDITION`. A field never changes its meaning, and adding one raises `COMMAND_VERSION`: a
+replica that ignored the field would diverge. Unknown fields are therefore rejected, not skipped. Reads are not
+commands. A command carries no randomness, and no clock reading that decides anything.
 
-Rejected: pickle (executes what it reads); names instead of integer tags (commands are written to disk for each actor
-and each export); one struct with optional fields (nothing says which belong together).
+Rejected: pickle (executes its input); names instead of integer tags (each actor and each export writes commands to
+disk); one struct with optional fields (it would not show which belong together).
 """
 
 from __future__ import annotations
@@ -23,14 +22,16 @@ from ftray.wire.where import LabelRule, Where
 
 COMMAND_VERSION = 1
 EDITION = 3
-"""Of the set of commands: a later one has more. Heads tell each other, and the leader takes none that one of them
-lacks, because a head that finds a command in its log which it can't read stops."""
+"""The version of the command set; later editions add commands.
+
+Heads exchange it. The leader rejects a command that any head lacks, since an unreadable log entry stops a head.
+"""
 EDITIONS: dict[int, int] = {38: 2, 3: 3, 39: 3, 41: 3, 58: 3}
-"""By tag, the edition that a command came with, if that is not the first."""
+"""By tag: the edition that introduced a command, if not the first."""
 
 
 class DeathCauseRecord(msgspec.Struct, array_like=True, frozen=True):
-    """Why a process or node is gone: who, where, how. The wire and disk form of the cause that exceptions carry."""
+    """Why a process or node died. The wire and disk form of the cause that exceptions carry."""
 
     node_id: str = ""
     """Hexadecimal, empty if unknown, like `worker_id`."""
@@ -43,7 +44,7 @@ class DeathCauseRecord(msgspec.Struct, array_like=True, frozen=True):
     stderr_tail: list[str] = []
     """The last lines that it wrote to stderr, oldest first."""
     reason: str = ""
-    """A clause for people: 'killed by signal 9 (SIGKILL)'."""
+    """A human-readable clause: 'killed by signal 9 (SIGKILL)'."""
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -51,7 +52,7 @@ class Command(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 
 class RegisterNode(Command, frozen=True, tag=1):
-    """A node joins, or comes back with a higher incarnation, or repeats itself. Answer `fenced`: it must exit."""
+    """A node joins, restarts with a higher incarnation, or retries. On `fenced` it must exit."""
 
     node_id: bytes
     endpoint: str
@@ -63,7 +64,7 @@ class RegisterNode(Command, frozen=True, tag=1):
 
 
 class MarkNodeDead(Command, frozen=True, tag=2):
-    """The node is dead: its actors fail over, what its workers owned ends, jobs driven from it finish."""
+    """The node is dead: its actors fail over, the actors its workers owned end, and its drivers' jobs finish."""
 
     node_id: bytes
     incarnation: int
@@ -71,17 +72,17 @@ class MarkNodeDead(Command, frozen=True, tag=2):
 
 
 class DrainNode(Command, frozen=True, tag=3):
-    """The node is to end, and hands on what it has: it gets nothing new. Said again, it changes nothing."""
+    """Starts draining the node: it transfers its work and gets no new work. Idempotent."""
 
     node_id: bytes
     incarnation: int
     reason: str
     heads: tuple[str, ...] = ()
-    """If one of several heads ends with it: the endpoints of all that vote. Those that stay must be a majority."""
+    """If the node hosts one of several heads: the endpoints of all voters. A majority must remain."""
 
 
 class AddJob(Command, frozen=True, tag=10):
-    """A driver starts a job. Answer `exists`: the job id is another driver's, draw another."""
+    """A driver starts a job. On `exists`, another driver has that job id: draw a new one."""
 
     job_id: bytes
     driver_worker_id: bytes
@@ -92,14 +93,14 @@ class AddJob(Command, frozen=True, tag=10):
 
 
 class FinishJob(Command, frozen=True, tag=11):
-    """The job is over: its actors end, but for detached ones and what those own."""
+    """The job is over: its actors end, except detached actors and those that they own."""
 
     job_id: bytes
     cause: DeathCauseRecord | None = None
 
 
 class KvPut(Command, frozen=True, tag=20):
-    """Answer: value 1 for a new key, 0 for a replaced one; `exists` when the key is there and `overwrite` is false."""
+    """Result: 1 for a new key, 0 for a replaced one; `exists` if the key exists and `overwrite` is false."""
 
     namespace: str
     key: bytes
@@ -108,7 +109,7 @@ class KvPut(Command, frozen=True, tag=20):
 
 
 class KvDelete(Command, frozen=True, tag=21):
-    """Deletes a key, or all keys that start with it. Answer: how many."""
+    """Deletes a key, or all keys with that prefix. Result: the number deleted."""
 
     namespace: str
     key: bytes
@@ -116,7 +117,7 @@ class KvDelete(Command, frozen=True, tag=21):
 
 
 class JobKvPut(Command, frozen=True, tag=22):
-    """As `KvPut`, for a key that goes with the last of the jobs that have put it; `ended` when the job is over."""
+    """As `KvPut`, but the key is deleted with the last job that put it. `ended` if the job is over."""
 
     job_id: bytes
     namespace: str
@@ -126,10 +127,10 @@ class JobKvPut(Command, frozen=True, tag=22):
 
 
 class RegisterActor(Command, frozen=True, tag=30):
-    """Answer: the actor's id, or with `get_if_exists` that of the live actor which has the name.
+    """Result: the actor's id, or with `get_if_exists` the id of the live actor with that name.
 
-    The same owner may repeat it. Another owner of the same id is a later run of the task that made the actor: what
-    the earlier run made ends, and the actor starts anew with a higher incarnation.
+    The same owner may retry. A different owner for the same id is a retry of the creating task: the earlier actor ends,
+    and it starts again with a higher incarnation.
     """
 
     actor_id: bytes
@@ -141,7 +142,7 @@ class RegisterActor(Command, frozen=True, tag=30):
     name: str = ""
     namespace: str = ""
     max_restarts: int = 0
-    """-1: without end."""
+    """-1: unlimited."""
     detached: bool = False
     resources: dict[str, float] = {}
     creation: bytes = b""
@@ -150,13 +151,13 @@ class RegisterActor(Command, frozen=True, tag=30):
 
 
 class RegisterActorWhere(RegisterActor, frozen=True, tag=38):
-    """The same of an actor that may not live on just any node."""
+    """`RegisterActor` with placement constraints."""
 
     where: Where = Where()
 
 
 class ActorPlacing(Command, frozen=True, tag=31):
-    """The leader has chosen a node for this incarnation. Only when this is committed is the node asked to start it."""
+    """The leader has chosen a node for this incarnation. The node is asked to start it only after the commit."""
 
     actor_id: bytes
     incarnation: int
@@ -164,7 +165,7 @@ class ActorPlacing(Command, frozen=True, tag=31):
 
 
 class ActorAlive(Command, frozen=True, tag=32):
-    """The constructor has returned. Answer other than success: this incarnation is not wanted, stop the worker."""
+    """The constructor has returned. On any error this incarnation is unwanted: stop the worker."""
 
     actor_id: bytes
     incarnation: int
@@ -175,9 +176,9 @@ class ActorAlive(Command, frozen=True, tag=32):
 
 
 class ActorDied(Command, frozen=True, tag=33):
-    """Nothing runs of this incarnation any more. Also the answer to each request to stop one.
+    """This incarnation has no process any more. Also the reply to each stop request.
 
-    `may_restart` is false when the constructor raised or the actor left of its own will.
+    `may_restart` is false if the constructor raised or the actor exited voluntarily.
     """
 
     actor_id: bytes
@@ -187,7 +188,7 @@ class ActorDied(Command, frozen=True, tag=33):
 
 
 class ActorOutOfScope(Command, frozen=True, tag=34):
-    """No handle is left: the actor finishes the calls it has and ends. With `owner_worker_id`, only if that owns it."""
+    """No handle is left: the actor finishes its calls and ends. With `owner_worker_id`, only if that owns it."""
 
     actor_id: bytes
     owner_worker_id: bytes | None = None
@@ -202,7 +203,7 @@ class KillActor(Command, frozen=True, tag=35):
 
 
 class ActorUnplaced(Command, frozen=True, tag=36):
-    """The node did not take the actor (no room, draining): another is chosen, no restart is spent."""
+    """The node rejected the actor (full, draining): another is chosen, and no restart is spent."""
 
     actor_id: bytes
     incarnation: int
@@ -211,8 +212,10 @@ class ActorUnplaced(Command, frozen=True, tag=36):
 
 
 class ActorMoved(Command, frozen=True, tag=39):
-    """Nothing runs of this incarnation any more, because its node is drained: the actor begins again elsewhere, and no
-    restart is spent. One that may not be restarted ends, unless it is detached."""
+    """This incarnation has stopped because its node is draining.
+
+    The actor restarts elsewhere without spending a restart. One with no restarts left ends, unless it is detached.
+    """
 
     actor_id: bytes
     incarnation: int
@@ -220,7 +223,7 @@ class ActorMoved(Command, frozen=True, tag=39):
 
 
 class ActorUnschedulable(Command, frozen=True, tag=37):
-    """No node of the cluster could ever host this life, and none has joined in a while: the actor ends."""
+    """No node could ever host this incarnation, and none has joined in time: the actor ends."""
 
     actor_id: bytes
     incarnation: int
@@ -228,7 +231,7 @@ class ActorUnschedulable(Command, frozen=True, tag=37):
 
 
 class WorkerDied(Command, frozen=True, tag=40):
-    """A worker or driver process is gone: its actor fails over, what it owned ends, the job that it drove finishes."""
+    """A worker or driver has died: its actor fails over, the actors it owned end, and a driver's job finishes."""
 
     worker_id: bytes
     node_id: bytes
@@ -236,22 +239,22 @@ class WorkerDied(Command, frozen=True, tag=40):
 
 
 class OwnerMoved(Command, frozen=True, tag=41):
-    """Another process goes on in place of this worker, on this node: the actors that it owns live on with that."""
+    """A successor on this node has replaced the worker, and keeps the actors that it owns alive."""
 
     worker_id: bytes
     node_id: bytes
 
 
 class CreateGroup(Command, frozen=True, tag=50):
-    """A placement group. Answer: its id. The same owner may repeat it.
+    """Creates a placement group. Result: its id. The same owner may retry.
 
-    If it is not detached it ends with its job; one that was made in an actor which outlives the job, with that actor.
+    Unless detached, it ends with its job, or with the actor that created it if that outlives the job.
     """
 
     group_id: bytes
     job_id: bytes
     owner_worker_id: bytes | None
-    """The driver or worker that makes it; None for a detached group."""
+    """The creating driver or worker; None for a detached group."""
     owner_node_id: bytes
     bundles: list[dict[str, float]]
     strategy: str = "PACK"
@@ -261,16 +264,16 @@ class CreateGroup(Command, frozen=True, tag=50):
 
 
 class CreateGroupWhere(CreateGroup, frozen=True, tag=58):
-    """The same of a group whose bundles may not be on just any node."""
+    """`CreateGroup` with placement constraints."""
 
     where: list[tuple[LabelRule, ...]] = []
-    """For each bundle, what must be true of its node."""
+    """For each bundle, the label rules for its node."""
 
 
 class GroupPlacing(Command, frozen=True, tag=51):
-    """The leader has chosen nodes for all bundles that have none. Only when this is committed are they asked.
+    """The leader has chosen nodes for all unplaced bundles. They are asked only after the commit.
 
-    `nodes`: by index of the bundle.
+    `nodes` is keyed by bundle index.
     """
 
     group_id: bytes
@@ -279,9 +282,9 @@ class GroupPlacing(Command, frozen=True, tag=51):
 
 
 class BundlesPrepared(Command, frozen=True, tag=52):
-    """The node holds the resources of all bundles of this attempt that were placed on it.
+    """The node has reserved the resources of all its bundles of this attempt.
 
-    Answer other than success: they are not wanted, give them back.
+    On any error they are unwanted, and the node returns them.
     """
 
     group_id: bytes
@@ -290,7 +293,7 @@ class BundlesPrepared(Command, frozen=True, tag=52):
 
 
 class BundlesRefused(Command, frozen=True, tag=53):
-    """The node can't hold them, and holds nothing of this attempt: other nodes are chosen."""
+    """The node can't reserve its bundles, and holds nothing of this attempt: other nodes are chosen."""
 
     group_id: bytes
     attempt: int
@@ -299,7 +302,7 @@ class BundlesRefused(Command, frozen=True, tag=53):
 
 
 class BundlesCommitted(Command, frozen=True, tag=54):
-    """The node offers what it holds for this attempt. Answer other than success: it is not wanted, give it back."""
+    """The node offers its bundles of this attempt. On any error they are unwanted, and it returns them."""
 
     group_id: bytes
     attempt: int
@@ -307,7 +310,7 @@ class BundlesCommitted(Command, frozen=True, tag=54):
 
 
 class BundlesReturned(Command, frozen=True, tag=55):
-    """The node holds nothing of this attempt any more. Also the answer to each request to give something back."""
+    """The node holds nothing of this attempt any more. Also the reply to each request to return bundles."""
 
     group_id: bytes
     attempt: int
@@ -316,14 +319,14 @@ class BundlesReturned(Command, frozen=True, tag=55):
 
 
 class RemoveGroup(Command, frozen=True, tag=56):
-    """The group is over; what runs in its bundles ends with them."""
+    """Removes the group, and ends the work in its bundles."""
 
     group_id: bytes
     reason: str = ""
 
 
 class GroupInfeasible(Command, frozen=True, tag=57):
-    """No set of live nodes could hold the group: it goes on waiting, and its record says for what."""
+    """No set of live nodes could hold the group. It keeps waiting, and its record gives the reason."""
 
     group_id: bytes
     attempt: int
@@ -331,7 +334,7 @@ class GroupInfeasible(Command, frozen=True, tag=57):
 
 
 class ForgetClients(Command, frozen=True, tag=90):
-    """These clients will never retry: their last results are dropped. What they send later is refused."""
+    """These clients will never retry: their last results are dropped, and their later commands rejected."""
 
     client_ids: list[bytes]
 
@@ -355,10 +358,10 @@ def encode_command(command: AnyCommand) -> bytes:
 
 
 def decode_command(data: bytes | memoryview) -> AnyCommand:
-    """The command in `data`, with the types of all fields checked.
+    """Decodes a command and checks the types of all fields.
 
-    Raises CommandVersionError for another version of the format, UnknownCommandError for a type that is not known
-    here, CommandError for anything else that is not a command.
+    Raises CommandVersionError for another format version, UnknownCommandError for an unknown type, and CommandError for
+    any other invalid input.
     """
     view = memoryview(data)
     if not view:
@@ -398,7 +401,7 @@ def _tag(kind: type) -> int:
 
 
 def edition_of(command: AnyCommand) -> int:
-    """From which edition on a head can read it."""
+    """The first edition that has this command."""
     return EDITIONS.get(_tag(type(command)), 1) if EDITIONS else 1
 
 

@@ -1,8 +1,8 @@
-"""What the managers want done: typed effects, carried out by the leader's shell.
+"""Typed effects that the managers return and the leader's shell executes.
 
-Role: pure data. `Submit` goes to the replica, everything else to a raylet or the log. Every effect may come again after
-a change of leader or a new link, so receivers tell repeats by actor and incarnation (or group and attempt, or job,
-or node).
+Role: pure data. `Submit` goes to the replica, everything else to a raylet or the log. Any effect may be repeated after
+a leader change or a reconnection, so receivers deduplicate by actor and incarnation (or group and attempt, or job, or
+node).
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from ftray.wire.values import Message
 
 
 class Submit(NamedTuple):
-    """Put this command to the replica, without a session; give the result to the manager's `on_result`."""
+    """Propose this command without a session, and pass the result to the manager's `on_result`."""
 
     command: AnyCommand
 
 
 class ToNode(NamedTuple):
-    """To a raylet, as it travels: `StartActor`, `StopActor`, `JobEnded`, and the messages about bundles."""
+    """Send a message to a raylet: `StartActor`, `StopActor`, `JobEnded`, or one about bundles."""
 
     node_id: bytes
     message: Message
@@ -28,7 +28,7 @@ class ToNode(NamedTuple):
 
 
 class ReportInfeasible(NamedTuple):
-    """No live node could ever hold the actor; `missing` says what it needs and what there is."""
+    """No live node could ever hold the actor; `missing` compares its needs with the cluster."""
 
     actor_id: bytes
     incarnation: int
@@ -36,7 +36,7 @@ class ReportInfeasible(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Connect to the node's endpoint and tell `NodeHealth.on_probe` what came of it."""
+    """Connect to the node's endpoint and report the outcome to `NodeHealth.on_probe`."""
 
     node_id: bytes
     incarnation: int

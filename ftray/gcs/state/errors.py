@@ -1,7 +1,7 @@
-"""Errors of the GCS that are raised, as opposed to results of commands, which are values.
+"""Exceptions that the GCS raises. Results of commands are values instead.
 
-Role: leaf of the room. A command that the state machine refuses is an answer (`tables.Result`); an error here means
-that bytes could not be understood or must not be trusted.
+Role: leaf of the package. A rejected command yields a `tables.Result`; an error here means that bytes could not be
+decoded or must not be trusted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class UnknownCommandError(CommandError):
 
 
 class CommandVersionError(CommandError):
-    """The command was written in a version of the format that this process does not speak."""
+    """The command has a format version that this process does not support."""
 
 
 class SnapshotError(GcsError):
@@ -75,7 +75,7 @@ class JournalLockedError(JournalError):
 
 
 class JournalOpenError(JournalError):
-    """The operating system does not let the journal be opened or made: a matter of permissions, disks or paths."""
+    """The journal can't be opened or created, because of permissions, the disk or the path."""
 
 
 class JournalWriteError(JournalError):
@@ -83,7 +83,7 @@ class JournalWriteError(JournalError):
 
 
 class JournalFailedError(JournalError):
-    """The disk failed while the journal was made durable: what is on it is not known. The replica must stop."""
+    """A sync failed, so the disk's contents are unknown. The replica must stop."""
 
 
 class JournalClosedError(JournalError):

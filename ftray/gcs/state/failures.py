@@ -1,11 +1,11 @@
-"""What a failure reaches: from a node, worker, owner, driver or job to the actors and groups that end or begin anew.
+"""Failure propagation: from a node, worker, owner, driver or job to the actors and groups that end or restart.
 
-Role: pure, on the store. What a failure means for one actor is in `lifecycle.py`, for a placement group in `groups.py`.
+Role: pure, on the store. `lifecycle.py` has the effect on one actor, `groups.py` on one placement group.
 
-Rules: one command carries the whole effect of a failure, so that no reader sees half of it and no leader can die in the
-middle of it. When an actor's process goes, what it owned goes with it, and so on down: `settle` works through that by
-a list, since chains of owners may be long. An actor that may finish its calls (out of scope) keeps what it owns
-until its process is reported gone.
+Rules: one command applies the whole effect of a failure, so no reader sees half of it and no leader can die in the
+middle. When an actor's process dies, the actors it owns end too, transitively. `settle` uses a work list, since
+ownership chains may be long. An actor that is finishing its calls (out of scope) keeps the actors it owns until its
+process is reported dead.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from ftray.gcs.state.tables import (
 
 CAUSE_CHARS_MAX = 2_000
 STDERR_CHARS_MAX = 8_000
-"""What is kept of a cause of death: thousands of them are, and a line of stderr may be a megabyte."""
+"""Limits on a stored cause of death: thousands are kept, and one stderr line may be a megabyte."""
 
 
 def shortened(cause: DeathCauseRecord) -> DeathCauseRecord:
-    """As much of a cause as is kept: of stderr the end."""
+    """Truncates a cause to the limits, keeping the end of stderr."""
     if (
         len(cause.reason) <= CAUSE_CHARS_MAX
         and len(cause.what) <= CAUSE_CHARS_MAX
@@ -62,9 +62,9 @@ def end_actor(
     reason: str = "",
     graceful: bool = False,
 ) -> None:
-    """Ends an actor for good, or takes away the grace of one that is ending. Dead already: nothing.
+    """Ends an actor permanently. For a dead one, only turns a graceful stop into a forced one.
 
-    `reason` replaces that of `cause` in this actor's record; what the actor owned gets reasons of its own.
+    `reason` replaces that of `cause` in this actor's record; the actors it owned get their own reasons.
     """
     if actor.state is ActorState.DEAD:
         left = actor.leftover
@@ -89,10 +89,10 @@ def fail_actor(
 
 
 def move_actor(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
-    """Nothing runs any more of the actor's present life, since its node is drained.
+    """The actor's current incarnation has stopped because its node is draining.
 
-    Actors that it owns live on with its heir; without one, its node says that the worker is dead. Those with names end
-    now: its constructor is about to make them again. So do those that have outlived their job as an actor's.
+    The actors it owns survive with its successor; without one, its node reports the worker dead. Named ones end now,
+    since its constructor is about to recreate them. So do those that have outlived their job.
     """
     _put(store, lifecycle.moved(actor, cause), cause)
     for owned in store.actors_owned_by(actor.worker_id) if actor.state is ActorState.ALIVE else ():
@@ -102,14 +102,14 @@ def move_actor(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> Non
 
 
 def end_life(store: Store, actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord) -> None:
-    """The node says that nothing runs of the actor's present life, and that it must not be restarted."""
+    """The node reports that the actor's current incarnation has stopped and must not be restarted."""
     _put(store, lifecycle.ended(actor, kind, cause, None), cause)
     if actor.state is ActorState.ALIVE:
         _doom(store, actor.worker_id, cause)
 
 
 def clear_leftover(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
-    """The process of the earlier life is gone, and what it owned goes too."""
+    """The process of an earlier incarnation is gone; the actors it owned end too."""
     if actor.leftover is not None:
         store.put(replace(actor, leftover=None))
         _doom(store, actor.leftover.worker_id, cause)
@@ -128,7 +128,7 @@ def worker_gone(store: Store, worker_id: bytes, cause: DeathCauseRecord) -> None
 
 
 def node_gone(store: Store, node: NodeRecord, cause: DeathCauseRecord) -> None:
-    """A node has died, or was started again: everything on it is gone."""
+    """A node has died or restarted: everything on it is gone."""
     store.put(replace(node, state=NodeState.DEAD, cause=cause))
     for job in store.jobs_driven_from(node.node_id):
         finish_job(store, job, cause)
@@ -170,7 +170,7 @@ def end_with_group(store: Store, actor: ActorRecord, cause: DeathCauseRecord) ->
 
 
 def finish_job(store: Store, job: JobRecord, cause: DeathCauseRecord | None) -> None:
-    """Ends a job's actors and placement groups, but for detached ones and what detached actors own, directly or not."""
+    """Ends a job's actors and placement groups, except detached ones and all that detached actors own transitively."""
     if job.state is JobState.FINISHED:
         return
     store.put(replace(job, state=JobState.FINISHED, cause=cause))
@@ -195,7 +195,7 @@ def finish_job(store: Store, job: JobRecord, cause: DeathCauseRecord | None) -> 
 
 
 def settle(store: Store) -> None:
-    """Ends what the workers lost in this command owned, and what those owned."""
+    """Ends the actors owned, transitively, by the workers lost in this command."""
     while store.doomed:
         worker_id, cause = store.doomed.pop()
         reason = f"its owner, the worker {worker_id.hex()}, died: {cause.reason}"
@@ -204,7 +204,7 @@ def settle(store: Store) -> None:
 
 
 def _put(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
-    """Writes an actor that may have died: groups that were made in it and have outlived their job end with it."""
+    """Writes an actor. If it is dead, ends the groups it created that have outlived their job."""
     store.put(actor)
     if actor.state is ActorState.DEAD:
         for group in store.groups_made_in(actor.actor_id):

@@ -1,9 +1,9 @@
-"""The commands of placement groups: checks, then writes, as in `handlers.py`, which has their table.
+"""Handlers for placement group commands: validate, then write. `handlers.py` has the dispatch table.
 
 Role: pure, on the store.
 
-Rules: a command about an attempt counts only for bundles that were placed in it, and on that node. Whatever else is
-said is refused, and tells the node that said so to give back what it holds.
+Rules: a command about an attempt applies only to bundles placed in that attempt on that node. Any other is rejected,
+which makes the sending node return its bundles.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from ftray.gcs.state.tables import (
 from ftray.ids import BUNDLE
 
 BUNDLES_MAX = 1_000
-"""Each answer of a node writes the whole record, so the cost of making a group grows with the square."""
+"""Each node's reply rewrites the whole record, so the cost of creating a group is quadratic."""
 AMOUNT_MAX = 1 << 60
 
 
@@ -84,7 +84,7 @@ def create_group(store: Store, command: c.CreateGroup) -> Value:
     if job is None:
         raise Refusal(Code.NOT_FOUND, f"no job {command.job_id.hex()} is known")
     if job.state is JobState.FINISHED:
-        # A detached actor outlives its job, and may go on making groups.
+        # A detached actor outlives its job, and may still create groups.
         if maker is None:
             raise Refusal(Code.ENDED, f"job {command.job_id.hex()} has finished{because(job.cause)}")
     store.put(
@@ -263,7 +263,7 @@ def _held(store: Store, group_id: bytes, attempt: int, node_id: bytes) -> tuple[
 
 
 def _gone(store: Store, group_id: bytes, attempt: int, node_id: bytes, reason: str) -> None:
-    """The node holds nothing of the attempt: that was to be given back, or is lost."""
+    """The node holds nothing of the attempt: its bundles were returned or lost."""
     group = _known(store, group_id)
     if any((left.node_id, left.attempt) == (node_id, attempt) for left in group.leftovers):
         store.put(groups.returned(group, node_id, attempt))

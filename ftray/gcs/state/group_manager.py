@@ -1,17 +1,16 @@
-"""The leader's manager of placement groups: looks at their table and says what has to be done next.
+"""The leader's placement group manager: derives the next effects from the group table.
 
-Role: pure, like `managers.ActorManager`, whose picture of the nodes it shares. Two phases: `GroupPlacing` is a command;
-when it is committed the nodes are asked to prepare; when all have said that they did, which is the decision
-(`groups.prepared`), they are asked to commit. A leader that dies anywhere leaves a table from which the next one
-goes on: it asks again for what has not been answered.
+Role: pure, like `managers.ActorManager`, whose `Placement` it shares. It runs a two-phase commit. Once `GroupPlacing`
+is committed, the nodes are asked to prepare. The last node's confirmation is the decision (`groups.prepared`); then
+they are asked to commit. If the leader dies, the next one resends the unanswered requests from the table.
 
 Rules
-- Within one leadership a node is asked once for the same, unless it connects anew.
-- A group that finds no room waits until there may be more, and says for what. If nodes keep refusing it, it is tried
-  again after pauses that grow.
+- A leader sends each request to a node once, unless the node reconnects.
+- A group that does not fit waits, with a reason, until more may be free. If nodes keep refusing it, it is retried with
+  backoff.
 - Groups that have lost bundles come first: `group_repair.py` chooses their nodes before any new group is considered.
-- Looking for room costs a look at all nodes, so few groups are looked at in one `plan` if there are many nodes, and
-  equal ones once. Those that were not looked at are the first next time, so that none waits for ever behind others.
+- A search scans all nodes, so with many nodes one `plan` considers few groups, and equal groups once. Skipped groups go
+  first next time, so none starves.
 """
 
 from __future__ import annotations
@@ -32,23 +31,23 @@ from ftray.ids import bundle_resources
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
 LOOK_COST_MAX = 6_000
-"""So many nodes, times different bundles, are looked at for room in one `plan`: that takes 20 ms or so."""
+"""The search budget of one `plan`, in nodes times distinct bundles: about 20 ms."""
 LOOK_AGAIN_MS = 50.0
-"""Groups for which that was not enough are looked at so much later."""
+"""Delay for groups that did not fit into the budget."""
 FAILURES_FREE = 1
-"""So many failed attempts in a row are followed by another one at once; then they are delayed, doubling."""
+"""Consecutive failed attempts that are retried at once; later retries back off exponentially."""
 RETRY_DELAY_MS = 50.0
 RETRY_DELAY_MAX_MS = 2_000.0
 
 _PREPARE, _COMMIT, _RETURN = "prepare", "commit", "return"
 Ask = tuple[str, bytes, int]
-"""What a node is asked, which node, about which attempt."""
+"""A request: its kind, the node, and the attempt."""
 _Key = tuple[bytes, int, int]
-"""A bundle in the picture of what is held: group, index, attempt."""
+"""A bundle's key in `Placement`: group, index, attempt."""
 
 
 class _Watched:
-    """What a manager remembers of one group. Lost with the leader, at the cost of an effect issued twice."""
+    """The manager's state for one group. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
         "due_ms", "failures", "holds", "kind", "offers", "proposal", "proposed", "reason", "say_ms", "told", "waits",
@@ -62,20 +61,20 @@ class _Watched:
         self.waits = -1
         """The attempt that was found waiting last."""
         self.failures = 0
-        """Attempts in a row that came to nothing."""
+        """Consecutive failed attempts."""
         self.due_ms = 0.0
         self.say_ms: float | None = None
-        """When the record is to say what the group waits for."""
+        """When to write the reason for waiting into the record."""
         self.holds: set[_Key] = set()
-        """What is entered in the picture for it."""
+        """The group's entries in `Placement`."""
         self.offers: set[_Key] = set()
         self.reason = ""
         self.kind: Hashable | None = None
-        """See `_kind`; None when it is to be found anew."""
+        """Cached `_kind`; None if stale."""
 
 
 class GroupManager:
-    """See the module. `placement` is that of the manager of actors, who tells it of nodes."""
+    """Places, commits and returns bundles. `placement` belongs to the actor manager, which updates its nodes."""
 
     __slots__ = (
         "_dirty", "_due_ms", "_infeasible_after_ms", "_look", "_look_ms", "_placement", "_queued", "_repair_ms",
@@ -90,15 +89,15 @@ class GroupManager:
         self._watched: dict[bytes, _Watched] = {}
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
-        """Groups that look for nodes, and have found none, or whose next attempt is delayed."""
+        """Groups that have found no nodes, or whose next attempt is delayed."""
         self._look: dict[bytes, None] = {}
-        """Those of them that are to be looked at."""
+        """Those of them that are due for a search."""
         self._look_ms = 0.0
-        """Not before, because there was more to look at than is done at once."""
+        """The earliest next search, after the budget was exceeded."""
         self._due_ms: float | None = None
-        """When the first of the others in `_waiting` has something to do by itself; None when it is to be found."""
+        """The earliest timer of the other groups in `_waiting`; None if stale."""
         self._seen = -1
-        """The `changes` of the placement when all who wait were last looked at, or about to be."""
+        """`Placement.changes` when all waiting groups were last queued for a search."""
         self._queued: list[Effect] = []
         self._repairs = GroupRepairs(placement)
         self._repair_ms = 0.0
@@ -109,14 +108,14 @@ class GroupManager:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The tables have changed. The manager of actors is to be told before."""
+        """The tables have changed. Notify the actor manager first."""
         for change in changes:
             if change.table is Table.PLACEMENT_GROUPS:
                 assert change.record is None or isinstance(change.record, GroupRecord)
                 self._see(change.key, change.record)
 
     def on_result(self, state: GcsState, command: AnyCommand, result: Result) -> None:
-        """What became of a command that this manager submitted. A refused one is thought over in the next plan."""
+        """The result of a submitted command. A rejected one is reconsidered in the next plan."""
         if isinstance(command, GroupPlacing) and not result.ok:
             watched = self._watched.get(command.group_id)
             if watched is not None and watched.proposed == command.attempt:
@@ -126,7 +125,7 @@ class GroupManager:
             self._repairs.on_announced(state, command, result.ok)
 
     def on_node_connected(self, state: GcsState, node_id: bytes) -> None:
-        """A raylet has connected (anew): what it was told over an earlier link is told again."""
+        """A raylet has connected or reconnected: resends the requests made over an earlier link."""
         self._repairs.on_node_connected(node_id)
         for group in state.store.groups_on(node_id):
             watched = self._watched.get(group.group_id)
@@ -135,12 +134,11 @@ class GroupManager:
             self._dirty[group.group_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, held: Sequence[tuple[bytes, int]]) -> None:
-        """A raylet says of which groups, in which attempt, it holds bundles, when it has connected.
+        """A newly connected raylet reports the groups and attempts for which it holds bundles.
 
-        What it holds and should not it is to give back. What it should hold and does not it is asked about, and says
-        itself that it is lost: the report may be from a link that was held up, and older than what the node has told
-        another leader since. What it has not answered it is asked again: a node that did not know yet that it is a
-        member (again) has dropped it.
+        It must return bundles that it should not hold. For missing bundles it gets the request again, and reports the
+        loss itself: this report may come from a delayed link, and be older than its messages to another leader.
+        Unanswered requests are resent, since a node drops them until it knows that it is a member (again).
         """
         self.on_node_connected(state, node_id)
         here = set(held)
@@ -154,7 +152,7 @@ class GroupManager:
             known.update((group.group_id, attempt) for attempt in on_node)
             for attempt, bundles in on_node.items():
                 if (group.group_id, attempt) not in here:
-                    stage = next(iter(bundles.values())).state  # all are in the same
+                    stage = next(iter(bundles.values())).state  # all are in the same state
                     if stage is BundleState.COMMITTED:
                         self._queued.append(ToNode(node_id, CommitBundles(group.group_id, attempt)))
                     elif stage is BundleState.PREPARED:
@@ -166,7 +164,7 @@ class GroupManager:
                 self._queued.append(ToNode(node_id, give_back))
 
     def _see(self, group_id: bytes, group: GroupRecord | None) -> None:
-        """Enters in the picture what the group holds and offers."""
+        """Updates the group's holds and offers in `Placement`."""
         watched = self._watched.get(group_id)
         if watched is None:
             if group is None or (group.state is GroupState.REMOVED and not group.leftovers):
@@ -217,7 +215,7 @@ class GroupManager:
             self._look.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
 
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
-        """What is to be done now. Call it after events, and by `next_wake_ms`."""
+        """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         self.claim_for_repairs(state, now_ms)
         effects, self._queued, self._repairs.effects = self._queued + self._repairs.effects, [], []
         dirty, self._dirty = self._dirty, {}
@@ -239,7 +237,7 @@ class GroupManager:
         return effects
 
     def next_wake_ms(self) -> float | None:
-        """When `plan` has something to do though nothing happens, or None."""
+        """When `plan` has work without a further event, or None."""
         repair_ms = self._repair_ms if self._repairs.busy else max(self._repair_ms, self._repairs.next_wake_ms())
         wake_ms = min(repair_ms, self._next_due_ms(), self._look_ms if self._look else inf)
         return wake_ms if wake_ms < inf else None
@@ -255,12 +253,12 @@ class GroupManager:
         return min(watched.due_ms or inf, inf if watched.say_ms is None else watched.say_ms)
 
     def pending_reason(self, group_id: bytes) -> str:
-        """Why the group is not there yet, or not gone yet, for people; empty if nothing stands in its way."""
+        """A human-readable reason why the group's creation or removal is pending; empty if none."""
         watched = self._watched.get(group_id)
         return watched.reason if watched is not None else ""
 
     def _look_at(self, group: GroupRecord, watched: _Watched, now_ms: float, effects: list[Effect]) -> None:
-        """Asks the nodes for what they have not been asked yet."""
+        """Sends the requests that the nodes have not received yet."""
         needed = self._needed(group)
         for ask, effect in needed.items():
             if ask not in watched.told:
@@ -296,7 +294,7 @@ class GroupManager:
         return needed
 
     def _wait(self, group: GroupRecord, watched: _Watched, now_ms: float) -> None:
-        """It waits for nodes: when is it to look for them?"""
+        """Schedules the search for a group that waits for nodes."""
         if watched.proposed == group.attempt:
             return
         if watched.waits != group.attempt:
@@ -308,13 +306,13 @@ class GroupManager:
                 why = f": {group.cause.reason}" if group.cause is not None else ""
                 watched.reason = f"{watched.failures} attempts have failed, the next one is delayed{why}"
         elif group.missing and group.missing == watched.reason and group.group_id in self._waiting:
-            watched.say_ms, self._due_ms = None, None  # that was written down, and nothing else has happened
+            watched.say_ms, self._due_ms = None, None  # the reason is recorded, and nothing else has changed
             return
         self._waiting[group.group_id] = None
         self._look[group.group_id] = None
 
     def _place_some(self, state: GcsState, now_ms: float, effects: list[Effect]) -> None:
-        """Looks for nodes, for a few of those that are to be looked at."""
+        """Searches nodes for as many due groups as the budget allows."""
         no_room: dict[Hashable, str] = {}
         claimed = self._repairs.has_claims()
         cost = 0
@@ -322,7 +320,7 @@ class GroupManager:
         for group_id in list(self._look):
             group, watched = state.group(group_id), self._watched[group_id]
             if group is None or group.state not in WAITING_GROUP or group_id in self._dirty:
-                del self._look[group_id]  # it has changed, and is looked at when that is told
+                del self._look[group_id]  # changed: reconsidered when the change is handled
                 continue
             if watched.due_ms > now_ms:
                 del self._look[group_id]
@@ -370,7 +368,7 @@ class GroupManager:
     def _say(
         self, group: GroupRecord, watched: _Watched, lacks: str, now_ms: float, effects: list[Effect]
     ) -> None:
-        """There is no room. What no set of nodes could give is written down, when it has been so for a while."""
+        """The group does not fit. If it stays infeasible for a while, records the reason."""
         watched.reason = lacks or "waits until actors or other placement groups give back resources"
         if lacks == group.missing:
             watched.say_ms = None
@@ -382,7 +380,7 @@ class GroupManager:
 
 
 def _kind(group: GroupRecord) -> Hashable:
-    """Groups of the same kind find room or don't, in the same picture."""
+    """Given one `Placement`, groups of the same kind all fit or all don't."""
     bundles = tuple(
         (bundle.node_id, tuple(sorted(bundle.resources.items())), bundle.where) for bundle in group.bundles
     )

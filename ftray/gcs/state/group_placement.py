@@ -1,31 +1,28 @@
-"""Which nodes the bundles of a placement group go to: all of them at once, or nowhere.
+"""Chooses nodes for the bundles of a placement group: for all of them at once, or for none.
 
-Role: pure, on the picture of `placement.py`. The same picture gives the same choice.
+Role: pure and deterministic, on the `Placement` of `placement.py`.
 
-First what fits by the nodes' last reports, so that nothing has to wait for tasks; if that is not enough, what fits
-beside actors and bundles.
-
-- PACK: nodes that have bundles of the group already; the tightest node that holds all the rest; else the node that
-  holds the largest part of it, and so on with what is left.
+It first tries the resources that the nodes last reported free, so nothing waits for tasks; then all that actors and
+bundles do not hold.
+- PACK: nodes that already have bundles of the group; then the tightest node that holds all the rest; otherwise the node
+  that holds the largest part, and so on.
 - STRICT_PACK: the tightest node that holds all.
-- SPREAD: for each bundle, of the nodes with the fewest bundles of the group, the one that would be used least.
-- STRICT_SPREAD: the same with one bundle for each node. When that ends in a dead end (a bundle that fits anywhere took
-  the node that another one needs), a matching is looked for, so that it is found if there is one.
+- SPREAD: for each bundle, the least utilized of the nodes with the fewest bundles of the group.
+- STRICT_SPREAD: the same with one bundle per node. At a dead end (a flexible bundle took the node that another needs),
+  bipartite matching finds a solution if there is one.
 
-What must be true of a bundle's node is a resource like others here, of which nodes have more than enough or nothing.
-Its name is `CONDITION` and the text of the rule; no real resource has a NUL in its name.
+A label rule is modelled as a resource of which a node has plenty or none. Its name is `CONDITION` plus the rule's text;
+no real resource has a NUL in its name.
 
-The largest bundles come first: those that take most of what the cluster has of something. Bundles that ask for the same
-are dealt with together, so the cost grows with nodes times *different* bundles: 1,000 nodes and 100 bundles take
-some milliseconds.
+The largest bundles, by their share of any cluster resource, go first. Equal bundles are handled together, so the cost
+grows with nodes times *distinct* bundles: 1,000 nodes and 100 bundles take a few milliseconds.
 
-PACK and SPREAD are preferences: what one can't place is tried in the other's way. Both are greedy, so there are sets
-of bundles of different shapes that would fit and that neither places (bundles that are all equal are always placed).
-For these a way is searched for, up to `SEARCH_MAX` looks at nodes: that finds one for up to a dozen of bundles on a few
-nodes. A larger set that is so tight waits, and says that no way was found to divide it.
+PACK and SPREAD are preferences: if one fails, the other is tried. Both are greedy, and can miss a placement for bundles
+of different shapes (never for equal ones). A backtracking search of up to `SEARCH_MAX` node visits then handles up to a
+dozen bundles on a few nodes. A larger set that is this tight waits, and reports that no way was found to divide it.
 
-Rejected: the best packing (bin packing is NP-hard); placing one bundle at a time by command (half a group would
-be placed, and would have to be taken back).
+Rejected: optimal packing (bin packing is NP-hard); one command per bundle (a half-placed group would have to be rolled
+back).
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ Units = dict[str, int]
 
 
 class _Room:
-    """What one node has left in this choice."""
+    """One node's free resources during a search."""
 
     __slots__ = ("bundles", "free", "node_id", "total")
 
@@ -58,7 +55,7 @@ class _Room:
         self.free = free
         self.total = total
         self.bundles = 0
-        """Of the group."""
+        """The group's bundles on this node."""
 
     def holds(self, asked: Units) -> bool:
         free = self.free
@@ -78,18 +75,18 @@ class _Room:
         self.bundles -= 1
 
     def pressure(self, asked: Units) -> float:
-        """How much of the scarcest asked-for resource would be used."""
+        """The resulting utilization of the scarcest requested resource."""
         total, free = self.total, self.free
         used = (1 - (free[name] - amount) / total[name] for name, amount in asked.items())
         return round(max(used, default=0.0), 4)
 
     def share(self, asked: Units) -> float:
-        """How often it could hold so much; a part of one, if not at all."""
+        """How many times the request fits; below 1 if it does not."""
         return min((self.free[name] / amount for name, amount in asked.items()), default=inf)
 
 
 class _Kind:
-    """Bundles that ask for the same."""
+    """Bundles with equal requests."""
 
     __slots__ = ("asked", "indices")
 
@@ -99,7 +96,7 @@ class _Kind:
 
 
 def choose_nodes(placement: Placement, group: GroupRecord) -> dict[int, bytes] | None:
-    """A node for each bundle that has none, or None if they have no room now."""
+    """A node for each unplaced bundle, or None if they do not fit now."""
     for reported in (True, False):
         chosen = _choose(placement, group, reported=reported)
         if chosen is not None:
@@ -130,7 +127,7 @@ def search_cost(placement: Placement, group: GroupRecord) -> int:
 
 
 def missing(placement: Placement, group: GroupRecord) -> str:
-    """Why the live nodes could not hold the bundles even if nobody else held anything, or '' if they could."""
+    """Why the bundles would not fit even on empty live nodes, or '' if they would."""
     if _choose(placement, group, empty=True) is not None:
         return ""
     asked = _asked(group)
@@ -304,7 +301,7 @@ def _pack(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
     shares = [room.share(total) for room in order]
     while order:
         rest = _rest(kinds)
-        if len(rest) < len(total):  # nobody asks for some resource any more, so that nodes without it count too
+        if len(rest) < len(total):  # a resource is no longer needed, so nodes without it count too
             total = rest
             order.sort(key=lambda room: (room.share(total), room.node_id))
             shares = [room.share(total) for room in order]
@@ -339,7 +336,7 @@ def _spread(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
 
 
 def _search(kinds: list[_Kind], rooms: list[_Room], strategy: Strategy) -> dict[int, bytes] | None:
-    """Tries ways to place the bundles, the largest first, one after the other, for a while."""
+    """A bounded backtracking search, largest bundles first."""
     total = _rest(kinds)
     bundles = [(kind.asked, index) for kind in kinds for index in kind.indices]
     if len(bundles) > SEARCH_BUNDLES_MAX:
@@ -348,7 +345,7 @@ def _search(kinds: list[_Kind], rooms: list[_Room], strategy: Strategy) -> dict[
         return None
     way: list[_Room] = []
     seen: set[tuple[int, tuple[tuple[int, ...], ...]]] = set()
-    """Where it led to nothing: how many bundles were placed, and what the nodes had left."""
+    """Dead ends: the number of bundles placed, and the nodes' free resources."""
     looks = 0
 
     def place(at: int) -> bool:
@@ -395,7 +392,7 @@ def _apart(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
             return None
         fitting.append([at for _, at in sorted(fits)])
     taken: dict[int, int] = {}
-    """Which bundle, as a position in `wanted`, has the node."""
+    """By node: its bundle, as a position in `wanted`."""
     wanted = [number for number, kind in enumerate(kinds) for _ in kind.indices]
     indices = [index for kind in kinds for index in kind.indices]
     for bundle in range(len(wanted)):
@@ -405,9 +402,9 @@ def _apart(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
 
 
 def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: dict[int, int]) -> bool:
-    """Finds a node for one bundle more, if need be by moving others (a shortest augmenting path)."""
+    """Finds a node for one more bundle, moving others if needed (a shortest augmenting path)."""
     came_from: dict[int, int] = {}
-    """For a node that was looked at, the bundle that would move to it."""
+    """By visited node: the bundle that would move to it."""
     had = dict(taken)
     kinds_seen: set[int] = set()
     queue = deque([bundle])
@@ -416,7 +413,7 @@ def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: di
         mover = queue.popleft()
         kind = wanted[mover]
         if kind in kinds_seen:
-            continue  # its nodes have all been looked at
+            continue  # its nodes have all been visited
         kinds_seen.add(kind)
         for node in fitting[kind]:
             if node in came_from:
@@ -451,7 +448,7 @@ def _show(units: Units) -> str:
 
 
 def _most(nodes: Mapping[bytes, Units], asked: Units) -> str:
-    """Goes on after "on one node"."""
+    """The text that follows "on one node"."""
     conditions = [name for name in sorted(asked) if name.startswith(CONDITION)]
     able = [total for total in nodes.values() if all(name in total for name in conditions)]
     whose = "".join(f", whose {name.removeprefix(CONDITION)}" for name in conditions)

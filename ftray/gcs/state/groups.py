@@ -1,20 +1,19 @@
-"""The life of a placement group: one table of legal transitions, and pure functions from record to record.
+"""The placement group lifecycle: one table of legal transitions, and pure functions from record to record.
 
-Role: pure. What a failure means for one group is decided here; which groups a failure reaches is `failures.py`.
+Role: pure. This module decides a failure's effect on one group; `failures.py` decides which groups it reaches.
 
     PENDING ──PLACE──► PREPARING ──DECIDE──► COMMITTING ──FINISH──► CREATED
        ▲                  │  │ ▲                 │                     │
        └─────GIVE_UP──────┘  │ └──PLACE──┐       │ LOSE                │ LOSE
                              └───LOSE──► RESCHEDULING ◄────────────────┘       any but REMOVED ──END──► REMOVED
 
-Two phases: all nodes hold their bundles (prepared) before any of them offers its own (committed). The decision is not a
-command of its own: the command that says that the last node is prepared takes it, so nobody ever sees a group that
-is prepared everywhere and waits for somebody to notice.
+Two-phase commit: all nodes reserve their bundles (prepared) before any offers them (committed). The command that
+reports the last node as prepared also takes the decision, so no group is ever fully prepared but undecided.
 
-Rules: before the decision a failed node gives up the whole attempt: all bundles or none. After it the group is made:
-bundles that are lost are placed again in an attempt of their own, and the others stay. The attempt is raised whenever
-bundles are given up or lost, so that whatever is still said of it is recognised. What a live node may hold of a
-former attempt stays in the record until the node has given it back.
+Rules: before the decision, one failed node aborts the whole attempt. After it the group is `made`: lost bundles are
+placed again in a new attempt, and the others stay. The attempt number rises whenever bundles are given up or lost, so
+stale messages are recognised. Bundles of an earlier attempt on a live node stay in the record until the node has
+returned them.
 """
 
 from __future__ import annotations
@@ -54,13 +53,13 @@ TRANSITIONS: dict[tuple[GroupState, GroupEvent], GroupState] = {
     (GroupState.RESCHEDULING, GroupEvent.LOSE): GroupState.RESCHEDULING,
     (GroupState.RESCHEDULING, GroupEvent.END): GroupState.REMOVED,
 }
-"""All there is. Anything else is refused (a late or foolish command) or a fault of ours."""
+"""All legal transitions. Any other is a late or invalid command, which is rejected, or a bug."""
 
 WAITING_GROUP = (GroupState.PENDING, GroupState.RESCHEDULING)
 """States in which bundles wait to be placed."""
 
 UNDECIDED = (BundleState.PREPARING, BundleState.PREPARED)
-"""What becomes of these bundles depends on all others of their attempt."""
+"""The fate of these bundles depends on all others of their attempt."""
 
 
 def step(group: GroupRecord, event: GroupEvent) -> GroupState:
@@ -74,17 +73,17 @@ def step(group: GroupRecord, event: GroupEvent) -> GroupState:
 
 
 def unplaced(group: GroupRecord) -> list[int]:
-    """Which bundles have no node."""
+    """The indexes of bundles without a node."""
     return [index for index, bundle in enumerate(group.bundles) if bundle.state is BundleState.UNPLACED]
 
 
 def nodes_of(group: GroupRecord) -> list[bytes]:
-    """The nodes on which bundles lie or are being prepared, each once, in the order of the bundles."""
+    """The distinct nodes that hold or prepare bundles, in bundle order."""
     return list(dict.fromkeys(bundle.node_id for bundle in group.bundles if bundle.node_id))
 
 
 def breaks_strategy(strategy: Strategy, nodes: Iterable[bytes]) -> str:
-    """What is wrong with bundles on these nodes, one for each bundle; '' if nothing."""
+    """Why these nodes, one per bundle, violate the strategy; '' if they do not."""
     nodes = list(nodes)
     different = len(set(nodes))
     if strategy is Strategy.STRICT_PACK and different > 1:
@@ -109,7 +108,7 @@ def _unplaced(bundle: Bundle) -> Bundle:
 
 
 def prepared(group: GroupRecord, node_id: bytes) -> GroupRecord:
-    """A node holds its bundles of the present attempt. When it is the last one, the group is made: COMMITTING."""
+    """A node has reserved its bundles of the current attempt. After the last node: COMMITTING."""
     if group.state is not GroupState.PREPARING:
         raise IllegalTransition(f"placement group {group.group_id.hex()} is {group.state.name}: nothing is prepared")
     bundles = _changed(
@@ -148,9 +147,9 @@ def committed(group: GroupRecord, node_id: bytes, attempt: int) -> GroupRecord:
 def lost(
     group: GroupRecord, gone: Callable[[Bundle], bool], cause: DeathCauseRecord, alive: Callable[[bytes], bool]
 ) -> GroupRecord:
-    """The bundles of which `gone` is true have no node any more; nothing is left of them there.
+    """Unplaces the bundles for which `gone` is true; their nodes no longer hold them.
 
-    An attempt that is under way is given up with them, and its bundles are to be given back where nodes are alive.
+    This aborts an attempt in progress, and live nodes must return its other bundles.
     """
     given_up = group.state is GroupState.PREPARING
     bundles, left = [], group
@@ -166,7 +165,7 @@ def lost(
 
 
 REMOVED_BUNDLES_MAX = 16
-"""A removed group that had more bundles does not keep them: a thousand removed groups are kept."""
+"""A removed group with more bundles drops them, since a thousand removed groups are kept."""
 
 
 def returned(group: GroupRecord, node_id: bytes, attempt: int | None = None) -> GroupRecord:
@@ -183,7 +182,7 @@ def returned(group: GroupRecord, node_id: bytes, attempt: int | None = None) -> 
 def removed(
     group: GroupRecord, kind: DeathKind, cause: DeathCauseRecord, alive: Callable[[bytes], bool]
 ) -> GroupRecord:
-    """Any state -> REMOVED, for good; what live nodes hold is to be given back."""
+    """Any state -> REMOVED, permanently. Live nodes must return their bundles."""
     left = _with_leftovers(group, lambda bundle: bundle.state is not BundleState.UNPLACED, alive)
     return _over(
         replace(
@@ -199,7 +198,7 @@ def removed(
 
 
 def _over(group: GroupRecord) -> GroupRecord:
-    """When nothing is left of a removed group, many bundles go too."""
+    """Drops a long bundle list once a removed group has no leftovers."""
     done = group.state is GroupState.REMOVED and not group.leftovers
     return replace(group, bundles=[]) if done and len(group.bundles) > REMOVED_BUNDLES_MAX else group
 
@@ -220,7 +219,7 @@ def _with_leftovers(
 
 
 def reason_of(group: GroupRecord) -> str:
-    """For people: what a group waits for, or why it was removed; empty while it is there."""
+    """A human-readable reason why a group waits or was removed; empty if it is CREATED."""
     if group.state is GroupState.CREATED:
         return ""
     cause = group.cause.reason if group.cause is not None else ""

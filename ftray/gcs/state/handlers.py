@@ -1,10 +1,10 @@
-"""One function for each command: checks, then writes.
+"""Command handlers: one function per command, which validates and then writes.
 
-Role: pure, on the store. A handler returns the value of the result, or raises `Refusal` before it has written anything.
-Writing nothing is success too: the state is already as the command wants it, as after a repeat by another client.
+Role: pure, on the store. A handler returns the result's value, or raises `Refusal` before it writes anything. It also
+succeeds if the state is already as requested, as after another client's duplicate.
 
-Rules: a command about a life of an actor or node names its incarnation, and counts only if that is the present one.
-Checks against ended owners and nodes close the gap between a failure and what the failed one had still sent.
+Rules: a command about an actor or node names its incarnation, and applies only if that is the current one. Checks for
+dead owners and nodes reject commands that were still in flight when their sender failed.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def register_node(store: Store, command: c.RegisterNode) -> Value:
         command.pid,
     )
     known = store.nodes.get(command.node_id)
-    if known is not None and known.state is NodeState.ALIVE and known.draining:  # it has only connected anew
+    if known is not None and known.state is NodeState.ALIVE and known.draining:  # it has only reconnected
         record = replace(record, draining=known.draining)
     if known != record:
         store.put(record)

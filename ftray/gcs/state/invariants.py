@@ -1,4 +1,4 @@
-"""What must hold of the GCS state after each command. For tests, the simulator, and a replica that doubts itself.
+"""Invariants of the GCS state after each command, for tests, the simulator and a replica's self-check.
 
 Role: pure, reads only. Each violation is a sentence that names the records.
 """
@@ -22,7 +22,7 @@ from ftray.gcs.state.tables import (
 
 
 def violations(store: Store) -> Iterator[str]:
-    """All that is wrong with the tables; nothing if they are sound."""
+    """Yields every violated invariant."""
     yield from store.index_faults()
     names: dict[tuple[str, str], bytes] = {}
     workers: dict[bytes, bytes] = {}
@@ -89,7 +89,7 @@ def _groups(store: Store) -> Iterator[str]:
 
 
 def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
-    """What the states of the bundles, and that of the group, say of each other."""
+    """Checks the bundles' states against the group's."""
     states = {bundle.state for bundle in group.bundles}
     for index, bundle in enumerate(group.bundles):
         if (bundle.state is BundleState.UNPLACED) == bool(bundle.node_id):

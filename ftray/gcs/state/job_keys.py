@@ -1,14 +1,14 @@
-"""Keys that end with the jobs that need them, and what else goes when a job or an actor has ended.
+"""Job-scoped keys, and their cleanup when a job or an actor ends.
 
-Role: pure, on the store. `JobKvPut` says for which job a key is put: an exported function, what a handle made from an
-actor's name has to know. An entry in the namespace `JOB_KEYS` notes it: the job's id, then the key in the table. A key
-that several jobs have put (functions lie under the hash of what is in them) goes with the last of them.
+Role: pure, on the store. `JobKvPut` ties a key to a job: an exported function, or the metadata for a named actor's
+handle. An entry in the namespace `JOB_KEYS` records that: the job id, then the table key. A key put by several jobs
+(functions are keyed by content hash) is deleted with the last of them.
 
 Rules
-- A job needs its keys while it runs, and afterwards while actors of it live: detached ones, and what those own.
-- What an ended job still sends is refused, so nothing is put for it that nobody would take away.
-- What is kept for a named actor goes with the actor, not only with its job.
-- The cost is that of what ends: the entries are indexed by job and by key.
+- A job keeps its keys while it runs, and while its actors live: detached ones, and those that they own.
+- Puts from an ended job are rejected, since nothing would delete them.
+- A named actor's metadata is deleted with the actor, not only with its job.
+- Entries are indexed by job and by key, so cleanup costs time only for those that end.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import JOB_KEYS, ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
 
 HANDLES = "actor-handles"
-"""The namespace of what a handle made from an actor's name has to know, by actor."""
+"""The namespace of the metadata for named actors' handles, by actor."""
 
 
 def note(store: Store, job_id: bytes, key: bytes) -> None:
-    """The job needs the key."""
+    """Records that the job needs the key."""
     entry = KvRecord(JOB_KEYS, job_id + key, b"")
     if kv_key(JOB_KEYS, entry.key) not in store.kv:
         store.put(entry)
@@ -35,13 +35,13 @@ def deleted(store: Store, key: bytes) -> None:
 
 
 def is_over(store: Store, job_id: bytes) -> bool:
-    """The job has finished, and no actor of it lives. One that is not known is not over."""
+    """Whether the job has finished and has no live actors. False for an unknown job."""
     job = store.jobs.get(job_id)
     return job is not None and job.state is JobState.FINISHED and not store.job_has_live_actors(job_id)
 
 
 def clean_up(store: Store) -> None:
-    """After a command: deletes what nobody needs any more of the jobs and actors that have ended in it."""
+    """After a command: deletes the unneeded keys of the jobs and actors that it ended."""
     jobs: dict[bytes, None] = {}
     for table, key, old in store.touched():
         if table is Table.ACTORS:
@@ -49,7 +49,7 @@ def clean_up(store: Store) -> None:
             if actor is not None and actor.state is ActorState.DEAD:
                 _release(store, kv_key(HANDLES, key))
                 jobs[actor.job_id] = None
-            if isinstance(old, ActorRecord):  # it may have been of another job, which has lost its last actor so
+            if isinstance(old, ActorRecord):  # it may have been another job's last actor
                 jobs[old.job_id] = None
         elif table is Table.JOBS:
             jobs[key] = None

@@ -1,6 +1,6 @@
-"""The life of an actor: one table of legal transitions, and pure functions from record to record.
+"""The actor lifecycle: one table of legal transitions, and pure functions from record to record.
 
-Role: pure. What a failure means for one actor is decided here; which actors a failure reaches is `failures.py`.
+Role: pure. This module decides a failure's effect on one actor; `failures.py` decides which actors it reaches.
 
     PENDING ──PLACE──► PLACING ──START──► ALIVE
        ▲                 │  │              │
@@ -8,9 +8,9 @@ Role: pure. What a failure means for one actor is decided here; which actors a f
                                      ▼     ▼
                PLACING ◄──PLACE── RESTARTING          any but DEAD ──END──► DEAD
 
-Rules: the incarnation is raised whenever a life ends, so that whatever is still said of that life is recognised. A
-restart is spent by FAIL alone: an actor whose node died, or refused it, before it ran is placed again for nothing, and
-so is one whose node is drained (MOVE, which leads where FAIL does).
+Rules: the incarnation number rises whenever an incarnation ends, so stale messages are recognised. Only FAIL spends a
+restart. An actor is placed again for free if its node died or rejected it before it ran, or is drained (MOVE, which
+leads to the same state as FAIL).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ TRANSITIONS: dict[tuple[ActorState, ActorEvent], ActorState] = {
     (ActorState.RESTARTING, ActorEvent.PLACE): ActorState.PLACING,
     (ActorState.RESTARTING, ActorEvent.END): ActorState.DEAD,
 }
-"""All there is. Anything else is refused (a late or foolish command) or a fault of ours."""
+"""All legal transitions. Any other is a late or invalid command, which is rejected, or a bug."""
 
 WAITING = (ActorState.PENDING, ActorState.RESTARTING)
 """States in which an actor waits to be placed."""
@@ -56,7 +56,7 @@ ON_NODE = (ActorState.PLACING, ActorState.ALIVE)
 
 
 class IllegalTransition(Exception):
-    """The event has no place in the actor's state; becomes a refused command."""
+    """The event is illegal in the actor's state; the command is rejected."""
 
 
 def step(actor: ActorRecord, event: ActorEvent) -> ActorState:
@@ -87,7 +87,7 @@ def restarts_left(actor: ActorRecord) -> bool:
 
 
 def failed(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftover: Leftover | None) -> ActorRecord:
-    """A life failed: RESTARTING, or DEAD when its restarts are spent."""
+    """An incarnation failed: RESTARTING, or DEAD if no restarts are left."""
     if not restarts_left(actor):
         spent = f"; its {actor.max_restarts} restarts are spent" if actor.max_restarts else ""
         return ended(actor, kind, replace(cause, reason=cause.reason + spent), leftover)
@@ -104,7 +104,7 @@ def failed(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftove
 
 
 def moved(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
-    """Its node is drained: RESTARTING for nothing, or DEAD if it may not be restarted and somebody owns it."""
+    """Its node is drained: RESTARTING for free, or DEAD if it has an owner and no restarts left."""
     state = step(actor, ActorEvent.MOVE)
     if not (actor.detached or restarts_left(actor)):
         return ended(actor, DeathKind.DRAINED, cause, None)
@@ -125,7 +125,7 @@ def ended(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftover
 
 
 def leftover_of(actor: ActorRecord, graceful: bool) -> Leftover | None:
-    """What may go on running of the actor when its present life is given up without its node having said so."""
+    """The process that may still run if the current incarnation ends without its node's confirmation."""
     if actor.state in ON_NODE:
         return Leftover(actor.incarnation, actor.node_id, actor.worker_id, graceful)
     return actor.leftover

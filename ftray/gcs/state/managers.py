@@ -1,14 +1,14 @@
-"""The leader's managers: they look at the tables and say what has to be done next.
+"""The leader's actor and job managers: they derive the next effects from the tables.
 
-Role: pure. `on_changes` takes the change feed, `plan` returns effects. Each managing decision that others must hold to
-is a command first (`ActorPlacing`), and an effect only when that is committed (`StartActor`), so a leader that dies at
-any point leaves tables from which the next one goes on; its managers are made from the tables alone.
+Role: pure. `on_changes` takes the change feed, `plan` returns effects. A binding decision is a command first
+(`ActorPlacing`), and an effect (`StartActor`) only after its commit. So the leader may die at any point: the next one
+builds its managers from the tables alone.
 
-Rules: within one leadership an effect about a life of an actor is issued once, unless its node connects anew, when what
-was under way may have been lost. A manager never waits for an answer: it looks at what the tables say by then.
+Rules: a leader issues each effect for an incarnation once, unless the node reconnects and may have lost it. A manager
+never waits for a reply: it acts on the current tables.
 
-Rejected: managers that keep a list of steps to do (the list dies with the leader); placing by command alone, with
-raylets that watch the actors table (every raylet would read every actor).
+Rejected: managers with a to-do list (the list dies with the leader); placement by command alone, with raylets watching
+the actors table (every raylet would read every actor).
 """
 
 from __future__ import annotations
@@ -43,18 +43,20 @@ INFEASIBLE_AFTER_MS = 2_000
 SHORT_LIFE_MS = 300
 """An actor that fails sooner than this after its start may be in a crash loop."""
 SHORT_LIVES_FREE = 50
-"""So many short lives in a row are followed by a restart at once (someone may be killing it on purpose, to see it come
-back); then restarts are delayed, doubling."""
+"""Consecutive short-lived incarnations that restart at once; later restarts back off exponentially.
+
+A user may be killing the actor on purpose to test restarts.
+"""
 RESTART_DELAY_MS = 50
 RESTART_DELAY_MAX_MS = 1_000
 
 
 Shape = tuple[tuple[tuple[str, int], ...], Where | None]
-"""What an actor asks for, and where."""
+"""An actor's resources and placement constraints."""
 
 
 class _Watched:
-    """What a manager remembers of one actor. Lost with the leader, at the cost of an effect issued twice."""
+    """The manager's state for one actor. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
         "alive_ms",
@@ -83,7 +85,7 @@ class _Watched:
 
 
 class ActorManager:
-    """Places actors, has them started and stopped."""
+    """Places actors, and asks nodes to start and stop them."""
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_room", "_seen", "_waiting", "_watched",
@@ -96,11 +98,11 @@ class ActorManager:
         self._watched: dict[bytes, _Watched] = {}
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
-        """Actors for which there was no room, or whose restart is delayed."""
+        """Actors that did not fit, or whose restart is delayed."""
         self._room = False
-        """There may be more room than when those in `_waiting` were looked at."""
+        """More resources may be free since `_waiting` was last scanned."""
         self._seen = 0
-        """The `changes` of the placement by then: bundles share it."""
+        """`Placement.changes` at that scan; bundles share the placement."""
         self._queued: list[Effect] = []
         for node in state.store.nodes.values():
             self._see_node(node.node_id, node)
@@ -109,7 +111,7 @@ class ActorManager:
 
     @property
     def placement(self) -> Placement:
-        """What is held where; `GroupManager` shares it."""
+        """The resource holds by node; `GroupManager` shares it."""
         return self._placement
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -124,14 +126,14 @@ class ActorManager:
                 assert change.record is None or isinstance(change.record, NodeRecord)
                 self._see_node(change.key, change.record)
             elif isinstance(change.record, GroupRecord) and change.record.state is GroupState.REMOVED:
-                self._room = True  # who waits for it to be placed waits in vain
+                self._room = True  # actors that wait for it never will be placed
 
     def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
-        """A node's report of what is free there (heartbeat). Ranks nodes, and is forgotten with the leader."""
+        """A node's available resources, from a heartbeat. Used to rank nodes, and lost with the leader."""
         self._placement.report(node_id, available, avoided)
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
-        """What became of a command that this manager submitted. A refused one is thought over in the next plan."""
+        """The result of a submitted command. A rejected one is reconsidered in the next plan."""
         if isinstance(command, ActorPlacing) and not result.ok:
             watched = self._watched.get(command.actor_id)
             if watched is not None and watched.proposed == command.incarnation:
@@ -140,10 +142,9 @@ class ActorManager:
                 self._dirty[command.actor_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, hosted: Sequence[tuple[bytes, int]]) -> None:
-        """A raylet has connected (anew) and says which incarnations of which actors it has, starting ones included.
+        """A newly connected raylet reports its actor incarnations, including starting ones.
 
-        What it was told over an earlier link is told again; what it has and should not is stopped; what it should have
-        and lacks has died unseen.
+        Earlier requests are resent, unwanted actors are stopped, and missing ones are reported dead.
         """
         here = set(hosted)
         store = state.store
@@ -185,7 +186,7 @@ class ActorManager:
             self._placement.drop_node(node_id)
             if node is not None:
                 self._lost.on_node(node)
-        self._room = True  # A node that left may have made actors infeasible, which is to be noticed too.
+        self._room = True  # A node that left may also have made actors infeasible.
 
     def _see_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
         if actor is not None and actor.state in ON_NODE:
@@ -203,7 +204,7 @@ class ActorManager:
             self._dirty[actor_id] = None
 
     def _proposal_of(self, actor: ActorRecord) -> _Watched | None:
-        """Set while a node has been proposed for the life that the actor waits for."""
+        """The actor's state if a node has been proposed for its next incarnation."""
         watched = self._watched.get(actor.actor_id)
         if watched is None or actor.state not in WAITING or watched.proposed != actor.incarnation:
             return None
@@ -217,7 +218,7 @@ class ActorManager:
     # --- plan --------------------------------------------------------------------------------------------------------
 
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
-        """What is to be done now. Call it after events, and by `next_wake_ms`."""
+        """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         effects, self._queued = self._queued, []
         no_room: set[Shape] = set()
         look_at: dict[bytes, None] = {}
@@ -242,14 +243,14 @@ class ActorManager:
         return effects
 
     def next_wake_ms(self) -> float | None:
-        """When `plan` has something to do though nothing happens, or None."""
+        """When `plan` has work without a further event, or None."""
         times = [
             time_ms for actor_id in self._waiting if (time_ms := self._wake_ms(self._watched[actor_id])) is not None
         ]
         return min(times) if times else None
 
     def pending_reason(self, actor_id: bytes) -> str:
-        """Why the actor is not running yet, for people; empty if nothing stands in its way."""
+        """A human-readable reason why the actor is not running yet; empty if none."""
         watched = self._watched.get(actor_id)
         return watched.reason if watched is not None else ""
 
@@ -309,7 +310,7 @@ class ActorManager:
     ) -> None:
         if watched.waits != actor.incarnation:
             watched.waits = actor.incarnation
-            watched.told.clear()  # of earlier lives: an actor whose constructor fails has many
+            watched.told.clear()  # earlier incarnations: a failing constructor causes many
             watched.due_ms = self._due_ms(actor, watched, now_ms)
         if watched.due_ms > now_ms:
             watched.reason = f"failed {watched.short_lives} times right after its start: the next start is delayed"
@@ -334,7 +335,7 @@ class ActorManager:
         missing = self._placement.missing(asked, actor.where)
         group_id = group_among(asked) if missing else None
         if group_id is not None:
-            group = state.group(group_id)  # there, or the actor would have ended with it
+            group = state.group(group_id)  # not removed, or the actor would have ended with it
             if group is not None and group.state is not GroupState.CREATED:
                 watched.infeasible_ms, watched.reported = None, False
                 watched.reason = f"waits until its placement group {group_id.hex()} is there" + (
@@ -361,7 +362,7 @@ class ActorManager:
 
     @staticmethod
     def _due_ms(actor: ActorRecord, watched: _Watched, now_ms: float) -> float:
-        """When the next life may start: at once, unless the actor has failed right after its start many times."""
+        """When the next incarnation may start: at once, unless the actor is in a crash loop."""
         if actor.state is not ActorState.RESTARTING:
             return 0.0
         lived_ms = now_ms - watched.alive_ms if watched.alive_ms is not None else 0.0
@@ -382,7 +383,7 @@ def _once(watched: _Watched, what: str, incarnation: int, graceful: bool) -> boo
 
 
 class JobManager:
-    """Ends what is left of finished jobs on the nodes. Their actors have been ended by the state machine itself."""
+    """Notifies nodes of finished jobs so that they clean up. The state machine itself ends the jobs' actors."""
 
     __slots__ = ("_finished", "_nodes", "_queued")
 
@@ -408,6 +409,6 @@ class JobManager:
                     self._queued += [ToNode(node_id, JobEnded(change.key)) for node_id in sorted(self._nodes)]
 
     def plan(self) -> list[Effect]:
-        """What is to be done now."""
+        """Returns the effects that are due."""
         effects, self._queued = self._queued, []
         return effects

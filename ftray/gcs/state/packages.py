@@ -1,12 +1,12 @@
-"""Packages of runtime environments in the key-value table, and their end: with the last job that uses them.
+"""Runtime environment packages in the key-value table, deleted with the last job that uses them.
 
-Role: pure. A package lies under its digest (a manifest) and under its digest and a number (its parts), in the namespace
-`PACKAGES`. Each job that uses it says so first, in the namespace `USERS`: an entry for the job, so that the end of one
-without packages costs nothing, and one for the job and the digest. Only then does it look whether the package is there;
-so one that it finds stays.
+Role: pure. In the namespace `PACKAGES`, a manifest is stored under the package's digest, and its chunks under the
+digest and a number. A job first registers in the namespace `USERS`: one entry for the job, so that ending a job without
+packages costs nothing, and one for job and digest. Only then does it check whether the package exists, so a package
+that it finds stays.
 
-Rule: a job whose detached actors live on keeps its packages, for their restarts on other nodes, until the last of them
-is dead (`job_keys.py`). A part that an ended job's worker still brings has no user, and goes with the next job's end.
+Rule: a job keeps its packages until its last detached actor is dead (`job_keys.py`), for restarts on other nodes. A
+chunk that an ended job's worker still uploads has no user, and is deleted when the next job ends.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ DIGEST_BYTES = 16
 
 
 def job_over(store: Store, job_id: bytes) -> None:
-    """Deletes what the job alone has used, and what nobody uses."""
+    """Deletes the packages that no other job uses."""
     mark = kv_key(USERS, job_id)
     if mark not in store.kv:
         return

@@ -1,21 +1,19 @@
-"""Which node an actor goes to: what the nodes have, what actors and bundles hold of it, and the choice.
+"""Actor placement: tracks node resources and the holds of actors and bundles, and chooses a node.
 
-Role: pure. What actors and the bundles of placement groups hold is derived from their tables, so that a new leader
-starts with the same figures; all are in one picture, so that no node is given away twice. What tasks hold besides is
-soft: nodes report it, and it only ranks nodes. An actor goes to a node that is busy with tasks if no other has room,
-and waits there for its turn, because the leader's picture of tasks is always some time old. Where bundles go is
-`group_placement.py`.
+Role: pure. Holds are derived from the tables, so a new leader starts with the same figures. Actors and bundles share
+one view, so no resource is assigned twice. Task usage is soft: nodes report it, and it only ranks them. Those reports
+are always somewhat stale, so if no other node fits, an actor goes to one that is busy with tasks and waits there.
+`group_placement.py` places bundles.
 
-A node that is silent gets nothing new until it reports again, though it keeps what it has. One that is leaving gets
-nothing new at all.
+A silent node keeps its work, but gets no more until it reports again. A draining node gets no new work at all.
 
-The choice: nodes with room beside what is held there; of these, for an actor that asks for no CPU, those that have any
-(a head without CPUs is not meant to run things); of these, those with room by their last report; of these, the one
-whose scarcest asked-for resource would be used least; then the one with the fewest actors, the owner's, the lowest id.
+Order of preference, among nodes that fit beside their holds: for an actor that needs no CPU, nodes that have CPUs (a
+head without any is not meant to run work); nodes that fit by their last report; the lowest utilization of the scarcest
+requested resource; the fewest actors; the owner's node; the lowest id.
 
 Amounts are counted in ten-thousandths, because sums of floats drift: 0.1 + 0.2 - 0.1 - 0.2 is not 0.
 
-Rejected: random choice of two (needs randomness, and clusters are small enough to look at all nodes).
+Rejected: two random choices (needs randomness, and clusters are small enough to scan all nodes).
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ class _Node:
     def __init__(self, total: dict[str, int]) -> None:
         self.own = total
         self.total = dict(total)
-        """With what bundles offer there."""
+        """Including the resources that bundles offer."""
         self.used: dict[str, int] = {}
         self.reported: dict[str, int] | None = None
         self.actors = 0
@@ -74,7 +72,7 @@ class _Node:
 
 
 class Placement:
-    """Resources of the live nodes, and which actor or bundle holds what where."""
+    """The resources of live nodes, and the holds of actors and bundles."""
 
     __slots__ = ("_holds", "_nodes", "_offers", "changes")
 
@@ -83,7 +81,7 @@ class Placement:
         self._holds: dict[Hashable, tuple[bytes, dict[str, int]]] = {}
         self._offers: dict[Hashable, tuple[bytes, dict[str, int]]] = {}
         self.changes = 0
-        """Grows when there may be more room than before, or less on offer: who waits is to be looked at again."""
+        """Incremented when resources may have been freed or offers withdrawn, so waiting work is reconsidered."""
 
     def set_node(self, node_id: bytes, resources: Mapping[str, float], labels: Mapping[str, str] | None = None) -> None:
         """A live node with these totals, new or changed."""
@@ -108,7 +106,7 @@ class Placement:
             self.changes += 1
 
     def report(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
-        """What the node says is free, tasks included. An avoided node is chosen last."""
+        """Records the node's reported free resources, counting tasks. An avoided node is chosen last."""
         node = self._nodes.get(node_id)
         if node is not None:
             node.reported, node.avoided = ({} if avoided else to_units(available)), avoided
@@ -124,13 +122,13 @@ class Placement:
             self.changes += 1
 
     def silence(self, node_id: bytes) -> None:
-        """Nothing is heard of the node: it gets nothing new until it reports."""
+        """Marks the node silent: it gets no new work until it reports."""
         node = self._nodes.get(node_id)
         if node is not None:
             node.silent = True
 
     def silent(self) -> int:
-        """How many nodes get nothing new because nothing is heard of them."""
+        """The number of silent nodes."""
         return sum(node.silent for node in self._nodes.values())
 
     def hold(self, holder: Hashable, node_id: bytes, asked: dict[str, int]) -> None:
@@ -146,7 +144,7 @@ class Placement:
             self._count(node, asked, 1)
 
     def release(self, holder: Hashable) -> bool:
-        """It holds nothing any more. Returns whether it did."""
+        """Releases the holder's resources. Returns whether it held any."""
         held = self._holds.pop(holder, None)
         if held is None:
             return False
@@ -166,7 +164,7 @@ class Placement:
                 _add(node.total, offered, 1)
 
     def withdraw(self, bundle: Hashable) -> None:
-        """It offers nothing any more."""
+        """Withdraws the bundle's offer."""
         was = self._offers.pop(bundle, None)
         if was is not None:
             self.changes += 1
@@ -175,7 +173,7 @@ class Placement:
                 _add(node.total, was[1], -1)
 
     def _allowed(self, asked: dict[str, int], where: Where | None) -> dict[bytes, _Node]:
-        """The live nodes that could ever hold this; of these the ones where it had better be, if there are any."""
+        """The live nodes that could ever hold this; only the preferred ones, if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.could_hold(asked)}
         if where is None:
             return able
@@ -186,8 +184,10 @@ class Placement:
     def choose(
         self, asked: dict[str, int], prefer: bytes, where: Where | None = None, crashed_on: str = ""
     ) -> bytes | None:
-        """The node for an actor that asks for this, or None if no node has room; `prefer` breaks ties.
-        `crashed_on` is the id, in hexadecimal, of the node where its last process died."""
+        """The node for an actor with this request, or None if it fits nowhere now. `prefer` breaks ties.
+
+        `crashed_on` is the hexadecimal id of the node where its last process died.
+        """
         best: tuple[bool, bool, bool, bool, float, int, bool, bytes] | None = None
         no_cpu = CPU not in asked
         for node_id, node in (self._nodes if where is None else self._allowed(asked, where)).items():
@@ -227,12 +227,14 @@ class Placement:
         node.actors += sign
 
     def fulfils(self, node_id: bytes, rule: LabelRule) -> bool:
-        """Whether this is true of a live node's labels."""
+        """Whether a live node's labels satisfy the rule."""
         return rule.holds(self._nodes[node_id].labels)
 
     def free(self, node_id: bytes, names: Iterable[str], reported: bool) -> dict[str, int]:
-        """What is free of these on a live node beside what actors and bundles hold, in units; `reported`: and by the
-        node's last report. Nothing, if it is silent or leaving."""
+        """The units of these resources that no actor or bundle holds on a live node; zero if silent or leaving.
+
+        With `reported`, they are also capped by the node's last report.
+        """
         node = self._nodes[node_id]
         if node.silent or node.leaving:
             return dict.fromkeys(names, 0)
@@ -242,11 +244,11 @@ class Placement:
         return {name: min(node.own.get(name, 0) - used.get(name, 0), said.get(name, 0)) for name in names}
 
     def total(self, node_id: bytes) -> dict[str, int]:
-        """What a live node has, in units, without what bundles offer. Not to be changed."""
+        """A live node's own resources in units, without bundles' offers. Read-only."""
         return self._nodes[node_id].own
 
     def used(self, node_id: bytes) -> dict[str, float]:
-        """What actors and bundles hold on the node, for status pages."""
+        """The resources that actors and bundles hold on the node, for status pages."""
         node = self._nodes.get(node_id)
         return {} if node is None else {name: amount / UNITS for name, amount in node.used.items() if amount}
 
@@ -264,5 +266,5 @@ def _add(total: dict[str, int], units: dict[str, int], sign: int) -> None:
 
 
 def show_units(units: int) -> str:
-    """An amount for people."""
+    """Formats an amount for display."""
     return f"{units / UNITS:g}"

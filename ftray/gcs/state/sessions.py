@@ -1,20 +1,19 @@
-"""Sessions: the last result of each client, so that a retry takes effect once.
+"""Client sessions: the last result of each client, so that a retry takes effect once.
 
-Role: pure. A client draws its id anew when its process starts (workers and drivers: their worker id), numbers its
-commands upwards, and has one in flight: it retries with the same number until it has a result, whichever replica
-gives it. So one result for each client is enough.
+Role: pure. Each process draws a new client id (workers and drivers use their worker id) and numbers its commands. It
+has one in flight, and retries with the same number until any replica returns a result. So one result per client is
+enough.
 
-A result is given only for the command that it is of: beside it a checksum of the command is kept. Somebody who uses the
-id and the number of another client, with another command, is refused, and changes nothing. (Ids are drawn at random and
-never repeated, so that is a program that copies them. One who goes ahead of the true client's numbers takes its place,
-and the true one is told that it is stale: its commands are refused, never answered with what another one did.)
+The command's checksum is stored with the result. A different command with the same id and number is rejected and
+changes nothing. Ids are random, so only a program that copies one can cause this. If it gets ahead of the real client's
+numbers, it takes over the session: the real client's commands then fail as stale, and never get the other's results.
 
-Rules: a client is forgotten when its process is known to be dead, by ForgetClients, or as the one that was silent for
-the most commands when there are more than `CLIENTS_MAX`. A forgotten client's id stays barred (the latest
-`FORGOTTEN_MAX` of them), because a copy of a command that is still under way would otherwise take effect a second time.
+Rules: a client is forgotten when its process is known to be dead, by ForgetClients, or as the least recently active one
+above `CLIENTS_MAX`. The latest `FORGOTTEN_MAX` forgotten ids stay barred, because a duplicate still in flight would
+otherwise take effect twice.
 
-Rejected: expiry by time (the state machine has no clock); a session to be opened first (a round trip more for each
-process that starts); keeping all results since the last acknowledged one (unbounded, for clients that pipeline).
+Rejected: expiry by time (the state machine has no clock); opening a session first (an extra round trip for each new
+process); keeping all results since the last acknowledged one (unbounded for pipelining clients).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from ftray.gcs.state.tables import Code, Result
 
 CLIENTS_MAX = 100_000
 FORGOTTEN_MAX = 20_000
-"""A copy of a command is under way for seconds, or minutes if the network was cut."""
+"""A duplicate command is in flight for seconds, or minutes after a partition."""
 CLIENT_ID_BYTES_MAX = 64
 SEQUENCE_MAX = (1 << 63) - 1
 
@@ -43,11 +42,11 @@ class Sessions:
 
     def __init__(self) -> None:
         self.last: dict[bytes, tuple[int, Result, int]] = {}
-        """Number, result and checksum of the last command (0: not known), the most silent client first."""
+        """Number, result and checksum (0: unknown) of the last command, least recently active client first."""
         self.forgotten: dict[bytes, None] = {}
 
     def recall(self, client_id: bytes, sequence: int, revision: int, checksum: int = 0) -> Result | None:
-        """The answer to a command that must not be applied (again); None if it is new."""
+        """The result for a command that must not be applied (again); None if it is new."""
         if not 1 <= len(client_id) <= CLIENT_ID_BYTES_MAX or not 0 <= sequence <= SEQUENCE_MAX:
             return Result(
                 Code.INVALID,

@@ -1,14 +1,13 @@
 """Snapshots of the GCS state: their encoding and checks.
 
 Role: pure. `magic(8) version(u32) crc32(u32) length(u64)`, then the body in MessagePack. The checksum covers version,
-length and body. Equal states give equal bytes, so that replicas can be compared by their snapshots.
+length and body. Equal states give equal bytes, so replicas can be compared by their snapshots.
 
-Rules: nothing of a snapshot that fails a check is used. A snapshot names its cluster, and is refused elsewhere.
+Rules: a snapshot that fails a check is not used at all. A snapshot names its cluster, and is rejected elsewhere.
 
-Rejected: pickle (executes what it reads, and changes with the code); encoding at once (a second of the loop for 500 MB,
-in which a leader loses its followers), in a thread (it would hold the interpreter's lock), or in a forked process (the
-reactor's descriptors and the arena would be in it); tables that are copied when they are written to (a list of the
-records is cheap enough).
+Rejected: pickle (executes its input, and changes with the code); encoding in one step (500 MB block the loop for a
+second, and the leader loses its followers), in a thread (it would hold the GIL), or in a forked process (it would
+inherit the reactor's descriptors and the arena); copy-on-write tables (a list of the records is cheap enough).
 """
 
 from __future__ import annotations
@@ -39,8 +38,10 @@ from ftray.gcs.state.tables import (
 
 MAGIC = b"FTRYSNAP"
 SNAPSHOT_VERSION = 2
-"""1 had neither checksums of sessions nor placement groups, and counted finished jobs of which actors live on among the
-ended records. It is still read."""
+"""Version 1 is still readable.
+
+It had no session checksums or placement groups, and counted finished jobs with live actors as ended.
+"""
 _HEAD = Struct("<8sIIQ")
 _SUMMED = Struct("<IQ")
 
@@ -62,7 +63,7 @@ class _Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
 
 
 READ_PIECES = 1000
-"""Records that are encoded in one `read`: less than a millisecond."""
+"""Records encoded per `read`: less than a millisecond."""
 _WHOLE_BYTES = 16 << 20
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -70,10 +71,10 @@ _decode = msgspec.msgpack.Decoder(_Body).decode
 
 
 class Picture:
-    """The state at one moment, which becomes bytes piece by piece.
+    """A point-in-time snapshot of the state, encoded in chunks.
 
-    To take it costs the lists of the records (1 ms for 100,000): records are frozen, so that they can be shared with
-    the state that goes on. What is replaced meanwhile lives until its table has been read.
+    Taking it only copies the lists of records (1 ms for 100,000): records are frozen, so the live state can share them.
+    A record that is replaced meanwhile stays in memory until its table has been read.
     """
 
     head_bytes = _HEAD.size
@@ -94,12 +95,12 @@ class Picture:
             _Items(len(last), (each[2] for each in last)),
             list(store.placement_groups.values()),
         ]
-        """What `_Body` has, in its order."""
+        """The fields of `_Body`, in order."""
         self._pieces = self._encoded()
         self._rest = memoryview(b"")
 
     def read(self, limit_bytes: int) -> bytes:
-        """The next bytes of the body: at most so many, and of at most `READ_PIECES` records. Empty at the end."""
+        """Up to `limit_bytes` more of the body, from at most `READ_PIECES` records. Empty at the end."""
         rest = self._rest
         if not rest:
             parts: list[bytes] = []
@@ -114,12 +115,12 @@ class Picture:
         return bytes(rest[:limit_bytes])
 
     def head(self, body_bytes: int, body_crc: int) -> bytes:
-        """What stands before the body, `head_bytes` long. `body_crc` is the CRC-32 of the body."""
+        """The header, `head_bytes` long. `body_crc` is the CRC-32 of the body."""
         seed = zlib.crc32(_SUMMED.pack(SNAPSHOT_VERSION, body_bytes))
         return _HEAD.pack(MAGIC, SNAPSHOT_VERSION, joined_crc(seed, body_crc, body_bytes), body_bytes)
 
     def _encoded(self) -> Iterator[bytes]:
-        """As `_encode` of a whole `_Body` would give it."""
+        """Yields the same bytes as `_encode` of a whole `_Body`."""
         fields = self._fields
         yield _array_head(len(fields))
         while fields:
@@ -141,14 +142,14 @@ class Picture:
 
 
 class _Items(NamedTuple):
-    """A list whose items are made when they are wanted."""
+    """A list whose items are produced lazily."""
 
     length: int
     items: Iterator[object]
 
 
 def _array_head(count: int) -> bytes:
-    """How MessagePack begins an array."""
+    """A MessagePack array header."""
     if count < 16:
         return bytes([0x90 + count])
     return b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")

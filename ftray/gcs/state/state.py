@@ -1,11 +1,11 @@
 """The GCS state machine: commands in, results and changes out.
 
-Role: pure and deterministic: equal commands in equal order give equal states, results and snapshots on every replica
-and in every process.
+Role: pure and deterministic: the same commands in the same order give equal states, results and snapshots on every
+replica and in every process.
 
 Rules
-- `apply` never raises. A refused command is a result, and changes nothing. A fault inside a handler is undone and
-  answered `internal`. (Only MemoryError goes through: a replica that is out of memory must stop, not guess.)
+- `apply` never raises. A rejected command returns a result and changes nothing. An exception in a handler is rolled
+  back and returned as `internal`. Only MemoryError propagates: a replica that is out of memory must stop.
 - Each command that changes something raises the revision by one, and all its changes carry that revision.
 - `(client_id, sequence)` takes effect once: `sessions`.
 - A watch that resumes from revision r gets `changes_since(r)`, or COMPACTED if the ring does not reach back that far.
@@ -45,9 +45,9 @@ VALUE_BYTES_MAX = 64 << 20
 RING_CHANGES_MAX = 20_000
 RING_BYTES_MAX = 64 << 20
 REST_BYTES_MAX = 1 << 20
-"""The largest command, its value not counted."""
+"""The maximum size of a command, excluding its value."""
 CHANGE_BYTES = 500
-"""What a change is taken to weigh, beside the values in it."""
+"""The assumed size of a change, excluding its values."""
 BUNDLE_BYTES = 300
 """The same for each bundle of a placement group."""
 
@@ -57,14 +57,14 @@ class _Compacted(enum.Enum):
 
 
 COMPACTED: Final = _Compacted.COMPACTED
-"""The changes asked for are not all there any more: start from the tables."""
+"""The requested changes are no longer all kept: start from the tables."""
 
 
 def admit(command: AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_bytes: int = 0) -> str | None:
-    """Why a command, which takes `command_bytes` in all, is too large to be accepted, or None.
+    """Why a command of `command_bytes` in total is too large, or None.
 
-    Asked by the replica before the command is written: a limit that differed between replicas must not decide inside
-    `apply`. A command refused so has not used up its sequence number.
+    The replica checks this before writing: the limit may differ between replicas, so `apply` must not use it. A command
+    rejected here has not used up its sequence number.
     """
     if isinstance(command, (KvPut, JobKvPut)) and len(command.value) > value_bytes_max:
         size, what = len(command.value), f"the value of key {command.key[:80]!r} (namespace {command.namespace[:80]!r})"
@@ -107,10 +107,10 @@ class GcsState:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def apply(self, client_id: bytes, sequence: int, command: AnyCommand, checksum: int = 0) -> Result:
-        """Carries out a command once, and says what became of it.
+        """Applies a command exactly once, and returns its result.
 
-        With an empty `client_id` there is no session: for commands that are harmless when repeated, as those of the
-        managers are (each names an incarnation). `checksum` is that of the command's bytes; 0: it is not compared.
+        An empty `client_id` means no session, for idempotent commands such as the managers' (each names an
+        incarnation). `checksum` is that of the command's bytes; 0 skips the comparison.
         """
         if client_id:
             known = self.sessions.recall(client_id, sequence, self.revision, checksum)
@@ -122,7 +122,7 @@ class GcsState:
         return result
 
     def recall(self, client_id: bytes, sequence: int, checksum: int = 0) -> Result | None:
-        """What `apply` would answer without looking at the command (a repeat, a stale or expired client), or None."""
+        """The result that `apply` would give for a duplicate or a stale or expired client; else None."""
         return self.sessions.recall(client_id, sequence, self.revision, checksum) if client_id else None
 
     def _apply(self, client_id: bytes, command: AnyCommand) -> Result:
@@ -173,7 +173,7 @@ class GcsState:
     def changes_since(self, revision: int, tables: Iterable[Table] | None = None) -> Sequence[Change] | _Compacted:
         """Changes after `revision` to the tables (default: all), oldest first, or COMPACTED.
 
-        A revision that this state has not reached yet (a replica that lags behind the one asked before) has none.
+        Empty for a revision that this replica has not reached yet.
         """
         if revision < self._ring_floor:
             return COMPACTED
@@ -188,7 +188,7 @@ class GcsState:
         return found
 
     def rows_as_changes(self, tables: Iterable[Table]) -> list[Change]:
-        """The tables as changes at the present revision: what a watcher gets instead of those it has missed."""
+        """The tables as changes at the current revision: a snapshot for a watcher."""
         return [
             Change(self.revision, table, key, record)
             for table in tables
@@ -241,7 +241,7 @@ class GcsState:
         return encode_snapshot(self.cluster_id, self.revision, self.store, self.sessions)
 
     def picture(self) -> Picture:
-        """The same, to be read piece by piece while this state goes on."""
+        """A snapshot to be read in chunks while the state keeps changing."""
         return Picture(self.cluster_id, self.revision, self.store, self.sessions)
 
     @classmethod

@@ -1,14 +1,12 @@
-"""The tables with their indices, and an undo log so that a command takes effect whole or not at all.
+"""The tables with their indices, and an undo log that makes each command atomic.
 
-Role: pure. All writes go through `put` and `delete`, which keep the indices and collect the changes of the command at
-work. `commit` stamps them with a revision, `roll_back` undoes them.
+Role: pure. All writes go through `put` and `delete`, which maintain the indices and collect the current command's
+changes. `commit` stamps them with a revision, `roll_back` undoes them.
 
-Rules: nothing may be iterated whose order depends on the process (sets of bytes are hashed with a seed), because two
-replicas would then differ: what comes out of an index is sorted, tables and the orders of `ended` are dictionaries.
-
-Ended records are kept for those who ask why, the latest of each table up to `ENDED_MAX`; an actor with a leftover
-process is not counted as ended yet, nor is a finished job of which actors live on, nor a removed placement group while
-nodes have to give something of it back.
+Rules: iteration order must not depend on the process (sets of bytes use a hash seed), or replicas would diverge. So
+index lookups are sorted, and tables and `ended` are dictionaries. The latest `ENDED_MAX` ended records of each table
+are kept to explain why they ended. Not yet counted as ended: an actor with a leftover process, a finished job with live
+actors, and a removed placement group whose bundles are not all returned.
 
 Rejected: copying the tables before each command (the cost grows with the cluster); scans instead of indices (a node's
 death would cost a pass over all actors).
@@ -56,7 +54,7 @@ R = TypeVar("R", bound=Record)
 
 
 class Store:
-    """Tables, indices, and the changes of the command at work."""
+    """Tables, indices, and the current command's changes."""
 
     __slots__ = (
         "nodes", "jobs", "actors", "kv", "worker_failures", "placement_groups", "ended", "doomed", "_index", "_undo",
@@ -72,7 +70,7 @@ class Store:
         self.ended: dict[Table, dict[bytes, None]] = {table: {} for table in ENDED_MAX}
         """Ended records of each table, oldest first."""
         self.doomed: list[tuple[bytes, DeathCauseRecord]] = []
-        """Workers lost in the command at work, whose actors have not been dealt with yet."""
+        """Workers lost in the current command, whose actors are not handled yet."""
         self._index: dict[IndexKey, set[bytes]] = {}
         self._undo: list[tuple[Table, bytes, Record | None, Record | None]] = []
 
@@ -123,13 +121,13 @@ class Store:
             self.ended[table].pop(key, None)
 
     def _let_go(self, index_key: IndexKey) -> None:
-        """A finished job is kept while it has actors; these have come or gone."""
+        """Updates whether a job counts as ended, after its set of actors has changed."""
         job_id = index_key[1]
         if index_key[0] == "job" and isinstance(job_id, bytes):
             self._note_ended(Table.JOBS, job_id, self.jobs.get(job_id))
 
     def evict(self) -> None:
-        """Lets go of the oldest ended records beyond the limits."""
+        """Deletes the oldest ended records beyond the limits."""
         for table, limit in ENDED_MAX.items():
             ended = self.ended[table]
             while len(ended) > limit:
@@ -137,7 +135,7 @@ class Store:
 
     @property
     def dirty(self) -> bool:
-        """Whether the command at work has changed anything."""
+        """Whether the current command has changed anything."""
         return bool(self._undo)
 
     def commit(self, revision: int) -> list[Change]:
@@ -149,18 +147,18 @@ class Store:
         return [Change(revision, table, key, record) for (table, key), record in last.items()]
 
     def touched(self) -> list[tuple[Table, bytes, Record | None]]:
-        """What the command at work has written so far, and what was there before each time."""
+        """The current command's writes so far, each with the previous record."""
         return [(table, key, old) for table, key, old, _ in self._undo]
 
     def roll_back(self) -> None:
-        """Undoes the command at work."""
+        """Undoes the current command."""
         self.doomed.clear()
         for table, key, old, _ in reversed(self._undo):
             self._write(table, key, old)
         self._undo.clear()
 
     def load(self, record: Record) -> None:
-        """Adds a record of a snapshot; no change comes of it."""
+        """Adds a record from a snapshot, without producing a change."""
         table, key = _place(record)
         self._write(table, key, record)
 
@@ -182,7 +180,7 @@ class Store:
         return None
 
     def actors_of_job(self, job_id: bytes) -> list[ActorRecord]:
-        """Actors of the job that live, or whose last process may."""
+        """The job's actors that are alive or have a leftover process."""
         return self._actors(("job", job_id))
 
     def job_has_live_actors(self, job_id: bytes) -> bool:
@@ -213,14 +211,14 @@ class Store:
         return self._actors(("actor_group", group_id))
 
     def leftovers_on(self, node_id: bytes) -> list[ActorRecord]:
-        """Actors with a process of an earlier life that may still run on the node."""
+        """Actors whose earlier incarnation may still run on the node."""
         return self._actors(("left_node", node_id))
 
     def leftovers_in(self, worker_id: bytes) -> list[ActorRecord]:
         return self._actors(("left_worker", worker_id))
 
     def actor_in(self, worker_id: bytes) -> ActorRecord | None:
-        """The live actor that this worker is."""
+        """The live actor in this worker."""
         for actor_id in self._index.get(("worker", worker_id), ()):
             return self.actors[actor_id]
         return None
@@ -236,7 +234,7 @@ class Store:
         return self._groups(("group_job", job_id))
 
     def groups_made_in(self, actor_id: bytes) -> list[GroupRecord]:
-        """Live placement groups, but for detached ones, that were made in this actor."""
+        """Live, non-detached placement groups that this actor created."""
         return self._groups(("group_actor", actor_id))
 
     def groups_on(self, node_id: bytes) -> list[GroupRecord]:

@@ -1,9 +1,9 @@
-"""Records of the GCS tables, and what `apply` answers.
+"""Records of the GCS tables, and the results of `apply`.
 
-Role: pure data. Records are frozen: a change replaces the record, so that a change feed, a snapshot and a reader can
-share them without copying. The dictionaries and lists inside are not to be written to either.
+Role: pure data. Records are frozen: a change replaces the record, so the change feed, snapshots and readers share them
+without copying. The dictionaries and lists inside must not be modified either.
 
-Rejected: records that are updated in place (each reader would need a copy, and a watch would show the future).
+Rejected: in-place updates (each reader would need a copy, and a queued change would show later values).
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ class Table(enum.StrEnum):
 
 
 class Code(enum.StrEnum):
-    """How a command ended. Empty is success; all others changed nothing."""
+    """A command's result code. Empty is success; any other means that nothing changed."""
 
     OK = ""
     STALE = "stale"
     """The client has had a result for a later sequence number."""
     SESSION_EXPIRED = "session_expired"
-    """The client was forgotten: what became of earlier commands is not known here any more."""
+    """The session was dropped: the outcome of earlier commands is unknown."""
     INVALID = "invalid"
-    """The command can't ever be right: the sender's fault."""
+    """The command can never be valid: the sender's fault."""
     TOO_LARGE = "too_large"
     NOT_FOUND = "not_found"
     EXISTS = "exists"
@@ -46,17 +46,17 @@ class Code(enum.StrEnum):
     """The job or actor is over."""
     OWNER_DIED = "owner_died"
     FENCED = "fenced"
-    """The node was declared dead, or a later incarnation of it is known: nothing that it says counts."""
+    """The node was declared dead or has a later incarnation: its commands do not count."""
     STALE_INCARNATION = "stale_incarnation"
-    """Said of an earlier life of the actor or node."""
+    """About an earlier incarnation of the actor or node."""
     ILLEGAL = "illegal"
     """Not possible in the present state."""
     NOT_LEADER = "not_leader"
-    """Given by replicas, not by the state: ask the leader."""
+    """From the replica, not the state: ask the leader."""
     UNAVAILABLE = "unavailable"
-    """Given by replicas: the command could not be made durable and was not carried out. It may be repeated as it is."""
+    """From the replica: the command could not be made durable and was not applied. It may be retried unchanged."""
     INTERNAL = "internal"
-    """A fault of ftray: please report it. The state is as it was before."""
+    """A bug in ftray: please report it. The state is unchanged."""
 
 
 class NodeState(enum.IntEnum):
@@ -83,7 +83,7 @@ class ActorState(enum.IntEnum):
 
 
 class Strategy(enum.StrEnum):
-    """How the bundles of a placement group are to lie."""
+    """How a placement group's bundles are distributed."""
 
     PACK = "PACK"
     """On as few nodes as possible."""
@@ -101,23 +101,23 @@ class GroupState(enum.IntEnum):
     PENDING = 1
     """To be placed; nothing is held for it."""
     PREPARING = 2
-    """Nodes have been chosen for all bundles that had none, and are to hold their resources."""
+    """Nodes are chosen for all unplaced bundles, and must reserve their resources."""
     COMMITTING = 3
-    """All nodes hold them, so the group is made: they are to offer them."""
+    """All nodes have reserved them, so the group is decided: they must offer them."""
     CREATED = 4
     RESCHEDULING = 5
-    """Was made, has lost bundles, which are to be placed again; the others stay."""
+    """Was complete, and has lost bundles that must be placed again; the others stay."""
     REMOVED = 6
 
 
 class BundleState(enum.IntEnum):
     UNPLACED = 1
     PREPARING = 2
-    """Its node is to hold its resources."""
+    """Its node must reserve its resources."""
     PREPARED = 3
-    """Its node has said that it holds them."""
+    """Its node has confirmed the reservation."""
     COMMITTING = 4
-    """All have: its node is to offer them."""
+    """All nodes have confirmed: its node must offer the resources."""
     COMMITTED = 5
 
 
@@ -134,11 +134,11 @@ class DeathKind(enum.StrEnum):
     KILLED = "killed"
     UNSCHEDULABLE = "unschedulable"
     EXITED = "exited"
-    """Left of its own will."""
+    """Exited voluntarily."""
     REMOVED = "removed"
     """A placement group, by request."""
     DRAINED = "drained"
-    """Its node was to end, and handed on what it had."""
+    """Its node was drained."""
 
 
 class NodeRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -152,11 +152,11 @@ class NodeRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     state: NodeState = NodeState.ALIVE
     cause: DeathCauseRecord | None = None
     draining: str = ""
-    """Why it is being drained, if it is: it lives, and gets nothing new."""
+    """The reason for draining, if any: the node is alive but gets no new work."""
 
     @property
     def condition(self) -> str:
-        """Its state for people."""
+        """Its state for display."""
         return "DRAINING" if self.draining and self.state is NodeState.ALIVE else self.state.name
 
 
@@ -169,20 +169,20 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True, tag=2):
     namespace: str
     state: JobState = JobState.RUNNING
     cause: DeathCauseRecord | None = None
-    """Why it finished, when its driver did not say goodbye."""
+    """Why it finished, unless its driver exited gracefully."""
 
 
 class Leftover(msgspec.Struct, array_like=True, frozen=True):
-    """A process of an earlier or ended life of an actor that may still run, on a live node, and must be stopped.
+    """A process of an ended actor incarnation that may still run on a live node, and must be stopped.
 
-    It goes when the node says that nothing runs (`ActorDied`, `WorkerDied`) or is declared dead. While it is there, the
-    actor is not placed: two lives never overlap.
+    It is cleared when the node reports its death (`ActorDied`, `WorkerDied`) or is declared dead. Until then the actor
+    is not placed, so two incarnations never overlap.
     """
 
     incarnation: int
     node_id: bytes
     worker_id: bytes
-    """Empty if the life had not been reported alive."""
+    """Empty if the incarnation was never reported alive."""
     graceful: bool
     """It may finish the calls it has."""
 
@@ -202,20 +202,20 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
     """Empty once the actor is dead."""
     state: ActorState = ActorState.PENDING
     incarnation: int = 0
-    """Of the present or next life; raised whenever one ends."""
+    """The current or next incarnation; raised whenever one ends."""
     restarts: int = 0
     """Restarts spent."""
     node_id: bytes = b""
-    """Where it is placed or lives, or last lived when dead; the same for worker, endpoint and pid."""
+    """Its current node, or its last one if dead; likewise worker, endpoint and pid."""
     worker_id: bytes = b""
     endpoint: str = ""
     pid: int = 0
     kind: DeathKind = DeathKind.NONE
-    """Why the last life ended; kept while the next one runs, like `cause`."""
+    """Why the last incarnation ended; kept while the next runs, like `cause`."""
     cause: DeathCauseRecord | None = None
     leftover: Leftover | None = None
     where: Where | None = None
-    """The nodes on which it may live, if not all."""
+    """Its placement constraints, if any."""
 
 
 class KvRecord(msgspec.Struct, array_like=True, frozen=True, tag=4):
@@ -231,22 +231,22 @@ class WorkerFailureRecord(msgspec.Struct, array_like=True, frozen=True, tag=5):
 
 
 class Bundle(msgspec.Struct, array_like=True, frozen=True):
-    """Resources of a placement group that lie on one node."""
+    """Resources of a placement group on one node."""
 
     resources: dict[str, float]
     state: BundleState = BundleState.UNPLACED
     node_id: bytes = b""
     attempt: int = 0
-    """In which attempt it was placed there: what is said of others does not count."""
+    """The attempt that placed it there; messages about other attempts are ignored."""
     where: tuple[LabelRule, ...] = ()
-    """What must be true of its node."""
+    """The label rules for its node."""
 
 
 class Reservation(msgspec.Struct, array_like=True, frozen=True):
-    """What a live node may still hold for bundles that are not there any more, and must give back.
+    """Resources that a live node may still hold for abandoned bundles, and must return.
 
-    It goes when the node says that it holds nothing of the attempt (`BundlesReturned`, `BundlesRefused`) or is declared
-    dead. While it is there no bundle of the group is placed: two reservations of one bundle never overlap.
+    It is cleared when the node reports that it holds nothing of the attempt (`BundlesReturned`, `BundlesRefused`) or is
+    declared dead. Until then the group is not placed, so two reservations of one bundle never overlap.
     """
 
     node_id: bytes
@@ -261,7 +261,7 @@ class GroupRecord(msgspec.Struct, array_like=True, frozen=True, tag=6):
     group_id: bytes
     job_id: bytes
     owner_worker_id: bytes | None
-    """The driver or worker that made it, which is not needed any more; None if it is detached."""
+    """The creating driver or worker, which the group may outlive; None if it is detached."""
     owner_node_id: bytes
     name: str
     namespace: str
@@ -270,24 +270,24 @@ class GroupRecord(msgspec.Struct, array_like=True, frozen=True, tag=6):
     bundles: list[Bundle]
     state: GroupState = GroupState.PENDING
     attempt: int = 0
-    """Of the present or next placing; raised whenever bundles are given up or lost."""
+    """The current or next placement attempt; raised whenever bundles are given up or lost."""
     made: bool = False
-    """All its bundles were prepared once. Before that they are placed all or none, later each that is lost."""
+    """All bundles were prepared once. Until then placement is all or nothing; later only lost ones are placed."""
     kind: DeathKind = DeathKind.NONE
     cause: DeathCauseRecord | None = None
     """Why the last attempt failed, bundles were lost, or it was removed."""
     missing: str = ""
-    """What no set of live nodes could give it; it waits for other nodes."""
+    """Why no set of live nodes could hold it; it waits for other nodes."""
     leftovers: list[Reservation] = []
     owner_actor_id: bytes = b""
-    """The actor in which it was made, with which it ends if that outlives the job."""
+    """The actor that created it. If that outlives the job, the group ends with it."""
 
 
 Record: TypeAlias = NodeRecord | JobRecord | ActorRecord | KvRecord | WorkerFailureRecord | GroupRecord
 
 
 class Change(msgspec.Struct, array_like=True, frozen=True):
-    """A record came to be as it is (or, None, went) at `revision`. One command's changes share a revision."""
+    """A record's new value (None: deleted) at `revision`. One command's changes share a revision."""
 
     revision: int
     table: Table
@@ -296,7 +296,7 @@ class Change(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Result(msgspec.Struct, array_like=True, frozen=True):
-    """What became of a command. `revision` is that of the state after it."""
+    """A command's result. `revision` is that of the state after it."""
 
     code: Code
     message: str
