@@ -1,25 +1,24 @@
-"""The client of the GCS: commands that take effect once, reads, and watches that survive the server they run on.
+"""The GCS client: exactly-once commands, reads, and watches that survive the loss of a server.
 
-Role: shell, in callback style under the reactor's lock, in raylets, workers and drivers alike. Which head it talks to
-is the business of `links.py`.
+Role: shell, callback style, used by raylets, workers and drivers. `links.py` chooses the head to talk to.
 
 Rules
-- Everything here is called, and calls back, under `reactor.lock`. Whoever calls from outside a reactor batch flushes.
-- One command is in flight; the others wait in order. A command is retried with its sequence number until it has a
-  result, so it takes effect once (`gcs/state/sessions.py`). Reads overtake commands that wait. A client that was
-  forgotten, because it was silent for very long, takes a new id.
-- Of several heads the leader serves everything. While there is none, whichever head answers serves watches and cached
-  reads; commands and fresh reads wait. All that waits is asked again at the next head.
-- A client never sees the past: what it asks of a head that may be behind says how far it has *seen* the state, in
-  results, reads and watches alike. So it sees its own writes, too.
-- A watcher is told the present state first, then each change. After a reconnection it may be told again what it knows
-  already: what it is told is always the newest state of a record, never a difference.
-- All watches resume in one message, which is answered at once: else a link that is lost between two answers would leave
-  behind a watch that was told less than the others.
-- A callback that raises is logged; it costs nobody else anything.
+- All methods and callbacks run under `reactor.lock`. A caller outside a reactor batch must flush.
+- One command is in flight; the others queue in order. A command is retried with the same sequence number until it has a
+  result, so it takes effect once (`gcs/state/sessions.py`). Reads overtake queued commands. A client whose session
+  expired after a long silence takes a new id.
+- With several heads, the leader serves everything. Without a leader, any reachable head serves watches and cached
+  reads; commands and fresh reads wait. Pending requests are resent to the next head.
+- Reads are monotonic: a request to a head that may lag carries the newest revision *seen* in any result, read or watch.
+  The client therefore also reads its own writes.
+- A watcher receives the current state, then each change. After a reconnection it may receive duplicates. A change
+  always carries the newest record, never a delta.
+- All watches resume in one message with one reply. Otherwise a link lost between two replies would leave one watch
+  behind the others.
+- An exception in a callback is logged and affects no other callback.
 
-Rejected: futures (each caller has its own way of waiting); a window of commands in flight (the state keeps one result
-for each client: with more, a lost connection would leave some without an answer).
+Rejected: futures (each caller waits in its own way); several commands in flight (the state keeps one result per client,
+so a lost connection would leave some without a result).
 """
 
 from __future__ import annotations
@@ -44,16 +43,16 @@ from ftray.wire.reactor import Link, Reactor
 log = logging.getLogger("ftray.gcs")
 
 REPEAT_MS = 200.0
-"""A command that could not be made durable (a full disk, say) is repeated after this time,"""
+"""Delay before retrying a command that could not be made durable (a full disk, say)."""
 REPEATS_MAX = 25
-"""so often, before its caller gets to know."""
+"""Such retries before the caller gets the error."""
 
 OnOther = Callable[[Message, "bytes | bytearray"], None]
 OnError = Callable[[Code, str], None]
 
 
 class Watch:
-    """What one caller of `watch` wants to hear of. `keys` is None for whole tables."""
+    """One subscription made by `watch`. `keys` is None for whole tables."""
 
     __slots__ = ("keys", "on_change", "tables")
 
@@ -82,11 +81,10 @@ class _Read:
 
 
 class GcsClient:
-    """See the module. `client_id` is drawn anew by each process (the worker id); `node_id` only by a raylet.
+    """One process's GCS client. `client_id` is unique per process (the worker id); only a raylet passes `node_id`.
 
-    `on_other(message, payload)` gets what is neither an answer nor a change: `StartActor`, `StopActor`, `JobEnded`,
-    `NodeFenced`. `on_connected(connected)` is told when the client has found a head that serves everything, and when it
-    has lost it.
+    `on_other(message, payload)` receives messages other than replies and changes: `StartActor`, `StopActor`,
+    `JobEnded`, `NodeFenced`. `on_connected(connected)` is called when the client finds or loses the leader.
     """
 
     __slots__ = (
@@ -112,33 +110,33 @@ class GcsClient:
         self.on_other = on_other
         self.on_connected = on_connected
         self.on_heads: Callable[[Sequence[str]], None] | None = None
-        """Told the endpoints of all heads, if there are several, the serving one first."""
+        """Called with the endpoints of all heads, if there are several, leader first."""
         self.revision = -1
-        """The watches are told all up to this revision."""
+        """The watches are up to date as of this revision."""
         self.seen = -1
-        """The newest revision of which anything was told: a result, a read or a change."""
+        """The newest revision received in a result, a read or a change."""
         self._links = HeadLinks(reactor, endpoints, client_id, node_id, self)
         self._closed = False
         self._request = 0
         self._sequence = 1
-        """That of the first command that waits."""
+        """Sequence number of the first queued command."""
         self._repeats = 0
         self._sends = 0
         """How often that command was sent."""
         self._sent_request = 0
-        """The request under which that command was sent on the present link; 0: not sent."""
+        """The request id of that command on the current link; 0 if not sent."""
         self._commands: deque[tuple[bytes, Callable[[Result], None]]] = deque()
         self._reads: dict[int, _Read] = {}
         self._whole: dict[Table, tuple[list[Watch], bool]] = {}
-        """Watches of whole tables, and whether their first answer has come."""
+        """Watches of whole tables, and whether their first reply has arrived."""
         self._keyed: dict[tuple[Table, bytes], tuple[list[Watch], bool]] = {}
         self._known: dict[Table, set[bytes]] = {}
-        """Keys of the tables that are watched whole: what is missing from a snapshot of them has been deleted."""
+        """Known keys of tables watched whole. A key that is missing from a snapshot has been deleted."""
 
-    # --- asking ------------------------------------------------------------------------------------------------------
+    # --- requests ----------------------------------------------------------------------------------------------------
 
     def command(self, command: AnyCommand, callback: Callable[[Result], None]) -> None:
-        """Has the command carried out once; `callback` gets the result, however long that takes."""
+        """Executes the command exactly once. `callback` gets the result; there is no timeout."""
         if self._refuse_closed(lambda code, text: callback(Result(code, text, self.revision))):
             return
         self._commands.append((encode_command(command), callback))
@@ -155,13 +153,13 @@ class GcsClient:
         cached: bool = False,
         immutable: bool = False,
     ) -> int:
-        """Reads one record; with `wait`, answers when there is one. Returns a handle for `cancel_read`.
+        """Reads one record; with `wait`, waits until it exists. Returns a handle for `cancel_read`.
 
-        With `cached`, any head answers, with the record as it was at some time since what this client has seen. With
-        `immutable` (the record never changes once it is there), whichever head has it answers. That there is none is
-        said by the leader alone, so it is always true.
+        With `cached`, any head may reply, with a record no older than the revision this client has seen. With
+        `immutable` (the record never changes once written), any head that has it may reply. Only the leader reports a
+        record as absent, so that reply is never stale.
 
-        What can't be answered goes to `on_error(code, text)`; without it, it is logged and the callback gets None.
+        Errors go to `on_error(code, text)`. Without it, they are logged and the callback gets None.
         """
         message = GcsRead(0, table.value, key, wait=wait, cached=cached or immutable)
         read = _Read(message, lambda rows: callback(rows.get(key)), on_error, immutable)
@@ -170,8 +168,7 @@ class GcsClient:
     def read_named(
         self, namespace: str, name: str, callback: Callable[[Record | None], None], table: Table = Table.ACTORS
     ) -> int:
-        """Reads the record of the live actor (or placement group, of that table) of that name; None when there is
-        none. Errors as for `read`."""
+        """Reads the live actor (or placement group, by `table`) with that name, or None. Errors as for `read`."""
         message = GcsRead(0, table.value, named=(namespace, name))
         return self._ask(_Read(message, lambda rows: callback(next(iter(rows.values()), None)), None))
 
@@ -186,15 +183,15 @@ class GcsClient:
         return self._ask(_Read(GcsRead(0, table.value, all=True, cached=cached), callback, on_error))
 
     def cancel_read(self, handle: int) -> None:
-        """Forgets a read; its callback is not called any more."""
+        """Cancels a read; its callback will not be called."""
         self._reads.pop(handle, None)
 
     def watch(
         self, tables: Iterable[Table], keys: Iterable[bytes] | None, on_change: Callable[[Change], None]
     ) -> Watch:
-        """From now on, tells `on_change` each change of these tables, or of these keys in them; first how they are now.
+        """Calls `on_change` with the current records of these tables, or of these keys in them, then with each change.
 
-        A key that does not exist is told as a change without a record. `keys=()` with `add_watch_key` adds them later.
+        A missing key is reported as a change without a record. Use `keys=()` and `add_watch_key` to add keys later.
         """
         watch = Watch(tuple(tables), None if keys is None else set(), on_change)
         if keys is not None:
@@ -224,7 +221,7 @@ class GcsClient:
             self._link_send(GcsWatch((), keys=keys, seen=self.seen))
 
     def remove_watch_key(self, watch: Watch, key: bytes) -> None:
-        """Takes a key out of a watch: `on_change` is not told of it any more."""
+        """Removes a key from a watch; `on_change` gets no more changes of it."""
         if watch.keys is None or key not in watch.keys:
             return
         watch.keys.discard(key)
@@ -237,7 +234,7 @@ class GcsClient:
                 self._link_send(GcsUnwatch(((table.value, key),), self.seen))
 
     def send(self, message: Message, payload: bytes = b"") -> bool:
-        """Sends what may get lost (a heartbeat), if there is a connection. Returns whether there is."""
+        """Sends a best-effort message (a heartbeat) if connected. Returns whether it was sent."""
         link = self._links.link
         if link is None or not self.connected:
             return False
@@ -246,17 +243,17 @@ class GcsClient:
 
     @property
     def connected(self) -> bool:
-        """Whether there is a link to a head that serves everything."""
+        """Whether there is a link to the leader."""
         return self._links.open and self._links.leads
 
     @property
     def responsive(self) -> bool:
-        """Whether it is `connected`, and that head has left no ping unanswered."""
+        """Whether the client is `connected` and no ping is overdue."""
         return self.connected and not self._links.silent
 
     @property
     def own_endpoint(self) -> str:
-        """The head that is in this very process, if one is; empty otherwise."""
+        """The endpoint of the head in this process, or empty."""
         return self._links.own_endpoint
 
     @own_endpoint.setter
@@ -265,18 +262,18 @@ class GcsClient:
 
     @property
     def at_home(self) -> bool:
-        """Whether the head that serves everything is in this very process."""
+        """Whether the leader runs in this process."""
         return self.connected and self._links.at_home
 
     @property
     def served_by(self) -> str:
-        """The head at the other end of the link, whether it leads or not; empty if there is none."""
+        """The linked head, leader or not; empty if there is none."""
         link = self._links.link
         return str(link.peer) if link is not None and self._links.open else ""
 
     @property
     def endpoints(self) -> list[str]:
-        """Where the heads are reached, aliases included; the serving one first if it is known."""
+        """The heads' endpoints, including aliases; the leader first if known."""
         return self._links.search.endpoints
 
     @endpoints.setter
@@ -289,13 +286,13 @@ class GcsClient:
         return self._links.search.heads
 
     def heads_are(self, endpoints: Sequence[str]) -> None:
-        """Where all heads are, as somebody has learnt it who is told by a leader. Who is told himself knows already."""
+        """Takes the heads' endpoints as relayed from a leader. Ignored while this client is connected to one."""
         if endpoints and not self.connected:
             self.endpoints[:] = endpoints
 
     @property
     def failures(self) -> dict[str, str]:
-        """Why each endpoint that was tried in vain did not answer, or does not lead, since a leader has answered."""
+        """Why each endpoint tried since a leader last replied was unreachable or not the leader."""
         return self._links.failures
 
     @property
@@ -305,7 +302,7 @@ class GcsClient:
 
     @property
     def several(self) -> bool:
-        """There are several heads, as one of them has said."""
+        """Whether a head has reported that there are several."""
         return self._links.several
 
     @several.setter
@@ -313,12 +310,12 @@ class GcsClient:
         self._links.several = several
 
     def unavailable(self) -> GcsUnavailableError:
-        """The error to raise when waiting for the GCS has taken too long; it names each endpoint and its fault."""
+        """The error for a GCS timeout. It names each endpoint and its failure."""
         tried = "; ".join(f"{endpoint}: {self.failures.get(endpoint, 'no answer yet')}" for endpoint in self.endpoints)
         return GcsUnavailableError(f"the GCS does not answer ({tried}): tasks that run already go on")
 
     def close(self) -> None:
-        """Ends it. What still waits is answered `session_expired`: what became of it is not known."""
+        """Closes the client. Pending requests fail with `session_expired`: their outcome is unknown."""
         if self._closed:
             return
         self._closed = True
@@ -349,7 +346,7 @@ class GcsClient:
         return self._closed
 
     def _ready(self) -> bool:
-        """Whether to send now. If not, it goes out when the connection is there, which this starts to make."""
+        """Whether there is a link. If not, starts to connect; pending requests are sent once it opens."""
         return self._links.ready()
 
     def _link_send(self, message: Message, payload: bytes = b"") -> None:
@@ -363,7 +360,7 @@ class GcsClient:
         self._link_send(message)
 
     def _repeat(self) -> None:
-        if not self._sent_request:  # unless the connection was made anew meanwhile
+        if not self._sent_request:  # unless a reconnection has resent it
             self._send_command()
 
     def _send_command(self) -> None:
@@ -377,7 +374,7 @@ class GcsClient:
     # --- the heads ---------------------------------------------------------------------------------------------------
 
     def on_opened(self, link: Link) -> None:
-        """For the links: there is a new one. What any head serves is asked at once."""
+        """Link callback: a new link is open. Sends the requests that any head can serve."""
         self._sent_request = 0
         self._watch_again(link)
         for read in self._reads.values():
@@ -385,9 +382,9 @@ class GcsClient:
                 self._send_read(read)
 
     def on_served(self, link: Link, anew: bool) -> None:
-        """For the links: this head serves everything."""
+        """Link callback: this head is the leader."""
         for read in list(self._reads.values()):
-            if anew or not read.message.cached:  # what it did not know it can say now
+            if anew or not read.message.cached:  # as leader it can also report absent keys
                 self._send_read(read)
         self._sent_request = 0
         self._send_command()
@@ -395,22 +392,22 @@ class GcsClient:
             self._call(self.on_connected, True)
 
     def on_unserved(self) -> None:
-        """For the links: no head serves everything."""
+        """Link callback: the leader is lost."""
         self._sent_request = 0
         if self.on_connected is not None:
             self._call(self.on_connected, False)
 
     def on_all_heads(self, endpoints: Sequence[str]) -> None:
-        """For the links: where the heads are."""
+        """Link callback: the endpoints of all heads."""
         if self.on_heads is not None:
             self._call(self.on_heads, endpoints)
 
     def needs_link(self) -> bool:
-        """For the links: whether something waits for an answer or a change."""
+        """Link callback: whether any request or watch is active."""
         return bool(self._commands or self._reads or self._whole or self._keyed)
 
     def waits(self) -> bool:
-        """For the links: whether an answer is waited for."""
+        """Link callback: whether a reply is pending."""
         return bool(self._commands or self._reads)
 
     def _watch_again(self, link: Link) -> None:
@@ -420,10 +417,10 @@ class GcsClient:
             if tables or keys:
                 link.send(GcsWatch(tables, self.revision if told else -1, keys, self.seen))
 
-    # --- answers -----------------------------------------------------------------------------------------------------
+    # --- replies -----------------------------------------------------------------------------------------------------
 
     def on_answer(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """For the links: a message that is not about the heads."""
+        """Link callback: a message that is not about the heads."""
         if type(message) is GcsResult:
             self._on_result(link, message, payload)
         elif type(message) is GcsChanges:
@@ -447,11 +444,11 @@ class GcsClient:
             self._sent_request = 0
             sends, self._sends = self._sends, 0
             if result.code is Code.SESSION_EXPIRED:
-                # It was silent for very long, while very many others came and went, and what it says now is barred.
+                # The session was evicted after a long silence and many other clients, so this id is now rejected.
                 self.client_id = hashlib.blake2b(self.client_id, digest_size=16).digest()
                 self._links.rename(self.client_id)
                 if sends == 1:
-                    return  # no copy of it can have taken effect: it is sent again, under the new id
+                    return  # no copy can have taken effect, so it is resent under the new id
             if result.code is Code.UNAVAILABLE and self._repeats < REPEATS_MAX:
                 self._repeats += 1
                 self.reactor.call_later(REPEAT_MS, self._repeat)
@@ -505,7 +502,7 @@ class GcsClient:
                 elif key in known:
                     known.discard(key)
                 else:
-                    continue  # told for the sake of a watch of this key: it never existed
+                    continue  # sent for a watch of this key, which never existed
                 for watch in of_table[0]:
                     self._call(watch.on_change, change)
 
@@ -516,7 +513,7 @@ class GcsClient:
             except Exception as error:
                 self._note(error)
             return
-        level = logging.INFO if self._closed else logging.ERROR  # a program that ends while it waits is no fault
+        level = logging.INFO if self._closed else logging.ERROR  # exiting with a read pending is not an error
         log.log(level, "a read of the GCS table %s failed (%s): %s", read.message.table, code.value, text)
         self._call(read.done, {})
 

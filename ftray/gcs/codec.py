@@ -1,14 +1,13 @@
-"""How records and changes travel between GCS server and clients.
+"""Encoding of records and changes between the GCS server and its clients.
 
-Role: pure functions on bytes, the same for both ends. A payload of `GcsChanges`, and of a `GcsResult` that answers a
-read, is the array `[tables, changes]`: the tables that the changes show *whole* (what is not among them does not
-exist), and the `Change`s. The payload of a `GcsResult` that answers a command is the result's value.
+Role: pure functions on bytes, used by both ends. The payload of `GcsChanges`, and of a `GcsResult` for a read, is the
+array `[tables, changes]`: the tables sent *whole* (a row not listed does not exist), and the `Change`s. The payload of
+a `GcsResult` for a command is the result's value.
 
-Rules: a change is encoded once, however many watchers get it (`encode_change`, then `join_changes`). The creation spec
-of an actor stays with the GCS and the node that starts it: readers of actors get the record without it, because it
-may be large and nobody else needs it.
+Rules: a change is encoded once for all watchers (`encode_change`, then `join_changes`). Actor records are sent without
+the creation spec, which may be large and is needed only by the GCS and the node that starts the actor.
 
-Rejected: an array of records for reads (a second format); pickle (executes what it reads).
+Rejected: an array of records for reads (a second format); pickle (executes its input).
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _ARRAY32 = b"\xdd"
 
 
 def without_creation(record: Record | None) -> Record | None:
-    """The record as readers get it."""
+    """The record without an actor's creation spec."""
     if type(record) is ActorRecord and record.creation:
         return replace(record, creation=b"")
     return record
@@ -42,12 +41,12 @@ def encode_change(change: Change) -> bytes:
 
 
 def join_changes(encoded: Sequence[bytes], whole: Iterable[Table] = ()) -> bytes:
-    """The payload made of changes that are encoded already."""
+    """Builds a payload from encoded changes."""
     return b"".join((_PAIR, _encode(list(whole)), _ARRAY32, len(encoded).to_bytes(4, "big"), *encoded))
 
 
 def encode_changes(changes: Iterable[Change], whole: Iterable[Table] = ()) -> bytes:
-    """The payload that shows these changes, with all rows of the tables `whole`."""
+    """The payload for these changes, which include all rows of the tables `whole`."""
     return join_changes([encode_change(change) for change in changes], whole)
 
 
@@ -57,16 +56,13 @@ def decode_changes(payload: bytes | bytearray) -> tuple[list[Table], list[Change
 
 
 def encode_result(request: int, result: Result, leader_hint: str = "") -> tuple[GcsResult, bytes]:
-    """The answer to a command: message and payload."""
+    """The reply to a command: message and payload."""
     message = GcsResult(request, result.revision, result.code.value, result.message, leader_hint)
     return message, _encode(result.value)
 
 
 def decode_result(message: GcsResult, payload: bytes | bytearray) -> Result:
-    """The other way.
-
-    Raises msgspec.DecodeError or msgspec.ValidationError.
-    """
+    """Inverse of `encode_result`. Raises msgspec.DecodeError or msgspec.ValidationError."""
     value = _decode_value(payload) if payload else None
     return Result(code_of(message.code), message.message, message.revision, value)
 

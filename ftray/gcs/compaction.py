@@ -1,30 +1,29 @@
-"""Compaction of a journal without a stop: a snapshot is written beside it, piece by piece, while it goes on.
+"""Online journal compaction: writes a snapshot to a new file in chunks while the journal stays in use.
 
-Role: shell, through `files.py`. `Compaction` writes one new journal file, a bounded piece with each `step`;
-`Compactor` says when that is due, and takes one step in each turn of a replica.
+Role: shell, through `files.py`. `Compaction` writes one new journal file, a bounded chunk per `step`. `Compactor`
+decides when to compact, and takes one step per loop iteration of the replica.
 
-How
-1. The state's picture is taken (`state/snapshot.py`), and the place is noted where the old journal ends. All that is
-   synced from then on (entries, also those that take the place of others, terms and votes) goes to the old journal,
-   after that place.
-2. Each step encodes and writes at most `SLICE_BYTES` of the snapshot: counted in bytes and records, not in time, so
-   that the same seed gives the same steps. After each `SYNC_BYTES` the file is synced in the background, and the steps
-   wait for that: so the last sync is short, and so is what a sync of the old journal may have to wait for.
-3. What the log had after the snapshot's entry, with term and vote, is written behind it; then what the old journal has
-   got since, in the order in which it was synced there. Read back, the two files say the same.
-4. When only a little is missing, one step copies it, writes the heads (lengths and checksums, which stand in front and
-   are known last), syncs that little, renames, syncs the directory. From then on the new file is the journal.
-   On a slow disk these two syncs run in the background, and the next batch waits for them (`Journal.busy`).
+Steps
+1. Capture the state (`state/snapshot.py`) and note where the old journal ends. Everything synced later (entries,
+   including overwriting ones, terms and votes) is appended to the old journal.
+2. Each step encodes and writes at most `SLICE_BYTES` of the snapshot. The budget is in bytes and records, not time, so
+   a seed always gives the same steps. After each `SYNC_BYTES` the steps wait for a background sync. This keeps the
+   final sync short, and limits how long a sync of the old journal can be delayed.
+3. Append the log entries after the snapshot, with term and vote, then the old journal's new frames in sync order. Both
+   files now replay to the same state.
+4. When little is missing, one step copies it, writes the headers (lengths and checksums come first in the file but are
+   known last), syncs, renames, and syncs the directory. The new file is now the journal. On a slow disk these two syncs
+   run in the background, and the next batch waits for them (`Journal.busy`).
 
-What a crash leaves: before the rename the old journal, which is whole, and a file that the next start removes; after it
-the new one, which was durable before it got its name.
+A crash before the rename leaves the complete old journal and a file that the next start removes. A crash after it
+leaves the new journal, which was durable before the rename.
 
 Rules
-- A compaction that fails (a full disk, say) takes its file away, and the old journal goes on. So does one that is given
-  up: by `close`, by a snapshot from the leader that takes the place of everything, by a disk that is full.
-- One is under way at a time. It holds the picture and one piece, never the snapshot.
-- The copying catches up with any writing: each step copies up to twice what was added since the last one, and what "a
-  little" means doubles each time that it has caught up.
+- A compaction that fails (a full disk, say) deletes its file, and the old journal stays in use. So does one aborted by
+  `close`, by a snapshot from the leader, or by a full disk.
+- One compaction runs at a time. It holds the captured state and one chunk, never the encoded snapshot.
+- Copying catches up with any write rate: each step copies up to twice what was appended since the last one, and the
+  threshold for "little" doubles each time it catches up.
 """
 
 from __future__ import annotations
@@ -67,23 +66,23 @@ SLICE_BYTES = 256 << 10
 SYNC_BYTES = 4 << 20
 """Written between two syncs in the background."""
 FINISH_BYTES = 256 << 10
-"""What is missing or not durable when the last step begins."""
+"""The most that may be uncopied or unsynced when the last step begins."""
 
 
 class Source(Protocol):
-    """What a snapshot is read from."""
+    """A snapshot to be read in chunks."""
 
     @property
     def head_bytes(self) -> int:
-        """How long its head is."""
+        """The length of its header."""
         ...
 
     def read(self, limit_bytes: int) -> bytes:
-        """The next bytes of the body, at most so many; empty at the end."""
+        """Up to `limit_bytes` more of the body; empty at the end."""
         ...
 
     def head(self, body_bytes: int, body_crc: int) -> bytes:
-        """What stands before the body, when that has been read; `body_crc` is its CRC-32."""
+        """The header, once the body has been read. `body_crc` is the body's CRC-32."""
         ...
 
 
@@ -114,7 +113,7 @@ class SnapshotPlace(NamedTuple):
 
 
 class SnapshotFile:
-    """The snapshot in a journal, to read: also when the journal has been replaced meanwhile."""
+    """Reads the snapshot in a journal file, even after the journal has been replaced."""
 
     def __init__(self, files: Files, path: Path, place: SnapshotPlace) -> None:
         """Raises OSError."""
@@ -128,24 +127,24 @@ class SnapshotFile:
         return self._files.pread(self._fd, length, self._offset + offset) if length > 0 else b""
 
     def close(self) -> None:
-        """May be repeated."""
+        """Idempotent."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             self._files.close_later(fd)
 
 
 class Compaction:
-    """One new journal file on its way. Made by `Journal.begin_compaction`."""
+    """One new journal file being written. Created by `Journal.begin_compaction`."""
 
     def __init__(
         self, journal: Journal, source: Source, term: int, index: int, keep: Iterable[Record], wait: bool
     ) -> None:
-        """`wait`: all is to be done at once, and syncs are waited for. Raises OSError."""
+        """With `wait`, syncs block and the caller takes all steps at once. Raises OSError."""
         file = journal._file
         assert file is not None
         self.index = index
         self.snapshot_bytes = source.head_bytes
-        """How long the snapshot is, as far as it is written."""
+        """Snapshot bytes written so far."""
         self._journal = journal
         self._files = journal._files
         self._source: Source | None = source
@@ -155,9 +154,9 @@ class Compaction:
         self._keep.reverse()
         self._wait = wait
         self._carried = file.size_bytes
-        """Up to where the old journal is in the new one."""
+        """The old journal is copied up to this offset."""
         self._seen = -1
-        """How long it was when some of it was copied last; -1 before the first time."""
+        """Its length at the last copy; -1 before the first."""
         self._late_syncs = 0
         """Syncs since then."""
         self._salt = self._files.urandom(SALT_BYTES)
@@ -179,10 +178,10 @@ class Compaction:
         return self._last_sync is not None
 
     def step(self) -> bool:
-        """Goes on by one piece. Returns whether the new file is the journal now.
+        """Writes one chunk. Returns whether the new file is now the journal.
 
-        Raises JournalWriteError: it has been given up, and the old journal goes on. Raises JournalFailedError: nobody
-        knows which of the two a restart would find; the journal is closed.
+        Raises JournalWriteError: the compaction is aborted and the old journal stays in use. Raises JournalFailedError:
+        a restart could find either file; the journal is closed.
         """
         try:
             return self._step()
@@ -194,12 +193,12 @@ class Compaction:
             raise
 
     def finish(self) -> None:
-        """Takes all steps. Only for one that was made to wait."""
+        """Takes all steps. Requires `wait`."""
         while not self.step():
             pass
 
     def abort(self) -> None:
-        """Gives up: the old journal goes on. May be repeated, and does nothing when the new one is in use."""
+        """Aborts and keeps the old journal. Idempotent; does nothing once the new file is in use."""
         if not self._over:
             self.abandon()
             self._files.unlink(self._journal.new_path)
@@ -250,15 +249,15 @@ class Compaction:
 
     @property
     def _burst_bytes(self) -> int:
-        """What is written between two syncs. More when that is not enough to catch up, which takes an odd disk."""
+        """Bytes written between two syncs. Grows if copying does not catch up, which takes an unusual disk."""
         return SYNC_BYTES << self._late_syncs // 8
 
-    # --- pieces -------------------------------------------------------------------------------------------------------
+    # --- chunks -------------------------------------------------------------------------------------------------------
 
     def _write_snapshot(self, source: Source, limit_bytes: int) -> int:
         data = source.read(limit_bytes)
         if not data:
-            self._source = None  # and with it the picture
+            self._source = None  # releases the captured state
             return 0
         self._write([data])
         self._body_crc = zlib.crc32(data, self._body_crc)
@@ -269,7 +268,7 @@ class Compaction:
         return len(data)
 
     def _write_keep(self, limit_bytes: int) -> int:
-        """A frame of the records that the log had when this began."""
+        """Writes a frame of the records that the log had at the start."""
         body: list[bytes] = []
         size = 0
         while self._keep and size < limit_bytes:
@@ -278,7 +277,7 @@ class Compaction:
         return size
 
     def _carry(self, limit_bytes: int) -> int | None:
-        """Copies what the old journal has got since. Returns how much that was, or None: that was all."""
+        """Copies the old journal's new frames. Returns the bytes copied, or None after the last copy."""
         end = self._journal.size_bytes
         missing = end - self._carried
         little = FINISH_BYTES << self._rounds
@@ -295,7 +294,7 @@ class Compaction:
         return copied
 
     def _copy(self, at_least_bytes: int) -> int:
-        """Copies frames from the old journal. What can't be read back is not made good by a new checksum."""
+        """Copies frames from the old journal, verifying each so that damage does not get a fresh checksum."""
         file = self._journal._file
         assert file is not None
         bodies: list[bytes] = []
@@ -335,7 +334,7 @@ class Compaction:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def _take_over(self) -> None:
-        """The heads, a short sync, the name."""
+        """Writes the headers, syncs, and renames."""
         journal = self._journal
         body_bytes = self._body_bytes
         head = self._head_of(body_bytes, self._body_crc)
@@ -367,7 +366,7 @@ class Compaction:
         self._over = True
 
     def _make_durable(self) -> None:
-        """Before it gets its name."""
+        """Syncs before the rename."""
         if self._journal._fsync:
             self._files.fdatasync(self._fd)
 
@@ -379,7 +378,7 @@ class Compaction:
 
 
 class Compacting(Protocol):
-    """What `Compactor` drives: a `Compaction`, or a test's twin."""
+    """The interface that `Compactor` drives: a `Compaction` or a test double."""
 
     @property
     def snapshot_bytes(self) -> int: ...
@@ -389,7 +388,7 @@ class Compacting(Protocol):
 
 
 class Compactor:
-    """When a replica's journal is compacted."""
+    """Schedules a replica's journal compactions."""
 
     def __init__(
         self,
@@ -399,10 +398,10 @@ class Compactor:
         begin: Callable[[bool], Compacting | None],
         done: Callable[[], object] = lambda: None,
     ) -> None:
-        """`size_bytes` is how long the journal is; `snapshot_bytes` how long the snapshot in it.
+        """`size_bytes` returns the journal's length; `snapshot_bytes` is the length of its snapshot.
 
-        `begin` begins one (that waits for its syncs, if so told), or returns None if nothing would come of it; `done`
-        is called when the new journal is in use.
+        `begin(wait)` starts a compaction, or returns None if it would gain nothing. `done` is called when the new
+        journal is in use.
         """
         self._size_bytes = size_bytes
         self._compact_bytes = compact_bytes
@@ -417,12 +416,12 @@ class Compactor:
         return self._running is not None
 
     def replaced(self, snapshot_bytes: int) -> None:
-        """The journal begins with a snapshot of this length now."""
+        """The journal now begins with a snapshot of this length."""
         self.abort()
         self._due_bytes = max(self._compact_bytes, 2 * snapshot_bytes)
 
     def turn(self, patience: int = 1) -> None:
-        """The next step, if one is due. With `patience` the journal may first grow to so many times its limit.
+        """Takes the next step, if one is due. The journal may first grow to `patience` times its limit.
 
         Raises JournalFailedError.
         """
@@ -441,12 +440,12 @@ class Compactor:
             raise
 
     def begin(self) -> None:
-        """Begins one now, unless one is under way. Raises JournalWriteError."""
+        """Starts a compaction unless one is running. Raises JournalWriteError."""
         if self._running is None:
             self._running = self._begin(False)
 
     def at_once(self) -> None:
-        """All of it now, however long it takes. Raises JournalWriteError, JournalFailedError."""
+        """Runs a whole compaction, blocking. Raises JournalWriteError, JournalFailedError."""
         self.abort()
         compaction = self._begin(True)
         if compaction is not None:
@@ -454,16 +453,16 @@ class Compactor:
             self._ended(compaction)
 
     def hurry(self) -> None:
-        """One is due, however short the journal is."""
+        """Makes a compaction due regardless of size."""
         self._due_bytes = 0
 
     def put_off(self) -> None:
-        """Gives up what is under way, until the journal has grown."""
+        """Aborts, and defers compaction until the journal has grown."""
         self.abort()
         self._due_bytes = self._size_bytes() + self._compact_bytes
 
     def abort(self) -> None:
-        """Gives up what is under way. May be repeated."""
+        """Aborts the running compaction. Idempotent."""
         running, self._running = self._running, None
         if running is not None:
             running.abort()
@@ -475,7 +474,7 @@ class Compactor:
 
 
 def write_all(files: Files, fd: int, parts: list[bytes], offset: int) -> int:
-    """Writes all of it. Returns where it ends. Raises OSError."""
+    """Writes all parts. Returns the end offset. Raises OSError."""
     if len(parts) > 16 or sum(map(len, parts)) <= 1 << 20:
         parts = [b"".join(parts)]
     for part in parts:

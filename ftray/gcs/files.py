@@ -1,9 +1,9 @@
-"""The files under a journal: what it asks of the operating system, so that a simulated disk can stand in for it.
+"""The file operations that a journal needs, as an interface that a simulated disk can implement.
 
-Role: shell. `OsFiles` hands everything on; the simulator has its own.
+Role: shell. `OsFiles` calls the operating system; the simulator has its own implementation.
 
-Two things take long with a large file, and the loop must not wait for them: to sync it, and to close it when it has no
-name any more. Both are done by a thread that touches nothing but a descriptor, and lets go of the interpreter's lock.
+Syncing a large file, and closing one that is unlinked, are too slow for the event loop. Both run in a thread that
+touches only a descriptor and releases the GIL.
 """
 
 from __future__ import annotations
@@ -20,15 +20,14 @@ from typing import Protocol
 from ftray.gcs.state.errors import JournalLockedError
 
 _NOT_FOR_FOLDERS = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
-"""What file systems of shares and of user programs say whose folders can't be synced: they write names at once, or when
-they see fit."""
+"""Errors from network and FUSE file systems that cannot sync a directory. They persist names on their own."""
 
 
 class Syncing(Protocol):
-    """A sync under way."""
+    """A sync in progress."""
 
     def done(self) -> bool:
-        """Whether what was written before it began is durable. To be asked again until it is. Raises OSError."""
+        """Whether all writes before the sync are durable. Poll until true. Raises OSError."""
         ...
 
     def wait(self, timeout_ms: float | None) -> None:
@@ -37,7 +36,7 @@ class Syncing(Protocol):
 
 
 class Files(Protocol):
-    """All raise OSError, as the calls of the same names do."""
+    """File operations. All raise OSError, like the system calls of the same names."""
 
     def open(self, path: Path, flags: int) -> int: ...
     def close(self, fd: int) -> None: ...
@@ -51,23 +50,25 @@ class Files(Protocol):
         ...
 
     def close_later(self, fd: int) -> None:
-        """Closes it without waiting: for a large file that has no name any more. Raises nothing."""
+        """Closes a large unlinked file without waiting. Raises nothing."""
         ...
 
     def drop_cached(self, fd: int) -> None:
-        """What is read next of the file comes from the disk, unless it still waits to be written. After a sync that
-        failed, the system may go on showing what the disk never took, and have the next sync succeed."""
+        """Drops the file's clean pages, so that the next reads come from the disk.
+
+        After a failed sync, the page cache may keep data that never reached the disk, and the next sync may succeed.
+        """
         ...
 
     def size(self, fd: int) -> int: ...
     def exists(self, path: Path) -> bool:
-        """Also of a link that leads nowhere."""
+        """Also true for a dangling symlink."""
         ...
 
     def rename(self, source: Path, target: Path) -> None: ...
 
     def unlink(self, path: Path) -> None:
-        """A file that is not there is no error."""
+        """A missing file is not an error."""
         ...
 
     def make_directory(self, path: Path, fsync: bool) -> None:
@@ -75,7 +76,7 @@ class Files(Protocol):
         ...
 
     def sync_directory(self, path: Path) -> None:
-        """Makes the names in it durable, where a file system leaves that to its users."""
+        """Makes the directory's entries durable, if the file system needs that."""
         ...
 
     def begin_sync_directory(self, path: Path) -> Syncing:
@@ -83,7 +84,7 @@ class Files(Protocol):
         ...
 
     def lock(self, path: Path) -> int:
-        """Locks by a file of that name, until the descriptor is closed. Raises JournalLockedError."""
+        """Locks the file at `path` until the descriptor is closed. Raises JournalLockedError."""
         ...
 
     def urandom(self, count: int) -> bytes: ...
@@ -118,7 +119,7 @@ class _OsSyncing:
 
 
 class OsFiles:
-    """The real ones."""
+    """The real file system."""
 
     def open(self, path: Path, flags: int) -> int:
         return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -189,7 +190,7 @@ class OsFiles:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except PermissionError:
-            return  # names may be made where they may not be read
+            return  # a directory may be writable but not readable
         try:
             os.fsync(fd)
         except OSError as error:

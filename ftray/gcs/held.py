@@ -1,10 +1,10 @@
-"""What a head is asked that it is not far enough to answer yet.
+"""Requests that wait for a lagging head to catch up.
 
-Role: logic. A client says how far it has seen the state; a head that is behind that keeps the question until it has
-got there, rather than show the client the past.
+Role: logic. A request carries the revision that its client has seen. A head that is behind holds the request until it
+reaches that revision, so the client never reads older state.
 
-Rules: questions of one link keep their order, since what it has seen only grows. What a link may leave here is bounded,
-and goes with it. A revision that is reached costs those who waited for it.
+Rules: a link's requests keep their order, since its revision only grows. Their number is bounded, and they are dropped
+with the link. Reaching a revision costs time only for the requests that waited for it.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ L = TypeVar("L")
 M = TypeVar("M")
 
 HELD_MAX = 10_000
-"""So many questions of one link may wait."""
+"""Maximum held requests per link."""
 
 
 class Held(Generic[L, M]):
-    """See the module."""
+    """A heap of requests, ordered by the revision they need."""
 
     __slots__ = ("_counts", "_heap", "_number")
 
@@ -33,7 +33,7 @@ class Held(Generic[L, M]):
         return len(self._heap)
 
     def add(self, seen: int, link: L, message: M) -> bool:
-        """Keeps a question until the state is at `seen`. False if too many of that link wait already."""
+        """Holds a request until the state reaches `seen`. False if the link has too many already."""
         count = self._counts.get(link, 0)
         if count >= HELD_MAX:
             return False
@@ -43,7 +43,7 @@ class Held(Generic[L, M]):
         return True
 
     def take(self, revision: int) -> list[tuple[L, M]]:
-        """What can be answered at this revision."""
+        """Removes and returns the requests due at this revision."""
         taken: list[tuple[L, M]] = []
         while self._heap and self._heap[0][0] <= revision:
             _, _, link, message = heapq.heappop(self._heap)

@@ -1,25 +1,23 @@
-"""The journal: an append-only file of checksummed records that a replica reads back when it starts.
+"""The journal: an append-only file of checksummed records that a replica replays at startup.
 
-Role: shell (files only, through `files.py`; their bytes are `journal_format.py`). `append` collects records, `sync`
-writes them as one **frame** and makes it durable; when `sync` has returned, `replay` gives them back after any crash.
-`begin_sync` does the same, but leaves a slow disk to a thread (`sync_policy.py`); `poll` reports the completion.
+Role: shell (files only, through `files.py`; the format is in `journal_format.py`). `append` buffers records; `sync`
+writes them as one **frame** and makes it durable. Once `sync` returns, `replay` yields them after any crash.
+`begin_sync` does the same, but syncs a slow disk in a thread (`sync_policy.py`); `poll` reports completion.
 
 Rules
-- A frame is written only when all frames before it are durable. So a bad frame with a good one after it was
-  acknowledged and has been damaged since: the journal is refused. A bad frame with nothing good after it is a write
-  that a crash cut short, and was never acknowledged: it is cut off, and `note` says so. (A frame takes effect whole or
-  not at all, so it does not matter in which order the disk wrote its parts.)
-- An empty frame (`seal`, and `close`) after the last real one says that that one was complete: so damage to it is not
-  taken for a crash. Whoever has nothing to write seals; the next frame takes the seal's place, so a seal needs no sync.
-  What was in the file when it got its name (a snapshot) can't have been cut short by a crash either.
-- The journal is replaced only by writing a new file, making it durable, renaming it, and making the name durable
-  (`compaction.py`, which does it piece by piece).
-- A write that fails is taken back and can be tried again (the disk was full); after a failed fsync nobody knows what is
-  on the disk, so the journal stays closed. When it is opened again, it is read from the disk, not from memory.
+- A frame is written only when all earlier frames are durable. So a bad frame followed by a good one was acknowledged
+  and later damaged: the journal is rejected. A bad frame with no good one after it is a torn write that was never
+  acknowledged: it is truncated, and `note` reports that. A frame is atomic, so the order in which the disk wrote its
+  parts does not matter.
+- An empty frame (`seal`, `close`) marks the previous frame as complete, so that damage to it is not mistaken for a torn
+  write. An idle writer seals. The next frame overwrites the seal, so a seal needs no sync. Data that was in the file at
+  its rename (a snapshot) cannot be torn either.
+- To replace the journal, `compaction.py` writes a new file in chunks, syncs it, renames it, and syncs the directory.
+- A failed write (a full disk) is rolled back and can be retried. After a failed fsync the disk's contents are unknown,
+  so the journal stays closed. Reopening reads from the disk, not from the page cache.
 
-Rejected: a checksum for each record (a batch torn in the middle would look like corruption, or the other way round);
-memory-mapped writes (errors arrive as signals, and the order of writing is the kernel's); several segment files (one
-rename is easier to make safe than a set of files).
+Rejected: a checksum per record (a torn batch could not be told from corruption); memory-mapped writes (errors arrive as
+signals, and the kernel chooses the write order); segment files (one rename is easier to make safe than a set of files).
 """
 
 from __future__ import annotations
@@ -86,7 +84,7 @@ _OPEN_REMEDIES = {
     errno.ENOSYS: _NO_LOCKS,
     errno.EOPNOTSUPP: _NO_LOCKS,
 }
-"""What to do about what the operating system says."""
+"""Advice for each errno."""
 
 
 class _File(NamedTuple):
@@ -116,7 +114,7 @@ class Journal:
         self.cluster_id = cluster_id
         self.replica_id = replica_id
         self.note = ""
-        """What was cut off when the journal was replayed, for the log; empty if nothing."""
+        """Log message about a tail truncated during replay; empty if none."""
         self._files = files
         self._fsync = fsync
         self._lock_fd = lock_fd
@@ -124,7 +122,7 @@ class Journal:
         self._buffer: list[bytes] = []
         self._buffer_bytes = 0
         self._compaction: Compaction | None = None
-        """The one under way."""
+        """The running compaction."""
         self._snapshot: SnapshotPlace | None = None
         """The snapshot in the file, if this process has written it."""
         self.sync_policy = SyncPolicy()
@@ -145,14 +143,14 @@ class Journal:
         files: Files = OS_FILES,
         now_ms: Callable[[], float] | None = None,
     ) -> Journal:
-        """Opens the journal at `path`, or makes it, with the directory.
+        """Opens the journal at `path`, creating it and its directory if needed.
 
-        `replica_id` (16 bytes): the identity that the journal must have; with None any is accepted, and a new journal
-        draws one. `fsync=False` is for sessions whose state need not outlive the machine. `now_ms` is the clock that
+        `replica_id` (16 bytes) is the identity that the journal must have; None accepts any, and a new journal gets a
+        random one. `fsync=False` is for sessions whose state need not outlive the machine. `now_ms` is the clock that
         measures syncs; without one, every sync blocks.
 
         Raises JournalLockedError, JournalCorruptError (the header), JournalVersionError, JournalClusterError,
-        JournalIdentityError, JournalOpenError if the file can't be opened or made, ValueError for an id of the wrong
+        JournalIdentityError, JournalOpenError if the file can't be opened or created, ValueError for an id of the wrong
         size.
         """
         if len(cluster_id) != CLUSTER_ID_BYTES or (replica_id is not None and len(replica_id) != REPLICA_ID_BYTES):
@@ -175,11 +173,11 @@ class Journal:
     ) -> Journal:
         """Raises OSError, too."""
         files.make_directory(target.parent, fsync)
-        # By a file beside it: the journal itself is replaced by compaction.
+        # Lock a separate file, because compaction replaces the journal.
         lock_fd = files.lock(target.with_name(target.name + ".lock"))
         journal = cls(target, cluster_id, replica_id or files.urandom(REPLICA_ID_BYTES), fsync, lock_fd, files)
         try:
-            # A compaction that a crash cut short leaves this; the old journal still counts.
+            # Left by a crash during compaction; the old journal is still valid.
             files.unlink(journal.new_path)
             if files.exists(target):
                 journal._open_file(any_replica=replica_id is None)
@@ -192,23 +190,21 @@ class Journal:
 
     @property
     def new_path(self) -> Path:
-        """Where a new file is written before it gets the journal's name."""
+        """The path of a new file before it is renamed to the journal."""
         return self.path.with_name(self.path.name + ".new")
 
     @property
     def size_bytes(self) -> int:
-        """How long the file is, once it has been replayed."""
+        """The file's length, valid after replay."""
         return self._file.size_bytes if self._file is not None else 0
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def replay(self) -> Iterator[Record]:
-        """All records, oldest first. To be exhausted once before the first `append`.
+        """Yields all records, oldest first. Must be exhausted once before the first `append`.
 
-        When it is exhausted, all that it gave is durable.
-
-        Raises JournalCorruptError when a frame is bad that was acknowledged; what was given before must not be used.
-        Raises JournalClosedError, JournalFailedError.
+        All yielded records are durable once it is exhausted. Raises JournalCorruptError if an acknowledged frame is
+        bad; the records yielded so far must not be used. Raises JournalClosedError, JournalFailedError.
         """
         file = self._file
         if file is None:
@@ -232,7 +228,7 @@ class Journal:
             offset += FRAME_HEAD_BYTES + len(body)
             sequence += 1
             sealed = not body
-        # A process that was killed before its sync has left what can be read, and be lost with the machine's power.
+        # A process killed before its sync leaves data that is readable but would not survive a power loss.
         try:
             self._make_durable(file.fd)
             if self._fsync:
@@ -279,7 +275,7 @@ class Journal:
         return head, body
 
     def _cut(self, file: _File, offset: int, end: int) -> None:
-        """Cuts off the bad end of the file, after making sure that none of it was acknowledged."""
+        """Truncates the bad tail of the file, after checking that none of it was acknowledged."""
         if offset < file.born_bytes:
             raise self._corrupt(offset, "a bad frame that was there when the file was made")
         later = self._find_frame(file, offset + 1, end)
@@ -296,7 +292,7 @@ class Journal:
         )
 
     def _find_frame(self, file: _File, start: int, end: int) -> int | None:
-        """Where the first good frame from `start` on begins."""
+        """The offset of the first good frame at or after `start`."""
         base = start
         while base < end:
             chunk = self._files.pread(file.fd, _CHUNK_BYTES + len(MARKER) - 1, base)
@@ -326,8 +322,8 @@ class Journal:
     def sync(self) -> None:
         """Makes all appended records durable with one write and one fsync.
 
-        Raises JournalWriteError if they could not be written: they are dropped, and the journal is as it was.
-        Raises JournalFailedError if the disk failed: the journal is closed, and what is on the disk is not known.
+        Raises JournalWriteError if the write failed: the records are dropped, and the journal is unchanged. Raises
+        JournalFailedError if the disk failed: the journal is closed, and the disk's contents are unknown.
         """
         self.begin_sync()
         self._wait()
@@ -405,27 +401,29 @@ class Journal:
             close(fd)
 
     def seal(self) -> None:
-        """Says that the last frame was complete, if nothing says so yet. Costs a small write, no sync; a disk that does
-        not take it is no error. The next frame takes the seal's place."""
+        """Marks the last frame as complete, unless it is marked already.
+
+        Costs a small write and no sync; write errors are ignored. The next frame overwrites the seal.
+        """
         file = self._file
         if file is None or file.sealed or self._buffer or self._syncing or file.size_bytes <= file.born_bytes:
             return
         try:
             self._write_frame(file, [], 0)
         except OSError:
-            return  # the next frame, or the next seal, is written over it
+            return  # the next frame or seal overwrites it
         self._file = file._replace(sealed=True)
 
     def begin_compaction(
         self, source: Source, term: int, index: int, keep: Iterable[Record] = (), *, wait: bool = False
     ) -> Compaction:
-        """Begins to replace all records by a snapshot of the state after entry `index` and the records `keep`.
+        """Starts replacing all records with a snapshot of the state after entry `index`, plus the records `keep`.
 
-        What is synced from now on is kept too. The caller takes the steps of what is returned; with `wait`, all of them
-        before it does anything else here. One that was under way is given up.
+        Records synced later are kept too. The caller steps the returned object; with `wait`, to the end before any
+        other call here. A running compaction is aborted.
 
-        Raises JournalWriteError (the file can't be made), JournalFailedError, JournalClosedError, and RuntimeError with
-        a batch that is not synced.
+        Raises JournalWriteError (the file can't be created), JournalFailedError, JournalClosedError, and RuntimeError
+        if a batch is unsynced.
         """
         if wait or self._replaced_fd >= 0:
             self._wait()
@@ -441,27 +439,26 @@ class Journal:
         return self._compaction
 
     def compact(self, snapshot: bytes, term: int, index: int, keep: Iterable[Record] = ()) -> None:
-        """The same at once, with a snapshot that is in memory.
+        """Compacts in one blocking call, from a snapshot in memory.
 
-        The old journal counts until the new one has its name. Raises JournalWriteError if that fails (the old journal
-        goes on), and what `begin_compaction` raises.
+        The old journal is valid until the rename. Raises JournalWriteError on failure (the old journal stays in use),
+        and the errors of `begin_compaction`.
         """
         self.begin_compaction(Whole(snapshot), term, index, keep, wait=True).finish()
 
     def open_snapshot(self) -> SnapshotFile | None:
-        """The snapshot in the journal, to read and close; None if there is none that this process has written.
+        """Opens the journal's snapshot, which the caller must close. None unless this process wrote one.
 
         Raises OSError.
         """
         return None if self._snapshot is None else SnapshotFile(self._files, self.path, self._snapshot)
 
     def forget_snapshot(self) -> None:
-        """Lets nobody read the snapshot any more: what is read is not what was written."""
+        """Stops serving the snapshot, because it read back damaged."""
         self._snapshot = None
 
     def close(self) -> None:
-        """Closes the files and lets go of the lock. What was appended and not synced is gone, and so is a compaction
-        under way. May be repeated."""
+        """Closes the files and releases the lock. Discards unsynced records and a running compaction. Idempotent."""
         if self._compaction is not None:
             self._compaction.abort()
         self._buffer.clear()
@@ -480,7 +477,7 @@ class Journal:
         write_all(self._files, file.fd, parts, file.size_bytes)
 
     def _make(self) -> None:
-        """A journal without records. Raises OSError, JournalFailedError."""
+        """Creates an empty journal. Raises OSError, JournalFailedError."""
         salt = self._files.urandom(SALT_BYTES)
         fd = self._files.open(self.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
@@ -500,10 +497,10 @@ class Journal:
         snapshot: SnapshotPlace | None,
         wait: bool,
     ) -> None:
-        """Gives a new file that is durable the journal's name, and goes on with it. Without `wait`, the name may
-        become durable in the background.
+        """Renames a durable new file to the journal and switches to it.
 
-        Raises OSError, and goes on as before. Raises JournalFailedError.
+        Without `wait`, the directory may be synced in the background. Raises OSError (the old file stays in use) or
+        JournalFailedError.
         """
         try:
             self._files.rename(self.new_path, self.path)
@@ -527,7 +524,7 @@ class Journal:
             self._close_replaced(files.close if wait else files.close_later)
 
     def _take_back(self, file: _File, error: OSError) -> NoReturn:
-        """After a failed write: the file as it was."""
+        """Rolls back a failed write."""
         try:
             self._files.ftruncate(file.fd, file.size_bytes)
         except OSError:

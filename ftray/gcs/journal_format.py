@@ -8,10 +8,10 @@ Role: pure. The rules are in `journal.py`.
     body    record*
     record  length(u32) kind(u8) term(u64) index(u64), payload
 
-`born_bytes`: the size of the file when it got its name. The header keeps its layout in all versions.
+`born_bytes` is the file's size at its rename. The header has the same layout in all versions.
 
-Both checksums of a frame begin with the file's salt and the frame's offset, so that bytes that are a good frame
-elsewhere (in a payload, in an older file, moved within this one) are not one here.
+Both checksums of a frame are seeded with the file's salt and the frame's offset. A valid frame from elsewhere (a
+payload, an older file, another offset) is therefore invalid here.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ RECORD_BYTES_MAX = (1 << 32) - 1
 MARKER = b"\xf7FTR"
 
 ENTRY = 1
-"""A log entry; what is in it is the replica's business."""
+"""A log entry; the replica defines its contents."""
 SNAPSHOT = 2
 """The state after the entry `index` of `term`; only ever the first record of a file."""
 META = 3
-"""A replica's own small state (term and vote); the last one counts."""
+"""A replica's term and vote; the last such record wins."""
 
 _HEADER = Struct("<8sI16s16s16sQI")
 _FRAME = Struct("<4sQQII")
@@ -50,7 +50,7 @@ RECORD_HEAD_BYTES = _RECORD.size
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """One record. `payload` is the caller's."""
+    """One record. `payload` is opaque."""
 
     kind: int
     term: int
@@ -80,7 +80,7 @@ def encode_header(cluster_id: bytes, replica_id: bytes, salt: bytes, born_bytes:
 
 
 def decode_header(data: bytes) -> Header | str:
-    """The header, or what is wrong with it. Version and ids are for the caller to compare."""
+    """The header, or an error description. The caller checks version and ids."""
     if len(data) < HEADER_BYTES:
         return "the header is cut short"
     header = Header(*_HEADER.unpack(data))
@@ -92,12 +92,12 @@ def decode_header(data: bytes) -> Header | str:
 
 
 def place_crc(salt_crc: int, offset: int) -> int:
-    """What the checksums of the frame at `offset` start from; `salt_crc` is the CRC-32 of the file's salt."""
+    """The checksum seed for the frame at `offset`; `salt_crc` is the CRC-32 of the file's salt."""
     return zlib.crc32(_OFFSET.pack(offset), salt_crc)
 
 
 def encode_frame_head(place: int, sequence: int, body: Sequence[bytes], length: int) -> bytes:
-    """The head of a frame with this body of `length` bytes, at the place with the checksum `place`."""
+    """The header of a frame with this body of `length` bytes. `place` is the seed from `place_crc`."""
     body_crc = place
     for part in body:
         body_crc = zlib.crc32(part, body_crc)
@@ -105,13 +105,13 @@ def encode_frame_head(place: int, sequence: int, body: Sequence[bytes], length: 
 
 
 def encode_summed_frame_head(place: int, sequence: int, length: int, body_crc: int) -> bytes:
-    """The same for a body whose checksum, which begins with `place`, is known."""
+    """As `encode_frame_head`, given the body's checksum (seeded with `place`)."""
     head_crc = zlib.crc32(_FRAME_SUMMED.pack(sequence, length, body_crc), place)
     return _FRAME.pack(MARKER, sequence, length, body_crc, head_crc)
 
 
 def decode_frame_head(data: bytes, place: int) -> FrameHead | None:
-    """The head of a frame, or None if these bytes are none."""
+    """The frame header, or None if it is invalid."""
     if len(data) < FRAME_HEAD_BYTES:
         return None
     marker, sequence, length, body_crc, head_crc = _FRAME.unpack(data)
@@ -131,7 +131,7 @@ def encode_record(record: Record, into: list[bytes]) -> int:
 
 
 def encode_record_head(kind: int, term: int, index: int, length: int) -> bytes:
-    """What stands before a payload of `length` bytes."""
+    """The header for a payload of `length` bytes."""
     return _RECORD.pack(length, kind, term, index)
 
 

@@ -1,14 +1,12 @@
-"""What only the leading replica does: its managers, and carrying out what they decide.
+"""The leader's managers, and the execution of their effects.
 
-Role: shell around the managers of `gcs/state`. Made when the replica becomes leader, from the tables alone, and thrown
-away when it ceases to be. Effects go to raylets over the links that they keep to the server.
+Role: shell around the managers of `gcs/state`. Built from the tables alone when the replica becomes leader, and
+discarded when it steps down. Effects reach raylets over their links to the server.
 
 Rules
-- An effect is carried out only when the decision behind it is committed: managers see to that, since what they submit
-  comes back to them as a change.
-- A raylet that is not connected gets its effects when it connects: starting and stopping actors are told anew
-  (`ActorManager.on_node_report`), and what is asked about bundles (`GroupManager.on_node_connected`); which jobs have
-  ended meanwhile it asks.
+- An effect runs only after its decision is committed: managers act on the change that their command produced.
+- A disconnected raylet gets its effects when it reconnects. Actor starts and stops (`ActorManager.on_node_report`) and
+  bundle requests (`GroupManager.on_node_connected`) are resent. The raylet asks which jobs have ended.
 - `NodeHealth` decides which nodes are suspect or dead; this module runs its probes.
 
 Rejected: declaring a node dead because a link closed (the network may have cut it).
@@ -44,7 +42,7 @@ SendToNode = Callable[[bytes, m.Message, bytes], bool]
 
 
 class Leader:
-    """The managers at work. `send_to_node` returns whether the node is connected; `wake` asks for a turn soon."""
+    """Runs the managers. `send_to_node` returns whether the node is connected; `wake` schedules a server turn."""
 
     def __init__(
         self,
@@ -72,7 +70,7 @@ class Leader:
         self._ended = False
 
     def end(self) -> None:
-        """Another head leads: decides nothing more."""
+        """Stops deciding, because another head leads."""
         self._ended = True
 
     # --- events -------------------------------------------------------------------------------------------------------
@@ -86,20 +84,20 @@ class Leader:
         self.health.on_changes(changes, self._reactor.now_ms())
 
     def on_node_connected(self, node_id: bytes) -> None:
-        """A raylet has connected, perhaps anew."""
+        """A raylet has connected or reconnected."""
         state = self._replica.state
         self.health.on_heartbeat(node_id, self._reactor.now_ms())
         hosted = [
             (actor.actor_id, actor.incarnation)
             for actor in state.store.actors_on(node_id)
             if actor.state is ActorState.ALIVE
-        ]  # that they are there is taken for granted: had one died, the raylet's report of it would be on its way
+        ]  # assumed alive: if one had died, the raylet's report would be in flight
         self.actors.on_node_report(state, node_id, hosted)
         self.groups.on_node_connected(state, node_id)
         self._wake()
 
     def on_bundles_held(self, node_id: bytes, message: gm.BundlesHeld) -> None:
-        """A raylet that has connected says what it holds of placement groups."""
+        """A newly connected raylet reports the placement group bundles it holds."""
         self.groups.on_node_report(self._replica.state, node_id, message.held)
         self._wake()
 
@@ -109,25 +107,25 @@ class Leader:
             self._carry_out(effect)
 
     def on_heartbeat(self, node_id: bytes, available: dict[str, float], avoided: bool) -> bool:
-        """False if the node is no live member."""
+        """False if the node is not a live member."""
         if not self.health.on_heartbeat(node_id, self._reactor.now_ms()):
             return False
         room = self.actors.placement.changes
         self.actors.on_load(node_id, available, avoided)
         if self.actors.placement.changes != room:
-            self._wake()  # it was silent, and somebody may wait for room there
+            self._wake()  # the node was silent, and work may be waiting for its resources
         return True
 
-    # --- deciding and doing -------------------------------------------------------------------------------------------
+    # --- planning and effects -----------------------------------------------------------------------------------------
 
     def plan(self) -> bool:
-        """Carries out what is to be done now. Returns whether commands were proposed, so that a flush is due."""
+        """Runs the effects that are due. Returns whether commands were proposed and need a flush."""
         now_ms = self._reactor.now_ms()
         state = self._replica.state
         self.groups.claim_for_repairs(state, now_ms)
         effects = [*self.jobs.plan(), *self.abandoned_groups.plan()]
         effects += [*self.actors.plan(state, now_ms), *self.groups.plan(state, now_ms)]
-        if self._health_due or now_ms >= self.health.next_wake_ms():  # it looks at all nodes: not in each turn
+        if self._health_due or now_ms >= self.health.next_wake_ms():  # scans all nodes, so only when due
             self._health_due = False
             effects += self.health.plan(now_ms)
         proposed = False
@@ -160,7 +158,7 @@ class Leader:
         try:
             self._replica.propose(Request(b"", 0, encode_command(command)), partial(self._on_result, command))
         except ReplicaClosedError:
-            return False  # so this is no leader any more
+            return False  # no longer the leader
         return True
 
     def _on_result(self, command: AnyCommand, result: Result) -> None:

@@ -26,34 +26,34 @@ from ftray.wire.messages import Message
 from ftray.wire.reactor import Link, Reactor, Timer
 
 IDLE_PINGS = 4
-"""A client that waits for nothing, or has no other head to turn to, pings so many times less often."""
+"""A client with no pending request, or no other head to try, pings less often by this factor."""
 
 
 class Owner(Protocol):
-    """The client, as its links see it."""
+    """The callbacks that the links need from the client."""
 
     seen: int
 
     def on_served(self, link: Link, anew: bool) -> None:
-        """From now on this head serves everything. `anew`: on this link it did not, and has been asked already."""
+        """This head is the leader. `anew`: it was a follower on this link and has received requests already."""
 
     def on_unserved(self) -> None:
-        """No head serves everything any more."""
+        """The leader is lost."""
 
     def on_opened(self, link: Link) -> None:
-        """There is a new link, on which nothing has been said; the former one is gone."""
+        """A new, unused link has replaced the previous one."""
 
     def on_answer(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         """A message that is not about the heads."""
 
     def on_all_heads(self, endpoints: Sequence[str]) -> None:
-        """Where all heads are, the leader first."""
+        """The endpoints of all heads, leader first."""
 
     def needs_link(self) -> bool:
-        """Whether to connect anew when the link is lost."""
+        """Whether to reconnect when the link is lost."""
 
     def waits(self) -> bool:
-        """Whether an answer is waited for, so that a silence is to be noticed soon."""
+        """Whether a reply is pending, so silence must be detected quickly."""
 
 
 class _Probe:
@@ -92,12 +92,12 @@ class HeadLinks:
         """The head in this process. It cannot be frozen while the client runs, so it is not pinged."""
         self.link: Link | None = None
         self.leads = False
-        """The link's head serves everything. This is assumed until the head says otherwise."""
+        """The link's head is the leader. Assumed until the head reports otherwise."""
         self._closed = False
         self._linked_ms = 0.0
         self._follower_since_ms = 0.0
         self._revision = -1
-        """How far the link's head is, if it is a follower."""
+        """The revision of the link's head, if it is a follower."""
         self._named_leader: str | None = None
         """The leader that the link's head named last; None before it has sent its role."""
         self._probes: dict[str, _Probe] = {}

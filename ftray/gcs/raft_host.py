@@ -1,13 +1,13 @@
-"""One head of several, on the reactor of its node: the replica, its journal, and the links to the other heads.
+"""Hosts one head of several on its node's reactor: the replica, its journal, and the links to the other heads.
 
-Role: shell around `gcs/raft`. It opens the journal, dials the heads that the replica wants to be linked with, hands
-messages to and fro, and answers tools (`ftray heads`). `GcsServer` drives it: a turn of the server flushes the replica.
+Role: shell around `gcs/raft`. It opens the journal, dials the heads that the replica asks for, relays messages, and
+serves the CLI (`ftray heads`). Each turn of `GcsServer` flushes the replica.
 
 Rules
-- Which cluster a head belongs to follows from the cluster's token. So heads agree on it before they have met, and a
-  journal of another cluster is refused when it is opened.
-- A head is dialled again with a growing pause while nobody answers there, at once when its link has closed.
-- The library is imported with this module, so nodes that have one head do without it.
+- The cluster id derives from the cluster's token. Heads therefore agree on it before they meet, and another cluster's
+  journal is rejected on opening.
+- An unreachable head is redialled with backoff; a head whose link has closed is redialled at once.
+- This module imports the Raft library, so clusters with one head never load it.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ HEADS_JOURNAL_NAME = "heads.journal"
 DIAL_FIRST_MS = 10.0
 DIAL_MAX_MS = 250.0
 NOTES_MAX = 100
-"""When more endpoints than this are remembered, those of heads that were replaced are forgotten."""
+"""Above this many remembered endpoints, those of replaced heads are dropped."""
 LOOK_MS = 100.0
-"""How often the heads that should be linked are looked at while one is missing; at once when a link has closed."""
+"""Poll interval for links to other heads while one is missing. A closed link triggers a poll at once."""
 LOOK_WHOLE_MS = 1_000.0
-"""The same when none is missing; when others are heads, with the next message of one."""
+"""The interval when none is missing. After a membership change, the next message triggers a poll."""
 _PACKET = RaftPacket()
 
 
 class _Transport:
-    """What the replica sees of the links."""
+    """The replica's interface to the links."""
 
     def __init__(self, host: RaftHost) -> None:
         self._host = host
@@ -63,7 +63,7 @@ class _Transport:
 
 
 class RaftHost:
-    """See the module. Everything runs under `reactor.lock`."""
+    """Connects a `RaftReplica` to its journal, peers and `GcsServer`. Everything runs under `reactor.lock`."""
 
     def __init__(
         self,
@@ -81,15 +81,14 @@ class RaftHost:
         replica_id: bytes | None = None,
         replica_kind: Callable[..., RaftReplica] = RaftReplica,
     ) -> None:
-        """Opens the head in `directory`, listens at `endpoint` (as the others know it), and begins to dial.
+        """Opens the head in `directory`, listens at `endpoint` (its advertised address), and starts dialling.
 
-        `heads` is empty for a head that goes on with what its directory says. `on_failed` is told why the replica has
-        stopped by itself; it is closed then.
+        With empty `heads`, the membership comes from the directory. `on_failed` gets the error if the replica stops by
+        itself; the replica is then closed.
 
-        What the simulator has its own of: the `files` under the journal; `rng`, for the pauses before elections (None:
-        seeded by the reactor); the `cluster_id` (None: the reactor's) and the `replica_id` that the journal must have
-        (None: any); and what makes the replica, called as `RaftReplica` is. Raises the errors of `Journal` and of
-        `RaftReplica`.
+        The simulator overrides: the journal's `files`; `rng`, for election timeouts (None: seeded by the reactor); the
+        `cluster_id` (None: the reactor's) and `replica_id` (None: any) that the journal must have; and `replica_kind`,
+        called like `RaftReplica`. Raises the errors of `Journal` and `RaftReplica`.
         """
         self.reactor = reactor
         self.endpoint = endpoint
@@ -118,23 +117,23 @@ class RaftHost:
             log.warning("%s", journal.note)
         self.heads = tuple(heads)
         self.other_tools: Callable[[Link], Handler | None] = lambda link: None
-        """Who answers what tools ask of the node in which this head is."""
+        """Returns the handler for CLI queries about this head's node."""
         self._links: dict[Link, None] = {}
         self._dialled: dict[str, Link] = {}
         self._pauses: dict[str, tuple[float, float]] = {}
-        """By endpoint, when it may be dialled again, and the pause after that."""
+        """By endpoint: when to redial, and the next backoff."""
         self._unreached: dict[str, str] = {}
         """By endpoint, why it could not be reached."""
         self._timer: Timer | None = None
         self._looked_at: Table = ()
-        """The heads as they were when it was looked whether one is missing."""
+        """The membership at the last poll for missing links."""
         self._closed = False
         self._failed = False
         self.server = GcsServer(reactor, self.replica, reactor.config, self)
         self._look()
 
     def accept(self, link: Link) -> Handler | None:
-        """For `Reactor.listen`: heads, clients of the GCS, and tools."""
+        """For `Reactor.listen`: accepts heads, GCS clients and the CLI."""
         if self._closed or self._failed:
             return None
         if link.role == ROLE_HEAD:
@@ -157,14 +156,14 @@ class RaftHost:
             link.close("this head is stopping")
         self._links.clear()
 
-    # --- what the server asks -----------------------------------------------------------------------------------------
+    # --- interface for the server -------------------------------------------------------------------------------------
 
     def endpoints(self) -> tuple[str, ...]:
-        """Where all heads are, as far as is known here."""
+        """The endpoints of all known heads."""
         return tuple(sorted(member.endpoint for member in self.replica.members)) or self.heads
 
     def why_no_leader(self) -> str:
-        """Which heads answer this one, and which do not."""
+        """Describes which heads are reachable."""
         others = [each for each in self.endpoints() if each != self.endpoint]
         linked = set(others).difference(self.replica.wanted())
         there = [self.endpoint, *(each for each in others if each in linked)]
@@ -182,7 +181,7 @@ class RaftHost:
         )
 
     def beat(self) -> bool:
-        """Lets the other heads hear this one, if it leads and has nothing else to do. False: a turn is due instead."""
+        """Sends heartbeats if this head is an idle leader. False if a full turn is needed instead."""
         return self.replica.beat()
 
     def failed(self, error: Exception) -> None:
@@ -230,7 +229,7 @@ class RaftHost:
     # --- dialling -----------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Dials whom the replica wants to be linked with, unless that is under way or was tried a moment ago."""
+        """Dials the heads that the replica asks for, unless a dial is in progress or backing off."""
         if self._closed:
             return
         now_ms = self.reactor.now_ms()
@@ -242,7 +241,7 @@ class RaftHost:
         wake_ms = now_ms + (LOOK_MS if wanted else LOOK_WHOLE_MS)
         self._looked_at = self.replica.members
         for endpoint in [each for each in self._pauses if each not in wanted]:
-            del self._pauses[endpoint]  # not as soon as it is open: whoever lets us in to send us away is no head now
+            del self._pauses[endpoint]  # not on open: a head that accepts and then rejects us must keep its backoff
         for endpoint in wanted:
             if endpoint in self._dialled:
                 continue
@@ -271,7 +270,7 @@ class RaftHost:
 
 
 OF_NODE = ("drain", "drain_watch")
-"""What a tool may ask of a head's node from another machine."""
+"""Queries about a head's node that the CLI may send from another machine."""
 
 
 class HeadTool:
@@ -294,7 +293,7 @@ class HeadTool:
             link.send(ToolReply(request, str(error)))
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """Nothing is kept for a tool."""
+        """CLI links have no state."""
 
     def _answer(self, link: Link, query: ToolQuery) -> None:
         host = self._host
@@ -335,7 +334,7 @@ class HeadTool:
             raise ValueError(f"{query.what!r} is no query to a head: ask for heads, add, remove or transfer")
 
     def _member(self, text: str) -> bytes:
-        """A member by its endpoint, or by the beginning of its id. Of two at one endpoint, the one that votes."""
+        """Finds a member by endpoint or id prefix. Of two at one endpoint, prefers the voter."""
         members = self._host.replica.members
         found = [each for each in members if text and (each.endpoint == text or each.replica_id.hex().startswith(text))]
         if len(found) > 1:

@@ -1,22 +1,22 @@
-"""A replica of the GCS state: takes commands, makes them durable, applies them, answers.
+"""A replica of the GCS state: makes commands durable, applies them, and replies.
 
-Role: shell. `Replica` is what server, managers and the node's own code see; `SingleReplica` is the one for a cluster
-with one head. A replica that is one of several stands behind the same interface.
+Role: shell. The server, the managers and the node use the `Replica` interface. `SingleReplica` implements it for a
+cluster with one head; the Raft replica implements it for several.
 
-What the interface promises
-- `propose` takes a command and a callback; `flush` carries out what has been proposed. A result is given only when the
-  command is durable (on a majority of the replicas, if there are several), and survives any crash from then on.
-- Results and changes come in the order in which commands were applied. Changes are published before the results of the
-  batch are given, so whoever has a result finds its effect in every watch fed from here.
-- With one replica and a fast disk, `flush` gives all results before it returns. Otherwise they come in a later `flush`.
-  After a change of leader `reply` is called with the code `not_leader`, which says that the outcome is not known. The
-  client repeats the command with the same sequence number at the leader, and it takes effect once.
-- `confirm` is for reads that must be fresh: it calls back from a `flush`, after the results of what came before.
-- Callbacks may propose, and must not flush. An exception in one is logged and hurts no other.
-- `state` is for reading. At the leader it has every command that has been answered.
+Guarantees
+- `propose` queues a command and a callback; `flush` executes the queue. A result is delivered only when the command is
+  durable (on a majority, with several replicas), so it survives any later crash.
+- Results and changes arrive in apply order. A batch's changes are published before its results, so a caller with a
+  result finds its effect in every watch fed by this replica.
+- With one replica and a fast disk, `flush` delivers all results before it returns. Otherwise a later `flush` does.
+  After a leader change, `reply` gets `not_leader`: the outcome is unknown. The client retries at the leader with the
+  same sequence number, and the command takes effect once.
+- `confirm` is for fresh reads. It calls back from a `flush`, after the results of earlier commands.
+- Callbacks may propose but must not flush. An exception in one is logged and affects no other.
+- `state` is read-only. On the leader it includes every acknowledged command.
 
-Rejected: applying before writing (after a failed write the state would be ahead of the disk, and the replica would have
-to stop, where a full disk need only refuse); one fsync for each command.
+Rejected: applying before writing (a failed write would leave the state ahead of the disk, so a full disk would stop the
+replica instead of failing the command); one fsync per command.
 """
 
 from __future__ import annotations
@@ -53,8 +53,10 @@ from ftray.gcs.state.tables import Change, Code, Result
 log = logging.getLogger(__name__)
 
 COMPACT_BYTES = 4 << 20
-"""A journal that has grown to so much, and to twice its last snapshot, is compacted. A head that starts applies all
-entries after the snapshot and answers nobody meanwhile, a new one is sent them: these are some 25,000 small ones."""
+"""A journal is compacted at this size (about 25,000 small entries), if that is twice its last snapshot.
+
+A starting head applies all entries after the snapshot before it serves, and a new head must receive them.
+"""
 
 JOURNAL_NAME = "gcs.journal"
 NEVER_MS = float("inf")
@@ -78,7 +80,7 @@ class ReplicaClosedError(GcsError):
 
 
 class Replica(Protocol):
-    """See the module's docstring for what is promised."""
+    """A durable, possibly replicated GCS state machine."""
 
     @property
     def state(self) -> GcsState:
@@ -87,12 +89,12 @@ class Replica(Protocol):
 
     @property
     def is_leader(self) -> bool:
-        """Whether commands are taken here."""
+        """Whether this replica accepts commands."""
         ...
 
     @property
     def leader_hint(self) -> str:
-        """The endpoint of the leader as far as is known here, or ''."""
+        """The leader's endpoint if known, or ''."""
         ...
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
@@ -100,33 +102,35 @@ class Replica(Protocol):
         ...
 
     def flush(self) -> None:
-        """Carries out what has been proposed. Call it at the end of each batch of messages."""
+        """Executes proposed commands. Call it at the end of each batch of messages."""
         ...
 
     def next_wake_ms(self) -> float:
-        """When `flush` is to be called at the latest, by the clock of the shell; infinity if nothing is due."""
+        """The deadline for the next `flush`, on the shell's clock; infinity if nothing is due."""
         ...
 
     def confirm(self, confirmed: Confirmed) -> None:
-        """Calls back from a `flush` with True once `state` has everything that was acknowledged anywhere before this
-        call, or with False if this replica does not lead. Raises ReplicaClosedError."""
+        """Calls back from a `flush`: True once `state` has every write acknowledged before this call.
+
+        Calls back with False if this replica is not the leader. Raises ReplicaClosedError.
+        """
         ...
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
-        """Calls back with each batch of changes, from now on. Returns a function that ends it."""
+        """Subscribes to batches of changes. Returns a function that unsubscribes."""
         ...
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Calls back when `state` is another object, that no changes have led to. Returns a function that ends it."""
+        """Calls back when `state` is replaced without changes. Returns a function that unsubscribes."""
         ...
 
     def close(self) -> None:
-        """Stops the replica. May be repeated."""
+        """Stops the replica. Idempotent."""
         ...
 
 
 class _Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a journal entry holds."""
+    """The payload of a journal entry."""
 
     client_id: bytes
     sequence: int
@@ -138,7 +142,7 @@ _decode_entry = msgspec.msgpack.Decoder(_Entry).decode
 
 
 _Checked = list[tuple[Request, AnyCommand | Result]]
-"""Requests, each with its decoded command or with the answer that makes writing it unnecessary."""
+"""Requests, each with its decoded command, or with its result if it need not be written."""
 
 
 class SingleReplica:
@@ -177,13 +181,12 @@ class SingleReplica:
         now_ms: Callable[[], float] | None = None,
         files: Files = OS_FILES,
     ) -> None:
-        """Opens the replica in `directory`, with every write that was acknowledged there.
+        """Opens the replica in `directory` and recovers every acknowledged write.
 
-        `fsync=False` is for sessions whose state need not outlive the machine. `endpoint` is what `leader_hint` says.
-        With the clock `now_ms`, slow syncs run in the background; without it, `flush` waits for them.
-
-        Raises the errors of `Journal.open` and `Journal.replay`: another cluster's directory, one that is in use, one
-        of a newer version, or a damaged one.
+        `fsync=False` is for sessions whose state need not outlive the machine. `leader_hint` returns `endpoint`. With
+        the clock `now_ms`, slow syncs run in the background; without it, `flush` waits for them. Raises the errors of
+        `Journal.open` and `Journal.replay` if the directory is another cluster's, in use, from a newer version, or
+        damaged.
         """
         self.endpoint = endpoint
         self.value_bytes_max = value_bytes_max
@@ -208,7 +211,7 @@ class SingleReplica:
             self._journal.close()
             raise
         self.note = self._journal.note
-        """What was cut off at the start, for the log; empty if nothing."""
+        """Log message about a tail truncated at startup; empty if none."""
         journal = self._journal
         self._compactor = Compactor(lambda: journal.size_bytes, compact_bytes, snapshot_bytes, self._begin_compaction)
 
@@ -222,7 +225,7 @@ class SingleReplica:
 
     @property
     def replica_id(self) -> bytes:
-        """Made with the disk, 16 bytes."""
+        """16 bytes, created with the journal."""
         return self._open_journal().replica_id
 
     # --- commands ----------------------------------------------------------------------------------------------------
@@ -233,10 +236,10 @@ class SingleReplica:
         self._queue.append((request, reply))
 
     def flush(self) -> None:
-        """Carries out what has been proposed, and what callbacks propose meanwhile, and gives the results.
+        """Executes proposed commands, including those that callbacks propose meanwhile, and delivers the results.
 
-        If the disk refuses a batch (it is full, say), its commands are answered `unavailable`. Raises
-        JournalFailedError if the disk failed: the replica is closed, the commands are answered `not_leader`.
+        If a batch cannot be written (a full disk, say), its commands fail with `unavailable`. Raises JournalFailedError
+        if the disk failed: the replica is closed, and the commands fail with `not_leader`.
         """
         if self._busy:
             raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
@@ -303,15 +306,15 @@ class SingleReplica:
             self._call(reply, Result(code, message, self.state.revision))
 
     def submit(self, client_id: bytes, sequence: int, command: bytes) -> Result:
-        """Carries out one command at once. See `submit_many`."""
+        """Executes one command, blocking. See `submit_many`."""
         return self.submit_many([Request(client_id, sequence, command)])[0]
 
     def submit_many(self, requests: Sequence[Request]) -> list[Result]:
-        """Carries out commands with one fsync for all, publishes their changes, and returns the results in order.
+        """Executes commands with one fsync, publishes their changes, and returns the results in order.
 
-        Raises JournalWriteError (the disk is full, say): nothing has been applied, and it may be tried again. Raises
+        Raises JournalWriteError (a full disk, say): nothing was applied, and the call may be retried. Raises
         JournalFailedError (the disk failed; the replica is closed), ReplicaClosedError, and RuntimeError inside a
-        callback, where `propose` is to be used.
+        callback, which must use `propose`.
         """
         journal = self._open_journal()
         if self._busy:
@@ -340,7 +343,7 @@ class SingleReplica:
             journal.append(Record(ENTRY, 0, index, payload) for index, payload in enumerate(payloads, self._index + 1))
             journal.begin_sync()
         except JournalWriteError:
-            self._compactor.put_off()  # the room that it takes is what is missing, perhaps
+            self._compactor.put_off()  # the compaction may be using the missing space
             raise
         except BaseException as error:
             self._end(f"this head has stopped: {error}")
@@ -361,7 +364,7 @@ class SingleReplica:
         return results
 
     def _check(self, request: Request) -> AnyCommand | Result:
-        """The command, or the answer to one that is not to be written."""
+        """The decoded command, or its result if it must not be written."""
         state = self.state
         known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
         if known is not None:
@@ -376,7 +379,7 @@ class SingleReplica:
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
-        """Calls back with each batch of changes, from now on. Returns a function that ends it."""
+        """Subscribes to batches of changes. Returns a function that unsubscribes."""
         self._callbacks.append(callback)
 
         def end() -> None:
@@ -386,7 +389,7 @@ class SingleReplica:
         return end
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Never calls back: the state of the only replica grows by changes alone."""
+        """Never calls back: a single replica's state is never replaced."""
         return lambda: None
 
     def _publish(self) -> None:
@@ -407,8 +410,10 @@ class SingleReplica:
     # --- the journal -------------------------------------------------------------------------------------------------
 
     def compact(self) -> None:
-        """Replaces the journal by a snapshot of the state, before it returns: for tools, since nothing else is done
-        meanwhile. Raises JournalWriteError (the old one goes on), JournalFailedError, ReplicaClosedError."""
+        """Replaces the journal with a snapshot. It blocks the replica, so it is meant for tools.
+
+        Raises JournalWriteError (the old journal stays in use), JournalFailedError, ReplicaClosedError.
+        """
         journal = self._open_journal()
         try:
             self._wait_for_batch(journal)
@@ -423,7 +428,7 @@ class SingleReplica:
         return self._open_journal().begin_compaction(self.state.picture(), 0, self._index, wait=wait)
 
     def close(self) -> None:
-        """Closes the journal. What has been proposed and not flushed is answered `not_leader`. May be repeated."""
+        """Closes the journal. Unflushed commands fail with `not_leader`. Idempotent."""
         self._end("this head is stopping")
 
     def _end(self, message: str) -> None:
@@ -456,7 +461,7 @@ class SingleReplica:
             except (SnapshotVersionError, CommandVersionError, UnknownCommandError) as error:
                 raise JournalVersionError(f"journal {journal.path} was written by a newer ftray: {error}") from error
             except (SnapshotError, CommandError, msgspec.DecodeError) as error:
-                # The checksum was right, so this was written wrongly; what follows depends on it.
+                # The checksum matched, so the record was written wrongly. Later records depend on it.
                 raise JournalCorruptError(str(journal.path), 0, f"entry {record.index}: {error}") from error
         self.state.take_changes()
         return snapshot_bytes

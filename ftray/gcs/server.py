@@ -1,24 +1,23 @@
-"""The GCS as its clients see it: commands, reads, watches and heartbeats over links.
+"""The GCS server: handles commands, reads, watches and heartbeats from clients.
 
-Role: shell. One object on the reactor of a head node. It hands commands to the replica, has reads and watches served
-from its state (`serving.py`), and runs the managers while its replica leads (`leader.py`).
+Role: shell. One object on a head node's reactor. It passes commands to the replica, serves reads and watches from its
+state (`serving.py`), and runs the managers while the replica leads (`leader.py`).
 
 Rules
-- All that arrives in one batch of the reactor is one **turn**: commands are proposed as they come, and carried out with
-  one sync; then the managers plan, until they have nothing more to commit; then reads are answered. So a reply never
-  leaves before its command is durable, and a client that reads after it wrote finds what it wrote.
-- Whatever a client sends wrong costs its own link.
-- A node that was declared dead is told so (`NodeFenced`) on the link that it has, and when it is heard of again.
-- Nothing waits for a slow client: watchers are bounded, an answer that is too large is refused.
-- Of several heads the leader serves everything, and clients go to it: their writes are seen there at once, and a raylet
-  hangs on the head whose managers have something to tell it. A follower says that it is one, names the leader (or says
-  why there is none), and says so anew when that changes. It serves watches and cached reads, and drops all else.
-- Reads are fresh unless they are marked as cached: the replica confirms that it still leads before they are answered,
-  once for all reads of a turn.
+- One reactor batch is one **turn**. Commands are proposed on arrival and executed with one sync; then the managers plan
+  until they have nothing to commit; then reads are answered. So no reply is sent before its command is durable, and a
+  client reads its own writes.
+- A protocol error closes only that client's link.
+- A node declared dead gets `NodeFenced` on its current link, and whenever it makes contact again.
+- The server never waits for a slow client: watcher backlogs are bounded, and oversized replies are refused.
+- With several heads, clients go to the leader, which serves everything. Their writes are visible there at once, and
+  raylets are linked to the head that runs the managers. A follower reports its role and the leader (or why there is
+  none), again on each change. It serves watches and cached reads, and drops other requests.
+- Reads are fresh unless marked as cached: the replica first confirms that it still leads, once per turn.
 
-Rejected: a sync for each command (6,000 a second at most, where a batch takes 50,000); answering fresh reads as they
-come (a client would not see its own write); sending clients away from followers (without a leader nobody was served,
-though any head knows enough); clients spread over all heads (each would see its own writes a hop later).
+Rejected: a sync per command (at most 6,000 a second, against 50,000 batched); answering fresh reads on arrival (a
+client would miss its own write); followers that reject clients (nothing was served without a leader, though any head
+has enough state); spreading clients over all heads (each would see its own writes a hop later).
 """
 
 from __future__ import annotations
@@ -57,22 +56,22 @@ from ftray.wire.reactor import Handler, Link, Reactor, Timer
 log = logging.getLogger("ftray.gcs")
 
 FLUSHES_MAX = 20
-"""Rounds of managers' commands in one turn; what is left then has its turn after other work."""
+"""Maximum rounds of manager commands per turn; the rest runs after other work."""
 
 
 class Heads(Protocol):
-    """What the server asks about the heads, if there are several (`raft_host.py`)."""
+    """The server's view of the heads, if there are several (`raft_host.py`)."""
 
     def endpoints(self) -> tuple[str, ...]:
-        """Where all of them are."""
+        """The endpoints of all heads."""
         ...
 
     def why_no_leader(self) -> str:
-        """Who answers and who does not."""
+        """Describes which heads are reachable."""
         ...
 
     def beat(self) -> bool:
-        """Lets the other heads hear this one, if it leads and has nothing else to do. False: a turn is due instead."""
+        """Sends heartbeats if this head is an idle leader. False if a full turn is needed instead."""
         ...
 
     def failed(self, error: Exception) -> None:
@@ -81,7 +80,7 @@ class Heads(Protocol):
 
 
 class GcsServer:
-    """See the module. Everything runs under `reactor.lock`."""
+    """Serves GCS clients from one replica. Everything runs under `reactor.lock`."""
 
     def __init__(self, reactor: Reactor, replica: Replica, config: Config, heads: Heads | None = None) -> None:
         self.reactor = reactor
@@ -92,11 +91,11 @@ class GcsServer:
         self.serving = Serving(reactor, replica, limit, heads is not None, self._when_sure)
         self.watchers = self.serving.watchers
         self.loads: dict[bytes, dict[str, float]] = {}
-        """What each live node last said is free there."""
+        """The available resources that each live node last reported."""
         self._links: dict[Link, None] = {}
         self._nodes: dict[bytes, Link] = {}
         self._reads: list[tuple[Link, GcsRead | None]] = []
-        """To be confirmed; None: what the link's watcher is not to be told before this head is sure."""
+        """Reads to confirm. None stands for the absent keys of the link's watcher."""
         self._leader: Leader | None = None
         self._turn_due = self._in_turn = False
         self._tick_timer: Timer | None = None
@@ -105,7 +104,7 @@ class GcsServer:
         self._confirmed: list[tuple[Link, GcsRead | None]] = []
         """Reads that may be answered at the end of this turn."""
         self._told_leader: str | None = ""
-        """The leader that the clients here were told of, or why there is none; None if all are to be told anew."""
+        """The leader last announced to clients, or why there is none. None forces an announcement."""
         self._told_heads: tuple[str, ...] = ()
         self._end_feeds = (replica.on_change(self._on_changes), replica.on_reset(self._on_reset))
         self._wake()
@@ -118,7 +117,7 @@ class GcsServer:
         return self
 
     def close(self) -> None:
-        """Ends the service and closes its links; the replica is the caller's. Idempotent."""
+        """Stops serving and closes the links, but not the replica. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -134,8 +133,7 @@ class GcsServer:
         self._nodes.clear()
 
     def status(self) -> dict[str, Any]:
-        """For tools: who leads, how many clients there are, what each pending actor waits for, how many questions wait
-        for this head to get as far as who asks, and how often it has told or answered somebody without leading."""
+        """For the CLI: the leader, the client count, why each pending actor waits, and `Serving.status`."""
         state, leader = self.replica.state, self._leader
         reasons = {} if leader is None else {
             actor.actor_id.hex(): reason
@@ -174,7 +172,7 @@ class GcsServer:
             case GcsRead() if message.cached and message.named is None and self.heads is not None:
                 self.serving.read_cached(link, client, message)
             case GcsCommand() | GcsRead() | GcsHeartbeat() | BundlesHeld() if not self._serves_everything:
-                pass  # the client has been told that it is to ask elsewhere, and asks all of it there
+                pass  # the client has been redirected, and resends everything to the leader
             case GcsCommand():
                 self._command(link, client, message, payload)
             case GcsRead():
@@ -184,7 +182,7 @@ class GcsServer:
             case GcsPing():
                 link.send(message)
             case BundlesHeld():
-                self._lead_or_not()  # the managers may not have been made yet
+                self._lead_or_not()  # the managers may not exist yet
                 if self._leader is not None and client.node_id:
                     self._leader.on_bundles_held(client.node_id, message)
             case _:
@@ -214,7 +212,7 @@ class GcsServer:
         return self.heads is None or self.replica.is_leader
 
     def _role(self) -> GcsHeads | GcsFollower:
-        """For clients: whether this head leads; if not, who does."""
+        """The message that tells clients whether this head leads, and if not, which does."""
         heads, state = self.heads, self.replica.state
         assert heads is not None
         if self.replica.is_leader:
@@ -231,7 +229,7 @@ class GcsServer:
         return "" if hint == own else hint
 
     def _own_hint(self) -> str:
-        """This head's endpoint, as the others know it."""
+        """This head's advertised endpoint."""
         return str(getattr(self.replica, "endpoint", ""))
 
     def _command(self, link: Link, client: Client, message: GcsCommand, payload: bytes | bytearray) -> None:
@@ -260,7 +258,7 @@ class GcsServer:
         if leader is None or leader.on_heartbeat(client.node_id, message.available, message.avoided):
             if self.loads.get(client.node_id) != message.available:
                 self.loads[client.node_id] = message.available
-                self._wake()  # what waits for room may be planned
+                self._wake()  # work that waits for resources may fit now
             return
         node = self.replica.state.node(client.node_id)
         if node is not None and node.state is NodeState.DEAD:
@@ -294,11 +292,11 @@ class GcsServer:
         self._wake()
 
     def wake(self) -> None:
-        """For the links to other heads: something has arrived for the replica."""
+        """Schedules a turn because a message from another head has reached the replica."""
         self._wake()
 
     def _wake(self) -> None:
-        """Asks for a turn at the end of this batch of the reactor."""
+        """Schedules a turn at the end of this reactor batch."""
         if not self._turn_due and not self._closed:
             self._turn_due = True
             self.reactor.call_later(0, self._turn)
@@ -312,7 +310,7 @@ class GcsServer:
             self._take_turn()
         finally:
             self._in_turn = False
-            self._schedule_tick()  # not before: what has arrived is due at once, and is done when the turn ends
+            self._schedule_tick()  # not earlier: new input is due at once, and is handled by the end of the turn
 
     def _take_turn(self) -> None:
         self._lead_or_not()
@@ -345,7 +343,7 @@ class GcsServer:
             self._reads_confirmed(reads, False)
 
     def _reads_confirmed(self, reads: list[tuple[Link, GcsRead | None]], fresh: bool) -> None:
-        if fresh or self.heads is None:  # a single replica whose disk has failed can still be asked
+        if fresh or self.heads is None:  # a single replica still serves reads after its disk has failed
             self._confirmed += reads
             if not self._in_turn:
                 self._wake()
@@ -354,22 +352,21 @@ class GcsServer:
         for link in dict.fromkeys(link for link, _ in reads):
             link.send(role)
         for link, read in reads:
-            if read is not None and read.cached and not link.closed:  # what it waits for may come here, too
+            if read is not None and read.cached and not link.closed:  # the record may reach a follower too
                 self.serving.read_cached(link, link.peer, read)
-        self._told_leader = None  # should it lead after all, they hear of that, and ask again
+        self._told_leader = None  # if it still leads, clients are notified and retry
 
     def _tell_clients(self) -> None:
-        """When the leader is another one, the heads are others, or there is another reason for having no leader, the
-        clients here learn it."""
+        """Notifies clients when the leader, the membership, or the reason for having no leader changes."""
         heads, leads, leader = self.heads, self.replica.is_leader, self._known_leader()
         assert heads is not None
-        known = leader or heads.why_no_leader()  # clients stay, so they are told when that changes, too
+        known = leader or heads.why_no_leader()  # clients stay connected, so they need updates of the reason too
         changed = known != self._told_leader
         if not changed and not (leads and heads.endpoints() != self._told_heads):
             return
         self._told_leader, self._told_heads = known, heads.endpoints()
         if changed and leads:
-            self.serving.forget_waits()  # the clients ask anew: what this head did not know it can say now
+            self.serving.forget_waits()  # clients resend their reads: a leader can report absent keys
         role = self._role()
         for link in self._links:
             if link.peer is not None:
@@ -381,12 +378,12 @@ class GcsServer:
         try:
             self.replica.flush()
         except GcsError as error:
-            if self.heads is not None:  # a full disk does not come to this
+            if self.heads is not None:  # a full disk does not raise here
                 self.heads.failed(error)
                 return
-            # Who asked has been answered. A full disk may have room again; a disk that failed has closed the replica.
+            # The clients have their replies. A full disk may recover; a failed disk has closed the replica.
             log.error("commands could not be made durable: %s", error)
-        except Exception as error:  # our own fault: who has asked must not wait for ever, and asks again
+        except Exception as error:  # a bug: close the links so that clients retry instead of hanging
             log.exception("the GCS replica failed")
             self.reactor.handler_errors.append(repr(error))
             if self.heads is not None:
@@ -399,13 +396,13 @@ class GcsServer:
         leads = self.replica.is_leader
         self.watchers.follows = not leads
         if leads and self._leader is None:
-            if self.heads is not None:  # raylets that hang on this head already
+            if self.heads is not None:  # raylets that are already connected
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
             self._leader = Leader(self.reactor, self.replica, self.config, self._send_to_node, self._wake)
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:
-                self._tell_clients()  # before the managers ask anything: what comes from a follower, a raylet drops
+                self._tell_clients()  # before the managers send anything: raylets drop a follower's requests
         elif not leads:
             self._end_leader()
             if self.heads is not None:
@@ -431,7 +428,7 @@ class GcsServer:
             self._turn()  # timers come last in a batch, so this is its end
 
     def _is_idle(self, leader: Leader) -> bool:
-        """Whether nothing is to be done here that takes a turn."""
+        """Whether no pending work needs a turn."""
         return not self._reads and not self.watchers.any_behind and self.reactor.now_ms() < leader.next_wake_ms()
 
     def _schedule_tick(self) -> None:
@@ -472,12 +469,12 @@ class GcsServer:
                     self._fence(link_of_node, change.record)
 
     def _on_reset(self) -> None:
-        """The state is another one, as a follower's may be: what was made from the former is of no use."""
+        """The state was replaced, as on a follower. Discards everything derived from the old one."""
         self._end_leader()
         self.serving.reset()
 
 def _says_goodbye(payload: bytes | bytearray, node_id: bytes) -> bool:
-    """Whether a raylet's command is that its own node is dead."""
+    """Whether the command marks the sending raylet's own node as dead."""
     if node_id not in payload:
         return False
     try:

@@ -1,15 +1,14 @@
-"""What any head does for its clients, whether it leads or not: watches and reads of the state that it has.
+"""Serves watches and reads from a head's local state, on the leader and on followers.
 
-Role: shell, a part of `GcsServer`, on links of its own. It holds what it is not far enough for, answers from the state,
-and keeps who waits for a key.
+Role: shell, a part of `GcsServer`. It holds requests that are ahead of the state, answers the others, and tracks reads
+that wait for a key.
 
 Rules
-- Nobody is shown the past. Who has seen a revision is told nothing before the state, and what watchers were told of
-  it, has got there; until then the question is held (`held.py`).
-- That something is not there is said only by a head that is sure that it leads (`when_sure`): what another one lacks
-  may have been written long ago. Elsewhere such a read waits until the thing appears; so does the first word about a
-  watched key.
-- A read with `seen` -1 is of something that never changes: who has it may say what it is.
+- Reads are monotonic. A request is held (`held.py`) until the state, and the changes published to watchers, reach the
+  revision that the client has seen.
+- Only a confirmed leader (`when_sure`) reports a key as absent, since a follower may lack an old write. On a follower
+  such a read waits until the key appears; so does the first notification for a watched key.
+- A read with `seen` -1 is for an immutable record: any head that has it may reply.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ WhenSure = Callable[[Link, "GcsRead | None"], None]
 
 
 class Client:
-    """What is known of one link; kept in `link.peer`."""
+    """The state of one link, kept in `link.peer`."""
 
     __slots__ = ("client_id", "leaves", "node_id", "waits", "watcher")
 
@@ -38,15 +37,18 @@ class Client:
         self.client_id = client_id
         self.node_id = node_id
         self.leaves = False
-        """The node has declared itself dead: it stops, and need not be told."""
+        """The node has declared itself dead. It is stopping and needs no fencing."""
         self.watcher = Watcher(link)
         self.waits: dict[Item, None] = {}
         """Keys that reads of this link wait for."""
 
 
 class Serving:
-    """See the module. `bytes_max` says how large an answer may be; `when_sure(link, read)` has the read answered when
-    this head has confirmed that it leads (None: has the link's watcher told which keys are not there)."""
+    """Answers reads and watches. `bytes_max` limits a reply's size.
+
+    `when_sure(link, read)` answers the read once leadership is confirmed; with None, it reports absent keys to the
+    link's watcher.
+    """
 
     def __init__(
         self, reactor: Reactor, replica: Replica, bytes_max: Callable[[], int], one_of_several: bool,
@@ -61,27 +63,26 @@ class Serving:
         self._when_sure = when_sure
         self._held: Held[Link, GcsRead | GcsWatch | GcsUnwatch] = Held()
         self._published = replica.state.revision
-        """Watchers were told all up to there. The state may be ahead of it, while the disk is full."""
+        """The last revision published to watchers. The state may be ahead while the disk is full."""
         self._waits: dict[Item, list[tuple[Link, int]]] = {}
 
     def status(self) -> dict[str, Any]:
-        """For tools: how many questions wait for this head to get as far as who asks, and how often it has told or
-        answered somebody without leading."""
+        """For the CLI: the number of held requests, and of notifications and reads served as a follower."""
         return {
             "held": len(self._held),
             "tellings_following": self.watchers.tellings_following,
             "reads_following": self.reads_following,
         }
 
-    # --- how far this head is -----------------------------------------------------------------------------------------
+    # --- catching up --------------------------------------------------------------------------------------------------
 
     def is_as_far(self, seen: int) -> bool:
-        """Whether this head may tell somebody who has seen that revision how things are."""
+        """Whether this head is recent enough for a client that has seen that revision."""
         if not self._one_of_several:
-            return True  # a single head whose disk has forgotten something is as far as there is
+            return True  # even if a single head's disk lost writes, there is no newer state
         revision = self._replica.state.revision
         if not revision and not self._replica.is_leader:
-            return False  # nobody has told it anything
+            return False  # it has received no state yet
         return seen <= revision == self._published
 
     def _hold(self, link: Link, seen: int, message: GcsRead | GcsWatch | GcsUnwatch) -> None:
@@ -89,7 +90,7 @@ class Serving:
             raise ProtocolError(f"more than {HELD_MAX} questions wait for this head to get as far as their client")
 
     def take_held(self) -> None:
-        """The state has changed, perhaps: answers those for whom it is far enough now."""
+        """Answers the held requests that the state has caught up with."""
         if self._held and self.is_as_far(0):
             for link, message in self._held.take(self._replica.state.revision):
                 if isinstance(message, GcsWatch):
@@ -99,10 +100,10 @@ class Serving:
                 else:
                     self.read_cached(link, link.peer, message)
 
-    # --- questions ----------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def watch(self, link: Link, client: Client, message: GcsWatch) -> None:
-        """Tells what is watched, from now on. Raises ProtocolError."""
+        """Starts a watch. Raises ProtocolError."""
         tables = [table_of(name) for name in message.tables]
         keys = [(table_of(name), key) for name, key in message.keys]
         seen = max(message.seen, message.since_revision)
@@ -135,7 +136,7 @@ class Serving:
             self._wait_for(link, client, (table, read.key), read.request)
 
     def answer(self, link: Link, read: GcsRead) -> None:
-        """Answers from the state as it is; a read that waits, when there is something."""
+        """Answers from the current state. A waiting read is answered when its key exists."""
         state = self._replica.state
         try:
             table = table_of(read.table)
@@ -169,7 +170,7 @@ class Serving:
             client.waits[item] = None
 
     def _answer_waits(self, item: Item) -> None:
-        """There may be a record of that key now."""
+        """Answers the reads that wait for this key, if it exists now."""
         table, key = item
         state = self._replica.state
         record = state.store.rows(table).get(key)
@@ -183,7 +184,7 @@ class Serving:
     def _send_rows(self, link: Link, request: int, rows: Sequence[Change], whole: Sequence[Table] = ()) -> None:
         payload = encode_changes(rows, whole)
         revision, limit = self._replica.state.revision, self._bytes_max()
-        if len(payload) > limit + 65536:  # a value of the largest size, and what is around it, fits
+        if len(payload) > limit + 65536:  # room for a maximum-size value and its framing
             text = f"the answer takes {len(payload)} bytes, more than the limit of {limit}: read single keys"
             link.send(GcsResult(request, revision, Code.TOO_LARGE.value, text))
             return
@@ -194,7 +195,7 @@ class Serving:
     def publish(self, changes: Sequence[Change]) -> None:
         """The state has changed."""
         state, published = self._replica.state, self._published
-        if changes[0].revision <= published:  # a state that came as a whole had some of them
+        if changes[0].revision <= published:  # an installed snapshot included some of them
             changes = [change for change in changes if change.revision > published]
         self._published = state.revision
         self.watchers.publish(changes, state.revision)
@@ -204,7 +205,7 @@ class Serving:
                     self._answer_waits((change.table, change.key))
 
     def reset(self) -> None:
-        """The state is another, later one, to which no changes lead."""
+        """The state was replaced by a later one, without changes."""
         state = self._replica.state
         self._published = state.revision
         self.watchers.reset(state)
@@ -214,7 +215,7 @@ class Serving:
     # --- links --------------------------------------------------------------------------------------------------------
 
     def forget_waits(self) -> None:
-        """All clients ask anew."""
+        """Drops all waiting reads; clients resend them."""
         for waiting in self._waits.values():
             for link, _ in waiting:
                 link.peer.waits.clear()

@@ -1,20 +1,19 @@
-"""Who watches what, and how changes reach them, however slowly they read.
+"""Tracks watches and delivers changes to watchers, including slow ones.
 
-Role: shell, without sockets of its own. `WatchHub` takes the change feed of the replica and sends each watcher what
-concerns it.
+Role: shell, without sockets of its own. `WatchHub` takes the replica's change feed and sends each watcher its part.
 
 Rules
-- What is watched from now on is told as it is (a snapshot; keys that do not exist are told too), then its changes.
-- A watch that resumes from a revision gets the changes since, or, if those have been compacted, a snapshot.
-- Of several heads none says on its own that a key was never there: what a follower (or a leader that is none any more)
-  lacks may have been written long ago. It tells of the key when there is something, or when it is sure that it leads.
-- The state may be replaced by a later one: then each watcher gets the difference as a snapshot.
-- A watcher that reads slowly is bounded: while more than `backlog_bytes_max` waits for it, it is told nothing, and
-  later it gets what it has missed since, in portions, or a snapshot. It misses states in between, never the newest.
-- A change is encoded once, and a change costs those who watch it, not all watchers.
+- A new watch gets a snapshot (including keys that do not exist), then changes.
+- A watch that resumes from a revision gets the changes since, or a snapshot if those were compacted.
+- With several heads, a follower or deposed leader may lack an old write. A head therefore reports a key only when it
+  has a record for it, or has confirmed that it leads.
+- When the state is replaced by a later one, each watcher gets a snapshot.
+- While more than `backlog_bytes_max` is queued for a watcher, it is sent nothing. Later it gets the missed changes in
+  batches, or a snapshot. It may miss intermediate states, never the newest.
+- A change is encoded once. Its cost depends on its own watchers, not on all of them.
 
-Rejected: a queue for each watcher (unbounded, or with gaps); sending on every revision to everybody (most watch a few
-actors out of thousands).
+Rejected: a queue per watcher (unbounded, or with gaps); sending every revision to all watchers (most watch a few actors
+out of thousands).
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from ftray.wire.messages import GcsChanges
 from ftray.wire.reactor import Link, Reactor
 
 CATCH_UP_MS = 20
-"""How often a watcher that was left behind is looked at."""
+"""Poll interval for watchers that are behind."""
 
 Item = tuple[Table, bytes]
 
 
 class Watcher:
-    """What one link watches, and how far it has been told."""
+    """One link's watches, and the revision sent to it."""
 
     __slots__ = ("behind", "keys", "link", "new_keys", "new_tables", "sent_revision", "tables", "unsure")
 
@@ -43,10 +42,10 @@ class Watcher:
         self.tables: set[Table] = set()
         self.keys: set[Item] = set()
         self.new_tables: set[Table] = set()
-        """Watched, but not told yet how they are; the same for `new_keys`."""
+        """Watched, but the initial snapshot is not sent yet; likewise `new_keys`."""
         self.new_keys: set[Item] = set()
         self.unsure: set[Item] = set()
-        """Keys that are not there, as far as is known here; the watcher has not been told so."""
+        """Keys that are absent locally and not yet reported as absent."""
         self.sent_revision = 0
         self.behind = False
 
@@ -69,7 +68,7 @@ class WatchHub:
         self.follows = False
         """This head does not lead."""
         self.snapshots = 0
-        """How many were sent, for status and tests; the same for `tellings_following`."""
+        """Snapshots sent. For status and tests, like `tellings_following`."""
         self.tellings_following = 0
         """Messages to watchers while this head did not lead."""
         self._by_table: dict[Table, dict[Watcher, None]] = {table: {} for table in Table}
@@ -81,7 +80,7 @@ class WatchHub:
     def add(
         self, state: GcsState, watcher: Watcher, tables: Sequence[Table], keys: Sequence[Item], since: int
     ) -> None:
-        """Adds to what is watched: whole tables, and keys in others; `since` is -1, or how far it has been told."""
+        """Watches whole tables, and keys in others. `since` is -1 or the revision to resume from."""
         concerned = {*tables, *(table for table, _ in keys)}
         missed = state.changes_since(since, concerned) if 0 <= since <= state.revision else COMPACTED
         self._index(watcher, tables, keys)
@@ -97,14 +96,14 @@ class WatchHub:
         self._send(watcher, [encode_change(change) for change in told], state.revision)
 
     def tell_absent(self, state: GcsState, watcher: Watcher) -> None:
-        """It is sure that the state has all that was acknowledged anywhere: what is not in it is not there."""
+        """Reports absent keys. The state must be confirmed to include every acknowledged write."""
         watcher.new_keys |= watcher.unsure
         watcher.unsure.clear()
         if watcher.new_keys:
             self._catch_up(state, watcher)
 
     def reset(self, state: GcsState) -> None:
-        """The state is another, later one: no changes lead to it."""
+        """The state was replaced by a later one, without changes."""
         watchers: dict[Watcher, None] = {}
         for some in (*self._by_table.values(), *self._by_key.values()):
             watchers.update(some)
@@ -121,7 +120,7 @@ class WatchHub:
             self._by_key.setdefault(item, {})[watcher] = None
 
     def drop(self, watcher: Watcher, items: Iterable[Item]) -> None:
-        """The watcher need not be told of these keys any more."""
+        """Stops watching these keys."""
         for item in items:
             watcher.keys.discard(item)
             watcher.new_keys.discard(item)
@@ -145,7 +144,7 @@ class WatchHub:
             if not watchers:
                 del self._by_key[item]
 
-    # --- telling ------------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def publish(self, changes: Sequence[Change], revision: int) -> None:
         """The state has changed up to `revision`."""
@@ -183,7 +182,7 @@ class WatchHub:
         self._behind[watcher] = None
 
     def catch_up(self, state: GcsState) -> None:
-        """Tells those that were left behind what they missed, if they have read by now what was sent."""
+        """Sends missed changes to lagging watchers whose backlog has drained."""
         for watcher in list(self._behind):
             self._catch_up(state, watcher)
 
@@ -209,7 +208,7 @@ class WatchHub:
             self._send_snapshot(state, watcher)
 
     def _send_missed(self, watcher: Watcher, missed: Sequence[Change], revision: int) -> bool:
-        """Sends the newest change of each record, as much as may wait for the watcher. False if more is left."""
+        """Sends the newest change of each record, up to the backlog limit. False if more is left."""
         newest = {(change.table, change.key): change for change in missed if watcher.wants(change)}
         told: list[bytes] = []
         size_bytes = 0
