@@ -1,4 +1,4 @@
 """The deterministic simulator: heads and clients of a cluster in virtual time, with faults drawn from a seed.
 
-What runs in it is the production code; see `world.py` for what is simulated, and docs/simulation.md for how to use it.
+It runs the production code. `world.py` describes the simulated parts, and docs/simulation.md the usage.
 """

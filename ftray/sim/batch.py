@@ -1,17 +1,16 @@
-"""Many seeds: in this process, or spread over several.
+"""Runs many seeds, in this process or in several workers.
 
-Role: shell (processes, pipes). Who asks for a batch is told of each thing as it happens, through a `Listener`.
+Role: shell (processes, pipes). A `Listener` receives progress events.
 
 Rules
-- A worker is a process of its own that gets one seed at a time, over its standard input, and answers over its standard
-  output. It is killed when the one who asked has died, however that was and whatever it is at.
-- A seed whose process dies is a failure like any other; the rest of the batch goes on in a new process.
-- Ctrl-C reaches the asking process only; it ends the workers.
-- Run twice, a seed runs in two processes in which bytes and texts have different hashes: an order that comes from a set
-  would be the same twice within one process.
+- A worker is a separate process that reads one seed at a time from stdin and replies on stdout. It is killed when its
+  parent dies, for any reason and at any point.
+- A seed whose process dies is an ordinary failure; the batch continues in a new process.
+- Ctrl-C reaches only the parent, which ends the workers.
+- A seed that runs twice uses two processes with different hash seeds: within one process, a set's order would repeat.
 
-Rejected: `multiprocessing` (it has threads of its own, starts from the main module, and a worker that dies breaks the
-pool); a thread for each worker (one selector does it).
+Rejected: `multiprocessing` (it has its own threads, starts from the main module, and a dead worker breaks the pool); a
+thread per worker (one selector is enough).
 """
 
 from __future__ import annotations
@@ -37,18 +36,18 @@ _Pipe = IO[bytes] | RawIOBase
 
 
 class Listener(Protocol):
-    """Who asked for a batch."""
+    """Receives a batch's progress."""
 
     def begun(self, seed: int) -> None:
-        """It runs now; a second time if each seed runs twice."""
+        """A seed starts; called twice if each seed runs twice."""
         ...
 
     def found(self, outcome: Result) -> None:
-        """A run has failed, and is made smaller now; `done` comes later."""
+        """A run has failed and is being shrunk; `done` follows."""
         ...
 
     def shrinking(self, seed: int, text: str) -> None:
-        """How far it is."""
+        """Shrinking progress."""
         ...
 
     def done(self, outcome: Result) -> bool:
@@ -60,8 +59,10 @@ def run_batch(
     seeds: Iterable[int], search: Search[Any], listener: Listener, *, jobs: int = 1, twice: bool = False,
     shrink: bool = True, keep_log: bool = False,
 ) -> None:  # fmt: skip
-    """Runs the seeds, `jobs` of them at a time (two at least if each runs twice). `keep_log`: also of runs without a
-    failure. An interrupt ends the workers and is passed on."""
+    """Runs the seeds, `jobs` at a time (at least two with `twice`).
+
+    `keep_log` keeps the logs of passing runs too. An interrupt ends the workers and propagates.
+    """
     if jobs > 1 or twice:
         _Pool(deque(seeds), search, listener, max(jobs, 2 if twice else 1), twice, shrink, keep_log).run()
         return
@@ -86,11 +87,11 @@ def _shrunk(search: Search[Result], outcome: Result, listener: Listener) -> Resu
         raise
 
 
-# --- the asking side --------------------------------------------------------------------------------------------------
+# --- the parent's side ------------------------------------------------------------------------------------------------
 
 
 class _Worker:
-    """A process, and what it is at."""
+    """A worker process and its current seed."""
 
     program = "from ftray.sim.batch import work; work()"
 
@@ -101,7 +102,7 @@ class _Worker:
         self.hash_seed = hash_seed
         self.seed: int | None = None
         self.first: Result | None = None
-        """What the seed's first run has given, if this is its second one."""
+        """The result of the seed's first run, during its second."""
         # In a process group of its own, which a terminal's Ctrl-C does not reach.
         self.process = subprocess.Popen(
             [sys.executable, "-P", "-c", self.program], bufsize=0, env=environment, process_group=0,
@@ -114,10 +115,10 @@ class _Worker:
         try:
             _write(self.process.stdin, (seed, search, shrink, keep_log))
         except BrokenPipeError:
-            pass  # its output is at an end, too, and that is looked at
+            pass  # detected when its output ends
 
     def answer(self) -> tuple[str, Any] | None:
-        """Waits for the rest of what has begun to arrive. None: it is dead."""
+        """Reads one whole reply. None if the worker is dead."""
         assert self.process.stdout is not None
         answer: tuple[str, Any] | None = _read(self.process.stdout)
         return answer
@@ -167,7 +168,7 @@ class _Pool:
         self._next(worker)
 
     def _next(self, worker: _Worker) -> None:
-        """Gives an idle worker something to do, if it can do something."""
+        """Gives an idle worker a run, if one suits it."""
         for place, (first, hash_seed) in enumerate(self._again):
             if hash_seed != worker.hash_seed:
                 del self._again[place]
@@ -180,7 +181,7 @@ class _Pool:
             self._listener.begun(seed)
 
     def _heard(self, worker: _Worker) -> bool:
-        """Something has arrived. Returns whether to go on."""
+        """Handles a worker's reply. Returns whether to go on."""
         answer = worker.answer()
         if answer is None:
             return self._died(worker)
@@ -229,13 +230,13 @@ class _Pool:
 
 
 class _Answers:
-    """A worker's listener: hands everything on."""
+    """A worker's listener: forwards events to the parent."""
 
     def __init__(self, pipe: _Pipe) -> None:
         self._pipe = pipe
 
     def begun(self, seed: int) -> None:
-        """Who asked knows."""
+        """The parent already knows."""
 
     def found(self, outcome: Result) -> None:
         _write(self._pipe, ("found", outcome))
@@ -249,12 +250,12 @@ class _Answers:
 
 
 def work() -> None:
-    """What a worker runs, until its input ends."""
+    """A worker's main loop; returns at the end of its input."""
     parent = os.getppid()
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
         return
-    # What anything prints must not get between the answers.
+    # Keep printed output out of the reply stream.
     answers = os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)
     questions = os.fdopen(os.dup(0), "rb", buffering=0)
@@ -268,13 +269,13 @@ def work() -> None:
             seed, search, shrink, keep_log = question
             run_batch([seed], search, listener, shrink=shrink, keep_log=keep_log)
     except BrokenPipeError:
-        return  # nobody wants to know any more
+        return  # the parent has stopped reading
 
 
 def keep_hypothesis_out_of_the_way() -> None:
-    """hypothesis writes a cache; not where somebody happens to run a command. For processes of our own only."""
+    """Keeps the hypothesis cache out of the working directory. Only for our own processes."""
     if "hypothesis" not in sys.modules:
-        home = os.path.expanduser("~")  # which stays as it is for a user whom this system does not know
+        home = os.path.expanduser("~")  # stays "~" for an unknown user
         cache = os.environ.get("XDG_CACHE_HOME") or (default_root() if home == "~" else os.path.join(home, ".cache"))
         os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", os.path.join(cache, "ftray", "hypothesis"))
 
@@ -287,7 +288,7 @@ def _write(pipe: _Pipe, value: object) -> None:
 
 
 def _read(pipe: _Pipe) -> Any:
-    """The next value; None at the end, also if it comes in the middle of one."""
+    """The next value; None at end of input, even in the middle of a value."""
     head = _read_exactly(pipe, _LENGTH_BYTES)
     data = None if head is None else _read_exactly(pipe, int.from_bytes(head, "little"))
     return None if data is None else pickle.loads(data)

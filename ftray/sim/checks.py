@@ -1,15 +1,15 @@
-"""What must hold in a simulated cluster, after each step and at the end.
+"""Invariants of a simulated cluster, checked after each step and at the end.
 
-Role: logic over a world, but for its reading of replicas' insides.
+Role: logic over a world, except that it reads the replicas' internals.
 
 After each batch of a head
-- one leader in each term; what the leader takes a follower to have it has;
-- what is applied at an index is the same everywhere and for ever; a new leader has everything that was committed in the
-  terms before; a read that is confirmed as fresh misses nothing that was applied anywhere when it was asked;
-- a restarted head knows its term and vote; heads that publish a change of the same revision publish the same.
+- Each term has one leader, and each follower has the entries up to its match index.
+- The entry applied at an index is the same everywhere, forever. A new leader has all entries committed in earlier
+  terms. A confirmed fresh read includes everything applied anywhere before it was requested.
+- A restarted head knows its term and vote. Heads publish equal changes for a revision.
 
-Now and then: log matching. At the end: the histories are linearizable, increments took effect once and are all there,
-watchers have seen how it ended, and all heads hold the same state.
+Periodically: log matching. At the end: histories are linearizable, each increment took effect exactly once, watchers
+have the final state, and all heads hold the same state.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from ftray.sim.heads import Head
 
 MATCH_ENTRIES = 300
-"""Log matching is looked at for so many entries at the end of each log."""
+"""Log matching checks this many entries at the end of each log."""
 
 
 class Checks:
-    """The invariants of one run. `problems` gets what does not hold."""
+    """The invariants of one run. Violations go to `problems`."""
 
     def __init__(self) -> None:
         self.problems: list[str] = []
@@ -44,9 +44,9 @@ class Checks:
         self.undecided = 0
         self.heads: Sequence[Head] = ()
         self._told: dict[bytes, tuple[int, str | None]] = {}
-        """By replica, the term and vote that it has shown."""
+        """By replica: the term and vote that it has announced."""
         self._matched: dict[tuple[bytes, bytes], tuple[int, int]] = {}
-        """By leader and peer, the term and the match index that were looked at."""
+        """By leader and peer: the term and match index last checked."""
 
     def problem(self, what: str) -> None:
         self.problems.append(what)
@@ -88,7 +88,7 @@ class Checks:
         if engine is None:
             return
         log = engine._log
-        if not log.dirty:  # otherwise the disk is full, and nothing is said
+        if not log.dirty:  # otherwise not durable, so not announced
             self._told[head.replica_id] = (log.term, log.vote)
         if not engine.leads:
             return
@@ -102,7 +102,7 @@ class Checks:
             self.problem(f"{known} and {head.name} both lead in term {engine.term}")
 
     def _matches(self, head: Head) -> None:
-        """What the leader takes a peer to have, the peer has. (Unless the peer is in a later term already.)"""
+        """Checks that each peer has the entry at its match index, unless it is in a later term."""
         engine, log = head.engine, head.engine._log
         term = engine.term
         for peer in self.heads:
@@ -127,7 +127,7 @@ class Checks:
         term = head.engine.term
         size = len(log)
         for index, (entry_term, command) in self.committed.items():
-            # One that gets its votes late leads in an old term, and does no harm.
+            # A candidate whose votes arrive late leads in an old term, harmlessly.
             if index > first and self.committed_in[index] < term:
                 position = index - first
                 if position >= size or log[position][2] != entry_term or log[position][0] != command:
@@ -183,7 +183,7 @@ class Checks:
                 )
 
     def ends(self, heads: Sequence[Head], acknowledged: Sequence[bytes]) -> None:
-        """All have converged."""
+        """Final checks, after all heads have converged."""
         self.logs(heads)
         first = heads[0].replica
         assert first is not None

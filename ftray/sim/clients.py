@@ -1,13 +1,13 @@
-"""Simulated clients of the GCS: what they ask, and the histories of what they were told.
+"""Simulated GCS clients: their workloads and recorded histories.
 
-Role: shell. Everything goes through the production `GcsClient`, which repeats a command under its sequence number until
-it has a result.
+Role: shell. They use the production `GcsClient`, which retries a command with the same sequence number until it has a
+result.
 
-Workloads, each client one of them
-- *table*: `put`, `put_new`, `delete` and `get` of a few keys that all share, with values of which none comes twice.
-- *counter*: a new key for each increment; a second effect would find the key there. Reads count the keys.
-- *names*: named actors are created, looked up and killed by their maker.
-- *watch*: two whole tables are watched; what is told of a record must never be older than what was told before.
+Each client runs one workload
+- *table*: `put`, `put_new`, `delete` and `get` on a few shared keys, with unique values.
+- *counter*: each increment puts a new key, so a duplicate effect would find it. Reads count the keys.
+- *names*: named actors are created, looked up, and killed by their creator.
+- *watch*: two whole tables are watched; a record must never go back to an older version.
 - *reader*: see `readers.py`.
 """
 
@@ -30,12 +30,12 @@ KEYS = (b"a", b"b", b"c", b"d")
 NAMES = ("one", "two")
 JOB, NODE, DRIVER = b"job1", b"n" * 16, b"d" * 16
 NEVER_ROOM = {"nowhere": 1.0}
-"""No node has it, so that these actors stay as they are made."""
+"""No node has this resource, so these actors stay pending."""
 
 
 
 class Histories:
-    """What all clients saw."""
+    """The observations of all clients."""
 
     def __init__(self) -> None:
         self.table = Recorder()
@@ -43,20 +43,20 @@ class Histories:
         self.increments: list[list[float]] = []
         """When each was invoked and acknowledged (infinity: not yet, or never)."""
         self.counts: list[tuple[float, float, int]] = []
-        """Reads: invoked, completed, what was counted."""
+        """Reads: invoked, completed, count."""
         self.acknowledged: list[bytes] = []
         """Keys of increments."""
         self.read_keys: list[bytes] = []
         """Keys that were written for `readers.py`."""
         self.tellings_following = 0
-        """Changes that clients were told by heads that did not lead; the same for reads."""
+        """Changes received from followers; likewise for reads."""
         self.reads_following = 0
         self.operations = 0
         self.problems: list[str] = []
 
 
 class Client(Process):
-    """A machine with one client. A subclass says what it does next."""
+    """A machine with one client. Subclasses implement `step`."""
 
     def __init__(
         self, sim: Simulation, network: Network, name: str, heads: Sequence[str], histories: Histories, config: Config,
@@ -113,11 +113,11 @@ class Client(Process):
         raise NotImplementedError
 
     def missed(self, state: GcsState) -> Sequence[object]:
-        """What its watches should have told it by now, and have not."""
+        """The updates that its watches should have delivered by now, but have not."""
         return []
 
     def _refused(self, code: Code, text: str) -> None:
-        """A read was not answered, which never is right here."""
+        """A read failed, which is always a violation here."""
         self.histories.problems.append(f"{self.who}: a read was answered {code.value}: {text}")
 
     def unexpected(self, what: str, result: Result) -> None:
@@ -125,7 +125,7 @@ class Client(Process):
 
 
 class _Recording(Client):
-    """With a recorder of its kind."""
+    """A client that records its history."""
 
     recorder: Recorder
     _ticket = 0
@@ -150,7 +150,7 @@ class _Recording(Client):
 
 
 class TableClient(_Recording):
-    """See the module."""
+    """Puts, deletes and gets a few shared keys."""
 
     def boot(self, reactor: SimReactor) -> None:
         self.recorder = self.histories.table
@@ -212,7 +212,7 @@ class TableClient(_Recording):
 
 
 class CounterClient(Client):
-    """See the module."""
+    """Puts a new key per increment, and counts the keys."""
 
     def step(self) -> None:
         histories, sim = self.histories, self.sim
@@ -244,7 +244,7 @@ class CounterClient(Client):
 
 
 class NamesClient(_Recording):
-    """See the module."""
+    """Creates, looks up and kills named actors."""
 
     def boot(self, reactor: SimReactor) -> None:
         self.recorder = self.histories.names
@@ -285,7 +285,7 @@ class NamesClient(_Recording):
 
     def _killed(self, result: Result) -> None:
         if result.ok:
-            self._end(True)  # nobody else kills it, so it lived
+            self._end(True)  # only its creator kills it, so it was alive
         else:
             if result.code is not Code.UNAVAILABLE:
                 self.unexpected("kill", result)
@@ -293,7 +293,7 @@ class NamesClient(_Recording):
 
 
 class WatchClient(Client):
-    """See the module."""
+    """Watches two tables and checks that records never go back."""
 
     def began(self) -> None:
         self.view: dict[tuple[Table, bytes], Record] = {}

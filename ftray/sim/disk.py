@@ -1,17 +1,15 @@
-"""Simulated disks: what `ftray.gcs.files.Files` promises, and what disks do beside it.
+"""Simulated disks: the `ftray.gcs.files.Files` interface, with disk faults.
 
-Role: shell without I/O. A `Disk` outlives the process; `SimFiles` is one process's view of it, and is dead after it.
+Role: shell without I/O. A `Disk` outlives the process; `SimFiles` is one process's view of it, and dies with it.
 
-What may go wrong
-- A crash of the machine loses what was not synced: writes (each of them wholly, partly, in sectors, or not at all),
-  names (a rename without a sync of the directory may be undone). A crash of the process alone loses nothing that was
-  written.
-- A full disk takes a part of a write and refuses the rest. A sync can be slow, can fail (nobody knows then what is
-  on the disk: what was written is shown until the cache is dropped, and later syncs succeed). The machine can die in
-  one, before or after the data was durable.
-- A sync in the background takes as long as any other, and may end in the same ways. What was written
-  after it began is not made durable by it.
-- A bit of what was written long ago can flip.
+Faults
+- A machine crash loses unsynced data: writes (each wholly, partly, by sector, or not at all) and names (a rename
+  without a directory sync may be undone). A process crash loses nothing that was written.
+- A full disk accepts part of a write and rejects the rest. A sync can be slow, or fail: the disk's contents are then
+  unknown, written data stays visible until the cache is dropped, and later syncs succeed. The machine can die during a
+  sync, before or after the data is durable.
+- A background sync has the same duration and outcomes. It does not cover writes made after it began.
+- A bit in old data can flip.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from pathlib import Path
 SECTOR_BYTES = 512
 FSYNC_MS = (0.1, 0.4)
 POLL_MS = 2.0
-"""How often a process asks whether a sync in the background is done, about: the time base where there is no clock."""
+"""The approximate poll interval for background syncs: the time base when there is no clock."""
 
 
 class CrashError(BaseException):
@@ -44,13 +42,13 @@ class _File:
     def __init__(self) -> None:
         self.data = bytearray()
         self.undo: list[tuple[int, bytes, int, bytes]] = []
-        """Writes since the last sync: offset, what was there, the former size, what was written."""
+        """Writes since the last sync: offset, old bytes, old size, new bytes."""
         self.last_write = 0
-        """Where the last write began; 0 if that is not known. What is before it is old."""
+        """The offset of the last write, or 0 if unknown. Earlier bytes count as old."""
         self.written = 0
         """How many writes there were."""
         self.failed = False
-        """A sync has failed: what was written is shown, and reaches the disk no more."""
+        """A sync has failed: written data is visible but never reaches the disk."""
 
     def write(self, data: bytes, offset: int) -> None:
         size = len(self.data)
@@ -68,12 +66,12 @@ class _File:
         self.last_write = 0
 
     def sync(self, writes: int) -> None:
-        """The oldest so many writes since the last sync are durable."""
+        """Makes the oldest `writes` unsynced writes durable."""
         if not self.failed:
             del self.undo[:writes]
 
     def forget_unsynced(self, rng: random.Random) -> None:
-        """What the machine's end leaves of it."""
+        """Applies a power loss to the unsynced writes."""
         undo, self.undo = self.undo, []
         self.failed = False
         if undo:
@@ -102,11 +100,11 @@ class _File:
                 self.data.extend(bytes(offset - len(self.data)))
             self.data[offset : offset + len(kept)] = kept
             if fate < 0.7 and len(kept) < len(after):
-                return  # what comes after it is lost too
+                return  # later writes are lost too
 
 
 class Disk:
-    """What a machine keeps."""
+    """A machine's persistent storage."""
 
     def __init__(self, rng: random.Random, fsync_ms: tuple[float, float] = FSYNC_MS) -> None:
         self.rng = rng
@@ -121,7 +119,7 @@ class Disk:
         self.crash_in_sync: bool | None = None
         """The machine dies in the next sync; True: after the data was durable."""
         self.kill_in_sync = False
-        """Then only the process dies, and what it wrote may be shown to the next one without being durable."""
+        """Only the process dies; its successor may read writes that are not durable."""
         self.syncs = 0
 
     def draw_sync_ms(self) -> float:
@@ -178,7 +176,7 @@ class SimSyncing:
 
 
 class SimFiles:
-    """One process's view of a disk; see `ftray.gcs.files.Files`. `spend_ms` is told how long things take."""
+    """One process's view of a disk; see `ftray.gcs.files.Files`. `spend_ms` receives each operation's duration."""
 
     def __init__(
         self, disk: Disk, spend_ms: Callable[[float], object], now_ms: Callable[[], float] | None = None
@@ -248,7 +246,7 @@ class SimFiles:
         self.close(fd)
 
     def _synced(self, file: _File, writes: int) -> None:
-        """The end of a sync of the first so many writes."""
+        """Completes a sync of the first `writes` writes."""
         self._alive()
         disk = self.disk
         disk.syncs += 1
@@ -260,7 +258,7 @@ class SimFiles:
         if crash is not False:
             file.sync(writes)
         if crash is not None:
-            self.dead = True  # what its end would still write is not written
+            self.dead = True  # blocks writes from its cleanup code
             raise CrashError(power=not disk.kill_in_sync)
 
     def drop_cached(self, fd: int) -> None:

@@ -1,14 +1,14 @@
-"""Virtual time: a heap of events, randomness from one seed, and a log of what happened.
+"""Virtual time: an event heap, randomness from one seed, and an event log.
 
 Role: the bottom of the simulator; it knows nothing of networks or processes.
 
 Rules
-- Events run one after the other, in the order of their times; at equal times in the order in which they were asked for.
-- All randomness comes from named streams of one seed, so that what one part draws does not change what another gets.
-- Everything that is noted goes into the trace, a running hash. The same seed and options give the same trace, in each
-  process, or something is not deterministic.
+- Events run one at a time in time order; ties run in the order in which they were scheduled.
+- All randomness comes from named streams of one seed, so one component's draws do not affect another's.
+- Every logged event goes into the trace, a running hash. The same seed and options must give the same trace in every
+  process.
 
-Rejected: a real event loop with a fake clock (its order of callbacks is its own business, and it costs five times as
+Rejected: a real event loop with a fake clock (we would not control its callback order, and it costs five times as
 much).
 """
 
@@ -21,11 +21,11 @@ from collections import deque
 from collections.abc import Callable
 
 LOG_LINES_MAX = 4000
-"""The event log keeps so many lines; the trace is of all of them."""
+"""Lines kept in the event log; the trace covers all of them."""
 
 
 class Event:
-    """What is to happen; `cancel` may be repeated."""
+    """A scheduled callback. `cancel` is idempotent."""
 
     __slots__ = ("fn",)
 
@@ -37,7 +37,7 @@ class Event:
 
 
 class Simulation:
-    """See the module. Times are milliseconds."""
+    """The virtual clock and event queue. Times are milliseconds."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -49,7 +49,7 @@ class Simulation:
         self._trace = hashlib.blake2b(digest_size=16)
 
     def stream(self, name: str) -> random.Random:
-        """A generator of its own. The same name gives the same numbers again."""
+        """An independent generator. The same name gives the same numbers."""
         return random.Random(f"{self.seed}/{name}")
 
     # --- time ---------------------------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class Simulation:
         return self.at(self.now_ms + delay_ms, fn)
 
     def run(self, until_ms: float, done: Callable[[], bool] | None = None) -> bool:
-        """Lets time pass until then, or until `done`, which is asked after each event. Returns whether it came true."""
+        """Runs until `until_ms`, or until `done`, checked after each event, is true. Returns whether it was."""
         heap = self._heap
         while heap and heap[0][0] <= until_ms:
             when_ms, _, event = heapq.heappop(heap)
@@ -80,7 +80,7 @@ class Simulation:
         self.now_ms = max(self.now_ms, until_ms)
         return False
 
-    # --- what happened ------------------------------------------------------------------------------------------------
+    # --- log and trace ------------------------------------------------------------------------------------------------
 
     def note(self, what: str) -> None:
         """A line of the event log."""

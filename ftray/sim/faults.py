@@ -1,13 +1,12 @@
-"""Schedules of faults: drawn from a seed, applied to a world.
+"""Fault schedules: drawn from a seed, applied to a world.
 
-Role: shell of nothing; it decides what breaks when. A fault names its target by number or as the leader of the moment,
-and lasts for a time of its own, so that each can be left out or changed without changing what the others are. Schedules
-may also come from hypothesis (`strategies.py`) or from a file (`schedules.py`).
+Role: shell without I/O; it decides which fault happens when. A fault targets a number or the current leader, and has
+its own duration, so it can be removed or changed independently of the others. Schedules may also come from hypothesis
+(`strategies.py`) or from a file (`schedules.py`).
 
 Rules
-- At most one disk at a time is emptied or damaged, and no other before the head is replaced: more would lose data by
-  right.
-- All faults end by themselves, and at once when the world says so.
+- Only one disk is emptied or damaged until its head is replaced: more could legitimately lose data.
+- Every fault ends after its duration, or at once when the world ends all faults.
 """
 
 from __future__ import annotations
@@ -38,20 +37,20 @@ KINDS: dict[str, tuple[tuple[str, int], ...]] = {
     "lag": (("latency", 1), ("slow_disk", 1), ("loss", 1)),
     "outage": (("outage", 1),),
 }  # fmt: skip
-"""What may be asked for, and what it stands for, with weights."""
+"""The selectable fault groups, each with its faults and weights."""
 
 LAGS = tuple(name for name, _ in KINDS["lag"])
 T = TypeVar("T")
 LEADER = -1
 LASTING = 10
-"""Faults of the kinds `lag` and `outage` last so many times their duration."""
+"""Faults of the kinds `lag` and `outage` last this multiple of their duration."""
 ROUND_TRIP_MAX_MS = 200.0
 SYNC_MAX_MS = 600.0
 LOSS_MAX = 0.1
 OUTAGE_MAX_MS = 8_000.0
 OUTAGE_RECOVERY_MS = 3_000.0
 KILL_IN_SYNC = 0.4
-"""Of the deaths in a sync, how many are those of a process, and not of its machine."""
+"""The share of crashes in a sync that kill only the process, not the machine."""
 
 
 @dataclass(frozen=True)
@@ -60,10 +59,10 @@ class Fault:
 
     number: int
     at_ms: float
-    """After the faults begin."""
+    """Relative to the start of the fault phase."""
     kind: str
     target: int
-    """Which head, or LEADER; which client for those of clients."""
+    """A head's number, or LEADER; a client's number for client faults."""
     other: int
     duration_ms: float
     amount: float
@@ -75,7 +74,7 @@ class Fault:
 
 
 def schedule(rng: random.Random, kinds: Iterable[str], heads: int, clients: int, length_ms: float) -> list[Fault]:
-    """A schedule. Some are busy, some calm."""
+    """Draws a schedule, with a random fault rate."""
     kinds = [kind for kind in KINDS if kind in set(kinds)]
     choices = [each for kind in kinds for each in KINDS[kind]]
     if not choices:
@@ -99,7 +98,7 @@ def schedule(rng: random.Random, kinds: Iterable[str], heads: int, clients: int,
 
 
 def apply(world: World, fault: Fault) -> None:
-    """Begins a fault, and sees to its end."""
+    """Starts a fault and schedules its end."""
     kind = fault.kind
     if kind.endswith("_client"):
         _of_client(world, fault)
@@ -204,7 +203,7 @@ def _cut(world: World, fault: Fault, head: Head) -> None:
 
 
 def _split(world: World, fault: Fault, head: Head) -> None:
-    """Two parts, the head in the smaller one; clients belong to one of them, or to both."""
+    """Splits the heads in two, the target in the minority. Clients are on one side, or reach both."""
     others = [each.name for each in world.heads if each is not head]
     first = fault.other % max(1, len(others))
     others = others[first:] + others[:first]

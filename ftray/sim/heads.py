@@ -1,10 +1,10 @@
 """A simulated head: the production replica, journal and GCS server on a simulated machine.
 
-Role: shell. The host's reactor, clock and randomness come from the simulation, its journal lies on a simulated disk;
-what `RaftHost`, `RaftReplica` and `GcsServer` do with them is the production code, from its constructor on.
+Role: shell. The reactor, clock, randomness and disk are simulated. `RaftHost`, `RaftReplica` and `GcsServer` are the
+production code, including their constructors.
 
-A head that must not come back as it is (its disk was emptied or is damaged, it was replaced) is brought back as an
-operator would: with an empty disk, as a new member that takes the former one's place.
+A head that cannot simply restart (its disk was emptied or damaged, or it was replaced) is recovered as an operator
+would: it joins with an empty disk, as a new member that replaces the old one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DIRECTORY = Path("/gcs")
 
 
 class CheckedReplica(RaftReplica):
-    """Tells the checks what it applies, and which reads it confirms."""
+    """Reports applied entries and confirmed reads to the checks."""
 
     applied: Callable[[int, int, bytes], None]
     checks: Checks
@@ -61,7 +61,7 @@ class CheckedReplica(RaftReplica):
 
 
 class Hooks:
-    """What the world gives its heads, and what tests replace to plant defects."""
+    """The world's settings for its heads; tests override them to plant defects."""
 
     replica: type[CheckedReplica] = CheckedReplica
 
@@ -71,7 +71,7 @@ class Hooks:
         self.checks = checks
 
     def identity(self, head: Head) -> bytes | None:
-        """The replica id that the head's journal must have; None: as it was drawn."""
+        """The replica id that the head's journal must have; None accepts any."""
         return None
 
 
@@ -80,7 +80,7 @@ class SimHost(RaftHost):
 
     def __init__(self, head: Head, reactor: SimReactor) -> None:
         hooks = head.hooks
-        # The checks are told of entries that are applied in the constructor, too.
+        # The checks must also see entries applied in the constructor.
         members = {"applied": staticmethod(partial(hooks.checks.applied, head)), "checks": hooks.checks}
         kind = type("Replica", (hooks.replica,), members)
 
@@ -97,7 +97,7 @@ class SimHost(RaftHost):
 
 
 class Head(Process):
-    """See the module."""
+    """A machine that runs a `SimHost` on a simulated disk."""
 
     def __init__(
         self, sim: Simulation, network: Network, name: str, heads: Sequence[str], config: Config, hooks: Hooks
@@ -158,7 +158,7 @@ class Head(Process):
 
     @property
     def lost(self) -> bool:
-        """It must not come back as it is."""
+        """Whether it must be replaced instead of restarted."""
         return isinstance(self.stop_error, (ReplicaRefusedError, JournalCorruptError, ReplicaRemovedError))
 
     def empty(self) -> None:
@@ -187,7 +187,7 @@ class Head(Process):
         self.hooks.checks.checked(self)
 
     def resign(self) -> None:
-        """Begins a clean stop."""
+        """Begins a graceful stop."""
         replica = self.replica
         if replica is not None and not self.frozen:
             self.sim.note(f"{self.name} stops cleanly")
@@ -211,14 +211,14 @@ class Head(Process):
         except JournalWriteError as error:
             self.sim.note(f"{self.name} could not compact: {error}")
         except JournalFailedError as error:
-            # The replica learns it from its next write; a real head does too.
+            # The replica notices at its next write, as a real head does.
             self.sim.note(f"{self.name}: {error}")
             raise
 
     # --- what an operator does ----------------------------------------------------------------------------------------
 
     def _operate(self) -> None:
-        """At the leader: a new head that asks for a former one's place gets it (`ftray heads replace`)."""
+        """On the leader: lets a joining head replace the member at its endpoint (`ftray heads replace`)."""
         host, reactor = self.host, self.reactor
         if host is None or reactor is None:
             return
@@ -246,7 +246,7 @@ class Head(Process):
 
     @property
     def member(self) -> bool:
-        """As it knows itself: a voter, and nobody is on the way out."""
+        """Whether, in its own view, it votes and no replacement is in progress."""
         replica = self.replica
         if replica is None:
             return False

@@ -1,19 +1,18 @@
-"""What happens in a cluster that is used: nodes, drivers, workers and watchers that come, ask for things, and go.
+"""The workload of a long-running cluster: nodes, drivers, workers and watchers that start, send requests, and exit.
 
-Role: shell in the simulation. Each is a machine with the production `GcsClient`, and each of its lives is a process of
-its own, with an id that nobody had before. What a raylet reports of its drivers and workers, these nodes report.
+Role: shell in the simulation. Each is a machine with the production `GcsClient`; each start is a new process with a
+fresh id. The nodes report their drivers and workers as a raylet would.
 
-Who is there
-- *nodes*: they register, start and stop actors as the leader asks, and die; the one that comes in its place has a new
-  id. One lives as long as the cluster.
-- *drivers*: a job each. They upload packages, export functions, make named, nameless and detached actors and watch
-  them, kill some and let others go, make placement groups, put and delete keys; some end, others are killed.
-- *a service*: a driver that runs for ever, makes and ends actors all the time, and tidies up after killed programs.
-- *workers*: export a function for a running job, use a key or two, and end.
+Participants
+- *nodes*: register, start and stop actors for the leader, and die; a replacement has a new id. One never dies.
+- *drivers*: one job each. They upload packages, export functions, create and watch named, unnamed and detached actors,
+  kill or release them, create placement groups, and put and delete keys. Some exit, others are killed.
+- *a service*: a driver that runs forever, keeps creating and ending actors, and cleans up after killed drivers.
+- *workers*: export a function for a running job, use a key or two, and exit.
 - *watchers* of whole tables, for an hour or so.
-- *a quiet client* that says something once in a while, and must not have been forgotten.
+- *a quiet client* that rarely sends a command, and must not lose its session.
 
-Something happens whenever fewer writes were committed than the rate asks for.
+An action runs whenever the committed writes fall behind the target rate.
 """
 
 from __future__ import annotations
@@ -42,11 +41,11 @@ BEAT_MS = 100_000.0
 DETACHED_MAX = 6
 """When there are more detached actors than this, the oldest is killed."""
 LEFT_BEHIND_MAX = 40
-"""When killed programs have left more keys than this, the oldest is deleted."""
+"""When killed drivers have left more keys than this, the oldest is deleted."""
 LATE_MS = 900_000.0
-"""Nobody waits longer for an answer."""
+"""The longest allowed wait for a reply."""
 ROUNDS = 15
-"""Something other than a worker's or driver's doings happens once in so many."""
+"""One action in this many is not a worker's or driver's."""
 NAMESPACE = "life"
 
 Then = Callable[[Result], object]
@@ -62,7 +61,7 @@ class Machine(Process):
         self.client_id = b""
         self.gcs: GcsClient
         self.waits_since_ms = 0.0
-        """Since when it waits for the answer to a command; 0: it doesn't."""
+        """When it began to wait for a command's result; 0 if it is not waiting."""
 
     def boot(self, reactor: SimReactor) -> None:
         self.client_id = self.rng.randbytes(16)
@@ -75,7 +74,7 @@ class Machine(Process):
         return ()
 
     def began(self) -> None:
-        """It runs."""
+        """Called after the process starts."""
 
     def do(self, command: c.AnyCommand, then: Then | None = None, may_fail: bool = False) -> None:
         """Sends a command. Unless it `may_fail`, any answer but success is a problem."""
@@ -97,12 +96,12 @@ class Machine(Process):
 
 
     def excused(self, code: Code) -> bool:
-        """Whether that may be the answer to anything."""
+        """Whether this error code is acceptable for any command."""
         return False
 
 
 class Node(Machine):
-    """See the module."""
+    """A stand-in for a raylet: registers, sends heartbeats, and hosts actors and bundles."""
 
     def __init__(self, life: Life, name: str) -> None:
         super().__init__(life, name)
@@ -205,7 +204,7 @@ class Node(Machine):
 
 
 class Driver(Machine):
-    """See the module; it takes one step at a time."""
+    """A driver that runs one job, a step at a time."""
 
     service = False
 
@@ -253,11 +252,11 @@ class Driver(Machine):
 
     @property
     def housed(self) -> bool:
-        """The node that it was started on is there."""
+        """Whether the node that it started on still runs."""
         return self.node is not None and self.node.running and self.node.life == self.node_life
 
     def step(self) -> None:
-        """What it does next."""
+        """Takes one random action."""
         self.steps -= 1
         if self.steps <= 0 and not self.service:
             self._finish()
@@ -285,7 +284,7 @@ class Driver(Machine):
             self.do(c.KvPut("user", self.rng.choice(self.keys), self.rng.randbytes(100)))
 
     def _group(self) -> None:
-        """A placement group is made, or removed; those that are left end with the driver."""
+        """Creates or removes a placement group. The remaining ones end with the driver."""
         if len(self.groups) > 1:
             self.do(c.RemoveGroup(self.groups.pop(0)), may_fail=True)
             return
@@ -352,7 +351,7 @@ class Driver(Machine):
                 self.mine.remove(change.key)
 
     def _finish(self) -> None:
-        """Goodbye, or a crash; its keys are left."""
+        """Deletes its keys, then exits gracefully or crashes."""
         for key in self.keys:
             self.do(c.KvDelete("user", key))
         self.keys = []
@@ -384,7 +383,7 @@ class Driver(Machine):
 
 
 class Service(Driver):
-    """Lives for ever."""
+    """A driver that never exits."""
 
     service = True
 
@@ -398,7 +397,7 @@ class Service(Driver):
 
 
 class Worker(Machine):
-    """See the module."""
+    """A short-lived worker that exports a function and uses a key."""
 
     def __init__(self, life: Life, name: str) -> None:
         super().__init__(life, name)
@@ -406,7 +405,7 @@ class Worker(Machine):
         self.job_id = b""
 
     def began(self) -> None:
-        data = (self.job_id + bytes([self.rng.randrange(4)])) * 200  # most workers export what others have, too
+        data = (self.job_id + bytes([self.rng.randrange(4)])) * 200  # most workers export the same functions
         key = self.rng.randbytes(8)
         self.do(c.JobKvPut(self.job_id, "functions", data[:16], data), may_fail=True)  # the job may have ended
         if self.rng.random() < 0.3:
@@ -429,7 +428,7 @@ class Worker(Machine):
 
 
 class Watcher(Machine):
-    """See the module."""
+    """A client that watches whole tables."""
 
     def began(self) -> None:
         tables = self.rng.choice(((Table.NODES, Table.JOBS), (Table.ACTORS,), (Table.KV, Table.WORKER_FAILURES)))
@@ -437,7 +436,7 @@ class Watcher(Machine):
 
 
 class Life:
-    """All of them, and what happens next. `writes` says how many were committed."""
+    """All participants, and the choice of the next action. `writes` returns the number of committed writes."""
 
     def __init__(
         self, sim: Simulation, network: Network, heads: Sequence[str], config: Config, writes_per_second: float,
@@ -450,10 +449,10 @@ class Life:
         self.rng: random.Random = sim.stream("life")
         self.problems: list[str] = []
         self.counts: Counter[str] = Counter()
-        """How many of each kind have lived."""
+        """How many of each kind were created."""
         self.detached: list[bytes] = []
         self.left_behind: list[bytes] = []
-        """Keys that killed programs have put; only the service deletes them."""
+        """Keys left by killed drivers; only the service deletes them."""
         self.nodes = [Node(self, f"tcp:node{number}:1") for number in range(NODES)]
         self.drivers = [Driver(self, f"driver{number}") for number in range(DRIVERS)]
         self.workers = [Worker(self, f"worker{number}") for number in range(WORKERS)]
@@ -473,11 +472,11 @@ class Life:
 
     @property
     def busy(self) -> bool:
-        """Somebody waits for an answer."""
+        """Whether any client waits for a result."""
         return any(each.running and each.gcs._commands for each in self.machines)
 
     def questions(self) -> int:
-        """What all clients remember."""
+        """The number of items that all clients hold in memory."""
         running = [each.gcs for each in self.machines if each.running]
         return sum(
             len(gcs._commands) + len(gcs._reads) + len(gcs._keyed) + len(gcs.failures) + len(gcs.endpoints)
@@ -492,14 +491,14 @@ class Life:
         self.sim.later(self._pause_ms, self._next)
 
     def stop(self) -> None:
-        """Nothing new happens."""
+        """Starts no more actions."""
         self._stopped = True
 
     def _start(self, machine: Machine, kind: str) -> None:
         self.counts[kind] += 1
         machine.start(self.config)
 
-    # --- what happens next --------------------------------------------------------------------------------------------
+    # --- actions ------------------------------------------------------------------------------------------------------
 
     def _next(self) -> None:
         if self._stopped:
@@ -521,7 +520,7 @@ class Life:
             self._of_driver(self.rng.choice(self.drivers))
 
     def _housing(self) -> Node | None:
-        """Some node; the first, which never dies, as likely as any other."""
+        """A uniformly chosen ready node, including the first, which never dies."""
         ready = [node for node in self.nodes if node.running and node.ready]
         return self.rng.choice(ready) if ready else None
 

@@ -1,19 +1,19 @@
-"""The simulated network: connections that keep their order, and everything that happens to connections.
+"""The simulated network: ordered connections and their faults.
 
-Role: shell without sockets. A `SimLink` is one end of a connection, and offers what `ftray.wire.reactor.Link` does.
+Role: shell without sockets. A `SimLink` is one end of a connection, with the interface of `ftray.wire.reactor.Link`.
 
-What is simulated
-- Each message takes a time of its own; on one connection none overtakes another, between connections they do.
-- A *cut* stops one direction between two machines, or both. What is sent meanwhile waits, as TCP would repeat it, and
-  arrives when the cut ends; or the connection breaks then, and it never does.
+Model
+- Each message has its own delay. Order is kept within a connection, not between connections.
+- A *cut* blocks one or both directions between two machines. Messages wait, as with TCP retransmission, and arrive when
+  the cut ends; or the connection breaks then, and they are lost.
 - A *slow* direction adds a time to each message. So does a machine's *latency*, with three round trips per handshake.
 - On a *lossy* machine, a message is delayed by TCP's retransmission timeout, doubled for each further loss.
 - An *alias* is another endpoint for one machine, or for several in turn, like a load balancer.
-- A connection breaks: both ends are told. A machine that loses its power tells nobody; the other ends are told when it
-  is there again, or when `DEAD_PEER_MS` have passed (keep-alives).
-- A frozen process takes part as far as its kernel does: connections are made and messages taken, which wait for it, and
-  nothing is answered. A machine without power, or behind a cut, does not even do that.
-- What a peer doesn't read waits at the sender (`len(link.out)`), beyond what socket buffers hold.
+- A broken connection notifies both ends. A power loss notifies no peer until the machine is back, or `DEAD_PEER_MS`
+  have passed (keep-alives).
+- A frozen process's kernel still accepts connections and buffers messages, but nothing replies. A machine without
+  power, or behind a cut, does neither.
+- Unread data beyond the socket buffers waits at the sender (`len(link.out)`).
 """
 
 from __future__ import annotations
@@ -93,13 +93,13 @@ class SimLink:
         self.arrives_ms = 0.0
         """When the last message to this end arrives."""
         self.held: list[Callable[[], None]] = []
-        """What is under way to this end while the direction is cut."""
+        """Deliveries to this end that wait for a cut to end."""
 
     def __hash__(self) -> int:
         return self.number
 
     def send(self, message: Any, payload: bytes | bytearray | memoryview = b"") -> None:
-        """Queues a message for the end of the batch. `message` None is for bytes that are no message of ftray's."""
+        """Queues a message for the end of the batch. With `message` None, sends raw bytes."""
         if not self.closed:
             header = b"" if message is None else encode(message)
             data = bytes(payload)
@@ -107,7 +107,7 @@ class SimLink:
             self.reactor.outbox.append((self, header, data))
 
     def close(self, reason: str) -> None:
-        """After what was sent. The handler is not told."""
+        """Closes after the queued messages. The handler is not notified."""
         if not self.closed:
             self.handler = None
             self.closed = True
@@ -120,7 +120,7 @@ class SimLink:
         self.drop("cannot connect: Connection refused")
 
     def drop(self, reason: str) -> None:
-        """It is gone; the handler is told."""
+        """Closes the link and notifies the handler."""
         if self.closed:
             return
         self.closed = True
@@ -131,7 +131,7 @@ class SimLink:
 
 
 class Network:
-    """See the module."""
+    """Delivers messages between machines, with delays and faults."""
 
     def __init__(self, sim: Simulation, latency_ms: tuple[float, float]) -> None:
         self.sim = sim
@@ -139,7 +139,7 @@ class Network:
         self.latency_ms = latency_ms
         self.machines: dict[str, Process] = {}
         self.cuts: dict[Direction, int] = {}
-        """How many cuts lie on a direction."""
+        """The number of active cuts per direction."""
         self.slow: dict[Direction, list[float]] = {}
         self.latencies: list[tuple[str, float]] = []
         """Machines, each with its round trip to all others. Between two machines, the longest counts."""
@@ -155,7 +155,7 @@ class Network:
     # --- connections --------------------------------------------------------------------------------------------------
 
     def dial(self, process: Process, endpoint: str, link: SimLink) -> None:
-        """Makes a connection: asks, is answered, and the handler of the other end is chosen in between."""
+        """Opens a connection: request, choice of the peer's handler, reply."""
         self.sim.later(CONNECT_TIMEOUT_MS, lambda: self._late(process, link))
         if backends := self.aliases.get(endpoint):
             backends.append(backends.pop(0))
@@ -228,7 +228,7 @@ class Network:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def transmit(self, link: SimLink, header: bytes | None, payload: bytes, delay_ms: float) -> None:
-        """Sends from this end; without a header it is the end of the connection."""
+        """Sends from this end. `header` None closes the connection."""
         other = link.other
         if other is None:
             return
@@ -257,7 +257,7 @@ class Network:
             self.transmit(other, None, b"", 0.0)
 
     def _run(self, link: SimLink, fn: Callable[[], None]) -> None:
-        """An event of a link at its process, if that still is the one that has it."""
+        """Runs a link event in its process, unless that has ended."""
         process = link.process
         if process.reactor is link.reactor and not link.closed:
             process.handle(fn)
@@ -271,11 +271,11 @@ class Network:
         process: Process,
         delay_ms: float = 0.0,
     ) -> None:
-        """Brings something from a machine to another; in order with what went to the same end before."""
+        """Delivers from one machine to another, in order per receiving end."""
         if (source, target) in self.cuts:
             if end is not None:
                 end.held.append(arrive)
-            return  # who asks for a connection asks again
+            return  # a connection request is retried
         when_ms = self.sim.now_ms + delay_ms + self._latency(source, process, target)
         if end is not None:
             when_ms = end.arrives_ms = max(when_ms, end.arrives_ms)
@@ -316,7 +316,7 @@ class Network:
             self.cuts[direction] = self.cuts.get(direction, 0) + 1
 
     def heal(self, directions: list[Direction], broken: bool) -> None:
-        """Ends a cut. What waited arrives now; or, `broken`, the connections that had something waiting break."""
+        """Ends a cut. Held messages arrive now; with `broken`, their connections break instead."""
         for direction in directions:
             left = self.cuts.get(direction, 0) - 1
             if left > 0:
@@ -369,7 +369,7 @@ class Network:
         self._run(link, lambda: link.drop("the peer does not answer any more"))
 
     def back(self, process: Process) -> None:
-        """The machine is there again: who still holds a connection to its former life is told that there is none."""
+        """The machine is back: resets the peers' half-open connections to it."""
         half_open, process.half_open = process.half_open, []
         for link in half_open:
             self._deliver_to(link, lambda link=link: link.drop("connection reset"), self._latency(  # type: ignore[misc]

@@ -1,13 +1,13 @@
-"""Simulated machines, each with one process of ftray's: crash, freeze, slow disks, clocks.
+"""Simulated machines, each with one ftray process: crashes, freezes, slow disks, clocks.
 
-Role: shell. `SimReactor` offers what shells use of `ftray.wire.reactor.Reactor`, so that they run on it unchanged.
+Role: shell. `SimReactor` implements the part of `ftray.wire.reactor.Reactor` that shells use, so they run unchanged.
 
 Rules
-- All that is waiting is one batch: its events are handled, then timers without delay, then the process's `after_batch`,
-  and only then what was sent leaves. A process that dies in the middle has sent nothing of it.
-- A disk blocks its process: while it syncs, what arrives waits for the next batch.
-- A frozen process does nothing; what arrives and which timers were due waits until it is thawed.
-- An exception that a handler lets out costs its link, as in the real reactor, and is a finding.
+- Pending events form one batch: the events run, then zero-delay timers, then `after_batch`, and only then are messages
+  sent. A process that dies in a batch sends none of them.
+- A sync blocks its process: events that arrive meanwhile wait for the next batch.
+- A frozen process does nothing; its messages and due timers wait until it is thawed.
+- An exception from a handler closes its link, as in the real reactor, and is a finding.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SimTimer:
 
 
 class SimReactor:
-    """The links and timers of one life of a process."""
+    """The links and timers of one run of a process."""
 
     def __init__(self, process: Process, config: Config) -> None:
         self.process = process
@@ -96,7 +96,7 @@ class SimReactor:
                     self.call(fn)
 
     def call(self, fn: Callable[[], None]) -> None:
-        """A timer's function. What it lets out hurts nobody else, and is a finding."""
+        """Runs a timer's function. An exception is recorded as a finding and affects nothing else."""
         try:
             fn()
         except Exception as error:
@@ -104,7 +104,7 @@ class SimReactor:
 
 
 class Process:
-    """A machine. A subclass starts what runs on it (`boot`) and is asked after each batch (`after_batch`)."""
+    """A machine. Subclasses start their process in `boot`, and get `after_batch` after each batch."""
 
     def __init__(self, sim: Simulation, network: Network, name: str) -> None:
         self.sim = sim
@@ -116,16 +116,16 @@ class Process:
         self.in_batch = False
         self.frozen = False
         self.power_lost = False
-        """The machine is off, so that nobody refuses connections."""
+        """The machine is off, so it does not even refuse connections."""
         self._timers: set[SimTimer] = set()
-        """Those of this life that are not due yet."""
+        """The current process's pending timers."""
         self.half_open: list[SimLink] = []
-        """Ends elsewhere of connections that a loss of power has ended."""
+        """The peers' ends of connections broken by a power loss."""
         self.spent_ms = 0.0
-        """What the present batch has waited for the disk."""
+        """The time that the current batch has waited for the disk."""
         self.waiting: list[Callable[[], None]] = []
         self.errors: list[str] = []
-        """Exceptions that nobody expected."""
+        """Unexpected exceptions."""
         self._busy_until_ms = 0.0
         self._clock_base = (0.0, 0.0)
         self.clock_rate = 1.0
@@ -134,14 +134,14 @@ class Process:
     # --- for subclasses -----------------------------------------------------------------------------------------------
 
     def boot(self, reactor: SimReactor) -> None:
-        """Starts the process. May raise what `on_failure` understands."""
+        """Starts the process. Exceptions go to `on_failure`."""
         raise NotImplementedError
 
     def after_batch(self) -> None:
-        """Events have been handled; what was sent leaves next."""
+        """Called after a batch's events, before its messages are sent."""
 
     def on_failure(self, error: BaseException) -> None:
-        """Something has raised; by default a finding."""
+        """Handles an exception; by default it is a finding."""
         self.errors.append(f"{self.name}: {type(error).__name__}: {error}")
 
     # --- life ---------------------------------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ class Process:
         for link in links:
             link.closed = True
             link.handler = link.on_open = link.on_drained = link.peer = link.tag = None
-        # Its memory ends with it: neither the other ends of its links nor the clock may keep what ran here.
+        # Free its memory: neither the peers' link ends nor the clock may keep the dead process's objects.
         reactor.accept = None
         while self._timers:
             self._timers.pop().cancel()
@@ -203,7 +203,7 @@ class Process:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def clock_ms(self) -> float:
-        """What the process takes for the time."""
+        """The process's local clock."""
         sim_ms, local_ms = self._clock_base
         return local_ms + (self.sim.now_ms + self.spent_ms - sim_ms) * self.clock_rate
 
@@ -216,7 +216,7 @@ class Process:
         self.spent_ms += ms
 
     def timer(self, delay_ms: float, timer: SimTimer) -> None:
-        """Runs it in a batch of this life."""
+        """Runs the timer in a batch, unless the process ends first."""
         life = self.life
         self._timers.add(timer)
 
@@ -237,7 +237,7 @@ class Process:
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def handle(self, fn: Callable[[], None]) -> None:
-        """Something happens to this process: now, or when it has time."""
+        """Runs an event now, or when the process is free."""
         if self.frozen or self.in_batch or self.sim.now_ms < self._busy_until_ms:
             self.waiting.append(fn)
         elif self.reactor is not None:

@@ -1,13 +1,11 @@
-"""Simulated clients that read without a leader: what they are told, by whichever head, must never be older than what
-they know.
+"""Simulated clients that check monotonic reads: no head may return a value older than one already seen.
 
-Role: shell. Everything goes through the production `GcsClient`.
+Role: shell. They use the production `GcsClient`, also while there is no leader.
 
-What a client knows of a key is the newest number that it has been told, by any way: its own acknowledged write, a
-fresh read, a cached one (of the key, or of the whole table), a watch of the key. Each key has one writer, which counts
-up; so a smaller number is the past. Nobody deletes keys, and clients ask only for those whose first write somebody has
-seen acknowledged: that such a key is not there is wrong from any head, but in a table as a whole. Watches are added and
-taken away all the time, so that many begin at a follower.
+A client tracks the newest number seen for each key from any source: its own acknowledged write, a fresh read, a cached
+read (of the key or the whole table), or a watch. Each key has one writer, which counts up, so a smaller number is
+stale. Keys are never deleted, and are read only after their first write was acknowledged. So no head may report one as
+absent, except in a whole-table read. Watches are added and removed constantly, so that many start at a follower.
 """
 
 from __future__ import annotations
@@ -25,13 +23,13 @@ WATCHED_MAX = 4
 
 
 class ReaderClient(Client):
-    """See the module."""
+    """Writes its own counter, and reads and watches those of all readers."""
 
     def began(self) -> None:
         self.known: dict[bytes, int] = {}
-        """By key of the table, the newest number that this client was told."""
+        """By table key: the newest number that this client has seen."""
         self.watched: dict[bytes, int | None] = {}
-        """The same for what its watch has said, of the keys that are watched now."""
+        """The last number from its watch, for the keys watched now."""
         self._mine = f"{self.who}".encode()
         self._written = 0
         self._writing = self._reading = False
@@ -39,7 +37,7 @@ class ReaderClient(Client):
         self._pause()
 
     def step(self) -> None:
-        """One of the things in the module. Only what any head answers is waited for."""
+        """Starts one random operation. Waits only for those that any head can serve."""
         what = self.rng.choice(("write", "cached", "cached", "cached", "all", "watch", "watch", "fresh"))
         keys = self.histories.read_keys
         if what == "write" or not keys:
@@ -58,7 +56,7 @@ class ReaderClient(Client):
             return
         self._pause()
 
-    # --- what it asks -------------------------------------------------------------------------------------------------
+    # --- requests -----------------------------------------------------------------------------------------------------
 
     def _write(self) -> None:
         if self._writing:
@@ -94,7 +92,7 @@ class ReaderClient(Client):
             self.watched[key] = None
             self.gcs.add_watch_key(self._watch, key)
 
-    # --- what it is told ----------------------------------------------------------------------------------------------
+    # --- replies ------------------------------------------------------------------------------------------------------
 
     def _reader(self, key: bytes, how: str, then: Callable[[], None]) -> Callable[[Record | None], None]:
         def told(record: Record | None) -> None:

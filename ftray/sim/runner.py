@@ -1,11 +1,11 @@
-"""Runs of the simulator: one seed, its verdict, the command that runs it again.
+"""Runs one seed of the simulator, and gives its verdict and replay command.
 
 Role: shell around `World`.
 
-A run has failed when
-- *safety*: something that must never be was seen;
-- *liveness*: something that must come about after the faults did not, or slowness alone stalled a write;
-- *crash*: code raised what nobody expected;
+Kinds of failure
+- *safety*: an invariant was violated;
+- *liveness*: the cluster did not recover after the faults, or slowness alone stalled a write;
+- *crash*: an unexpected exception;
 - *nondeterminism*: the same seed and options gave another trace.
 """
 
@@ -32,7 +32,7 @@ class Outcome(Result):
 
     options: Options
     faults: list[Fault]
-    """Those that were to happen."""
+    """The faults selected for the run."""
     schedule_file: str = ""
     """Where the schedule is stored, if it is not the seed's."""
 
@@ -104,7 +104,7 @@ def _stalled_write(world: World) -> str:
 
 
 def faults_of(seed: int, options: Options) -> list[Fault]:
-    """The schedule of such a run, `only` or not."""
+    """The run's whole schedule, ignoring `only`."""
     return World(seed, options).schedule
 
 

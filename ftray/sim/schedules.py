@@ -1,11 +1,10 @@
-"""Schedules of faults as files: what `ftray sim run --schedule` reads, and what is written of a schedule that fails.
+"""Fault schedules as files: read by `ftray sim run --schedule`, and written for failing runs.
 
 Role: shell (it reads and writes files). A file is JSON: `{"version": 1, "replay": ..., "faults": [{"number": 0,
-"at_ms": 1200.0, "kind": "kill", ...}, ...]}`. Numbers are written so that they are read back exactly, so a replay has
-the same trace.
+"at_ms": 1200.0, "kind": "kill", ...}, ...]}`. Numbers round-trip exactly, so a replay has the same trace.
 
-Rules: what is wrong with a file is named, with its line and column; nothing of a wrong file is used. A file is written
-under a name that follows from its faults, so that none takes the place of another.
+Rules: an error is reported with its line and column, and nothing of an invalid file is used. A file's name is derived
+from its faults, so no file overwrites another.
 """
 
 from __future__ import annotations
@@ -31,36 +30,36 @@ NAMES = tuple(name for kind in KINDS.values() for name, _ in kind)
 
 
 class ScheduleError(ValueError):
-    """A file is no schedule, or none for this cluster. The message says what is wrong, and where."""
+    """A file is not a valid schedule for this cluster. The message says what is wrong, and where."""
 
 
 class _File(msgspec.Struct):
     version: int
     faults: list[Fault]
     replay: str = ""
-    """How it was run, for people."""
+    """The replay command, for human readers."""
 
 
 class Cluster(NamedTuple):
-    """What a schedule is for."""
+    """The cluster that a schedule must fit."""
 
     heads: int
     clients: int
     length_ms: float
-    """How long faults happen."""
+    """The length of the fault phase."""
 
 
 class Problem(NamedTuple):
-    """What is wrong with a schedule."""
+    """An error in a schedule."""
 
     place: int
-    """Of the fault, from 0."""
+    """The fault's position, from 0."""
     field: str
     reason: str
 
 
 def problem(faults: Sequence[Fault], cluster: Cluster) -> Problem | None:
-    """The first thing that is wrong with faults for such a cluster."""
+    """The first error in these faults for that cluster, or None."""
     seen: set[int] = set()
     for place, fault in enumerate(faults):
         found = _problem_of(fault, *cluster)
@@ -95,8 +94,10 @@ def _problem_of(fault: Fault, heads: int, clients: int, length_ms: float) -> tup
 
 
 def read(path: Path, cluster: Cluster | None = None) -> tuple[Fault, ...]:
-    """The faults of a file, in its order. Raises ScheduleError, also when it can't be read, or when the cluster is
-    given and they can't happen there."""
+    """The faults in a file, in order.
+
+    Raises ScheduleError if it is unreadable, invalid, or does not fit `cluster`.
+    """
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -133,6 +134,6 @@ def encode(faults: Sequence[Fault], replay: str = "") -> bytes:
 
 
 def file_name(seed: int, faults: Sequence[Fault]) -> str:
-    """A name that only these faults of this seed have."""
+    """A file name derived from the seed and the faults."""
     digest = hashlib.blake2b(encode(faults), digest_size=4).hexdigest()
     return f"ftray-sim-{seed}-{digest}.json"

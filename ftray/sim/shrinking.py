@@ -1,17 +1,16 @@
-"""A smaller run that fails as one did: fewer faults first, then simpler ones.
+"""Shrinks a failing run: fewer faults first, then simpler ones.
 
 Role: shell around `runner`.
 
-1. Faults are left out, half of them at a time, then less: that is quick, and what is left has its numbers still.
-2. hypothesis makes the rest simpler (`strategies.simpler`): fewer, earlier, at round times, shorter, fewer clients,
-   less time. Without hypothesis this is left out, and the result says so.
+1. Faults are removed, half at a time, then fewer. This is quick, and the remaining ones keep their numbers.
+2. hypothesis simplifies the rest (`strategies.simpler`): fewer, earlier, rounder and shorter faults, fewer clients,
+   less time. Without hypothesis this step is skipped, and the result says so.
 
 Rules
-- A run fails *alike* if it fails in the same way (safety, liveness, crash) and the message begins alike, numbers
-  apart. Otherwise one defect would be shrunk into another.
-- There is an end, after so many runs or so much CPU time, and each moment has a best so far: whoever interrupts a
-  shrinker loses nothing.
-- A schedule is run once; what hypothesis asks again is answered from memory.
+- A run fails *alike* if it has the same kind of failure (safety, liveness, crash) and its message starts the same,
+  ignoring numbers. Otherwise one defect would be shrunk into another.
+- Runs and CPU time are bounded. The best result so far is always available, so an interrupt loses nothing.
+- Each schedule runs once; repeats from hypothesis are answered from a cache.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _HEAD_WORDS = 8
 
 
 def head_of(message: str) -> str:
-    """How a message begins, without what differs from run to run."""
+    """The start of a message, without the parts that vary between runs."""
     first = message.partition("\n")[0]
     return " ".join(_VARIES.sub("#", first).split()[:_HEAD_WORDS])
 
@@ -49,7 +48,7 @@ class _SpentError(Exception):
 
 
 class Shrinker:
-    """Makes one failed run smaller. `best` is the smallest that was found up to now."""
+    """Shrinks one failed run. `best` is the smallest failure so far."""
 
     def __init__(
         self,
@@ -72,11 +71,11 @@ class Shrinker:
         self._runs_max = RUNS_MAX if runs_max is None else runs_max
         self._cpu_s_max = cpu_s_max
         self._known: dict[tuple[object, ...], Outcome | None] = {}
-        """By what is run, how it failed; None: not, or otherwise."""
+        """Cached outcomes by input; None if the run passed or failed differently."""
         self._known[self._key(failed.options, failed.faults)] = failed
 
     def run(self) -> Outcome:
-        """Shrinks to the end, or until runs or time are spent. Returns `best`."""
+        """Shrinks until done, or until the budget is spent. Returns `best`."""
         try:
             self._leave_out()
             self._simplify()
@@ -85,7 +84,7 @@ class Shrinker:
         return self.result()
 
     def result(self) -> Outcome:
-        """`best`, with a word on how it was found."""
+        """`best`, with a note on how it was found."""
         before, after = len(self._failed.faults), len(self.best.faults)
         text = f"shrunk from {before} faults to {after} in {self.runs} runs"
         return replace(self.best, shrunk=f"{text}; {self.note}" if self.note else text)
@@ -124,7 +123,7 @@ class Shrinker:
         spent = False
 
         def fails(options: Options) -> bool:
-            # When nothing may be run any more all else counts as right, and hypothesis comes to its end.
+            # Once the budget is spent, every candidate counts as passing, so hypothesis finishes.
             nonlocal spent
             try:
                 return self._fails(options, options.schedule or ())
@@ -147,7 +146,7 @@ class Shrinker:
             raise _SpentError
 
     def _by_number(self, found: Outcome) -> Outcome:
-        """The same, said in numbers of the first schedule if nothing but their number has changed."""
+        """Expresses the result as `only` numbers of the first schedule, if faults were merely removed."""
         first = self._failed
         same = (found.options.clients, found.options.seconds) == (first.options.clients, first.options.seconds)
         if not same or not all(fault in first.faults for fault in found.faults):

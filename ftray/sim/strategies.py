@@ -1,18 +1,15 @@
-"""Strategies of hypothesis: schedules of faults, what a world is made of, and ways to make a failing run simpler.
+"""hypothesis strategies for fault schedules, world options, and simplifying a failing run.
 
-Role: definitions, for property tests, and for the shrinker when hypothesis is installed; nothing else of ftray needs
-hypothesis.
+Role: definitions, for property tests, and for the shrinker if hypothesis is installed; nothing else in ftray needs it.
 
-What hypothesis takes for simple: few faults; at the beginning and at round times; short; of head 0, without the flag;
-few heads and clients; little time.
+Simple means: few faults; early, at round times; short; on head 0, without the flag; few heads and clients; little time.
 
-`simpler` begins at a run that has failed. hypothesis can't be handed a first example to shrink, and finds it
-here because nearly all it draws means "as it was": each number is drawn from a large range of which only the smallest
-numbers are changes, 0 the greatest one. To shrink is to make numbers small, so changes are what it tries to make,
-and keeps those with which the run still fails.
+`simpler` starts from a failed run. hypothesis can't be given an example to shrink, so nearly every draw means
+"unchanged": each number comes from a large range in which only the smallest values are changes, 0 being the biggest.
+Shrinking lowers numbers, so hypothesis tries the changes and keeps those with which the run still fails.
 
-Rejected: a private runner of hypothesis with a prepared choice sequence (its form changes with each release);
-drawing schedules anew until one fails as the seed's did (most failures are rare).
+Rejected: a private hypothesis runner with a prepared choice sequence (its format changes with each release); drawing
+new schedules until one fails like the seed's (most failures are rare).
 """
 
 from __future__ import annotations
@@ -26,10 +23,10 @@ from ftray.sim.faults import KINDS, LEADER, Fault
 from ftray.sim.world import Options
 
 AS_IT_WAS = (1 << 16) - 1
-"""What is drawn ranges from 0 to this."""
+"""The upper bound of each draw."""
 
 
-# --- drawn from nothing -----------------------------------------------------------------------------------------------
+# --- new schedules ----------------------------------------------------------------------------------------------------
 
 
 @st.composite
@@ -90,7 +87,7 @@ def options(
     )
 
 
-# --- beginning at one that has failed ---------------------------------------------------------------------------------
+# --- simplifying a failed run -----------------------------------------------------------------------------------------
 
 
 def _times(value: float) -> list[float]:
@@ -109,7 +106,7 @@ def _amounts(value: float) -> list[float]:
 
 @st.composite
 def simpler(draw: st.DrawFn, failed: Options) -> Options:
-    """`failed`, which has a schedule, or something simpler. It draws as often each time, so that nothing shifts."""
+    """`failed`, which has a schedule, or something simpler. The number of draws is fixed, so none shifts."""
 
     def one_of(usual: float, choices: Sequence[float]) -> float:
         distinct = [each for number, each in enumerate(choices) if each != usual and each not in choices[:number]]

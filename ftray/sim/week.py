@@ -1,19 +1,18 @@
-"""A week in the life of a cluster, in virtual time: does anything grow for ever?
+"""A soak test: simulates a week of a cluster in virtual time, and checks for unbounded growth.
 
-Role: shell around the simulation. The heads are the production code, as in `world.py`: journal with compaction, Raft,
-tables, sessions, watches, managers, with the limits that they have outside. What happens is no schedule of faults but
-the life of a week (`life.py`): jobs that come and go, workers with new ids, nodes that die and are replaced, actors,
-exports, keys, watchers; and a head that is restarted, or another one that leads, now and then.
+Role: shell around the simulation. As in `world.py`, the heads are the production code with production limits: journal
+with compaction, Raft, tables, sessions, watches, managers. Instead of a fault schedule it runs the workload of
+`life.py` (jobs, workers with new ids, node replacements, actors, exports, keys, watchers), with occasional head
+restarts and leader changes.
 
-What is measured at each head, several times a day, and shown by its largest value of the day: rows of each table,
-sessions, the change ring, entries in memory, journal, snapshot, what leader and server remember, and the memory of this
-process, in which all heads, their disks and all clients are.
+Each head is sampled several times a day, and the daily maximum is reported: rows of each table, sessions, the change
+ring, entries in memory, journal, snapshot, the leader's and server's state, and the memory of this process, which holds
+all heads, disks and clients.
 
-What must hold: no more than the caps allow, ever; and after the second day nothing that has no cap is more than
-`GROWTH_MAX` of what it was on that day.
+Checks: no value ever exceeds its cap, and no uncapped value exceeds `GROWTH_MAX` times that of the second day.
 
-What differs from production: times. An idle head is heard every 9 s instead of every 30 ms, clients and nodes ping as
-rarely: twenty million idle ticks would show nothing. Deaths are seen by closed connections, as always.
+Only timings differ from production. Idle heads send heartbeats every 9 s instead of every 30 ms, and clients and nodes
+ping as rarely: twenty million idle ticks would show nothing. Closed connections still reveal deaths.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ from ftray.sim.world import _log_to
 
 DAY_S = 86_400.0
 SAMPLES = 24
-"""How often a day it is measured."""
+"""Samples per day."""
 GROWTH_MAX = 1.2
 CHECKED_ENTRIES = 2_000
-"""That heads apply the same is checked for so many entries back."""
+"""How many recent entries are compared between heads."""
 FORM_MS = 300_000.0
 END_MS = 1_200_000.0
 
@@ -65,7 +64,7 @@ _FAILURES = Table.WORKER_FAILURES
 
 @dataclass(frozen=True)
 class Limits:
-    """The limits of the production code, or smaller ones, with which a shorter time shows the same."""
+    """The production limits, or smaller ones that show the same in less time."""
 
     ended: Mapping[Table, int] = field(default_factory=lambda: dict(store.ENDED_MAX))
     clients: int = sessions.CLIENTS_MAX
@@ -92,7 +91,7 @@ class Options:
 
 @dataclass(frozen=True)
 class Column:
-    """What is measured. `cap`: the most that it may be, None if that is not known; `slack`: what is no growth yet."""
+    """A metric. `cap` is its maximum, or None if unknown; growth within `slack` is ignored."""
 
     name: str
     cap: float | None = None
@@ -130,7 +129,7 @@ def _words(table: Table) -> str:
 
 
 def judge(days: Sequence[Mapping[str, float]], all_columns: Sequence[Column]) -> list[str]:
-    """What grows, or is over its cap. `days`: largest values; the later days are compared with the second."""
+    """The metrics that grow or exceed their cap. `days` has daily maxima; the second day is the baseline."""
     found = []
     for column in all_columns:
         values = [day.get(column.name, 0.0) for day in days]
@@ -154,7 +153,7 @@ class Report:
     options: Options
     columns: list[Column]
     days: list[dict[str, float]]
-    """The largest values of each day, `writes` among them: all since the beginning."""
+    """Each day's maxima. `writes` is cumulative."""
     problems: list[str]
     restarts: int = 0
     transfers: int = 0
@@ -166,7 +165,7 @@ class Report:
 
 
 class BoundedChecks(Checks):
-    """The checks of the simulator that need no memory of the whole past."""
+    """The simulator's checks, with bounded history."""
 
     def applied(self, head: Head, index: int, term: int, command: bytes) -> None:
         super().applied(head, index, term, command)
@@ -180,7 +179,7 @@ class BoundedChecks(Checks):
 
 
 class Week:
-    """One run. `progress` is told of each day's line."""
+    """One run. `progress` is called with each day's values."""
 
     def __init__(self, options: Options, progress: Callable[[int, Mapping[str, float]], object] | None = None) -> None:
         self.options = options
@@ -239,7 +238,7 @@ class Week:
         return []
 
     def _end(self) -> list[str]:
-        """Everything comes to rest: then all heads hold the same, and it is sound."""
+        """Stops the workload, then checks that all heads hold the same valid state."""
         self.life.stop()
         if not self.sim.run(self.sim.now_ms + END_MS, self._settled):
             return [*self._problems(), f"the heads did not come to the same: {self._show()}"]
@@ -279,7 +278,7 @@ class Week:
     # --- heads come and go --------------------------------------------------------------------------------------------
 
     def _restart(self) -> None:
-        """One head ends, as it may happen to be, and is started again."""
+        """Ends one head in a random way, and restarts it."""
         hour_ms = self.options.day_s * 1000.0 / 24.0
         self.sim.later(hour_ms * self.rng.uniform(3.0, 6.0), self._restart)
         if not all(head.running and head.engine is not None for head in self.heads) or len(self.heads) < 2:
@@ -300,10 +299,10 @@ class Week:
             self.checks.problem(f"{head.name} has stopped by itself: {head.stops[-1]}")
         elif not head.running:
             head.run()
-            gc.collect()  # what it was before is a large cycle; elsewhere its process would have ended
+            gc.collect()  # the old head is a large reference cycle; a real process exit would free it
 
     def _transfer(self) -> None:
-        """Another head leads."""
+        """Transfers leadership."""
         hour_ms = self.options.day_s * 1000.0 / 24.0
         self.sim.later(hour_ms * self.rng.uniform(1.5, 4.0), self._transfer)
         if not all(head.running for head in self.heads) or len(self.heads) < 2:
@@ -331,7 +330,7 @@ class Week:
 
 
 def measure(head: Head) -> dict[str, float]:
-    """What a running head has."""
+    """The metrics of a running head."""
     host = head.host
     assert host is not None
     replica, server = host.replica, host.server

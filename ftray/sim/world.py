@@ -1,12 +1,12 @@
-"""One simulated cluster: heads, clients, a schedule of faults, and the phases of a run.
+"""One simulated cluster: heads, clients, a fault schedule, and the phases of a run.
 
-Role: shell around the simulation. What is production code in it: the Raft replica with its journal, log, elections,
-snapshots and members; the host with its links to other heads; the GCS server, its watches and managers; the GCS client;
-the state machine; the membership of nodes. What is simulated: sockets and their handshake, files, clocks, randomness,
-processes, and the operator who replaces heads.
+Role: shell around the simulation. Production code: the Raft replica with its journal, log, elections, snapshots and
+members; the host with its links to other heads; the GCS server, its watches and managers; the GCS client; the state
+machine; node membership. Simulated: sockets and their handshake, files, clocks, randomness, processes, and the operator
+who replaces heads.
 
-Phases: the heads form a cluster; clients work while faults happen (safety); the faults end, and everything must be as
-it should within `CONVERGE_MS` (liveness); the final state is read and everything is checked.
+Phases: the heads form a cluster; clients work during faults (safety); the faults end, and the cluster must converge
+within `CONVERGE_MS` (liveness); the final state is read and everything is checked.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ FORM_MS = 10_000.0
 CONVERGE_MS = 40_000.0
 STEP_MS = 20.0
 MATCH_EVERY = 25
-"""Log matching is checked at each such step."""
+"""Log matching is checked once in this many steps."""
 SMALL = (5, 1, 700, 150, 600, 200)
 """The limits of `World.tuning` with `Options.small`."""
 SMALL_WINDOW_BYTES = 600
@@ -62,7 +62,7 @@ REPLACE_MS = (100.0, 400.0)
 
 @dataclass(frozen=True)
 class Options:
-    """What a run is made of, beside its seed."""
+    """A run's parameters, apart from its seed."""
 
     heads: int = 3
     clients: int = 12
@@ -70,9 +70,9 @@ class Options:
     nodes: int = 3
     """How many nodes register and send heartbeats. If there are several, they fail. Without clients there is one."""
     seconds: float = 6.0
-    """How long faults happen."""
+    """The length of the fault phase."""
     pause_ms: float = 180.0
-    """How long a client thinks between two operations, on average."""
+    """A client's mean pause between operations."""
     small: bool = False
     """All limits are small, so that there are many snapshots and messages."""
     schedule: tuple[Fault, ...] | None = None
@@ -82,7 +82,7 @@ class Options:
 
 
 class World:
-    """See the module. `hooks_kind` is for tests that plant defects."""
+    """Builds and runs one cluster. `hooks_kind` is for tests that plant defects."""
 
     def __init__(self, seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> None:
         self.options = options
@@ -93,7 +93,7 @@ class World:
         self.checks = Checks()
         self.histories = Histories()
         self.damaged: Head | None = None
-        """The head whose disk is not what it was, until it is replaced."""
+        """The head with an emptied or damaged disk, until it is replaced."""
         compact_bytes = rng.choice((4_000, 12_000, 1 << 30))
         self.tuning = {
             (raft_log, "KEEP_ENTRIES"): rng.choice((5, 100, raft_log.KEEP_ENTRIES)),
@@ -154,7 +154,7 @@ class World:
         self._restarts[process.name] = self.sim.now_ms + delay_ms
 
     def until(self, delay_ms: float, end: Callable[[], object]) -> None:
-        """The end of a fault: after a time, or when all faults end."""
+        """Schedules a fault's end: after the delay, or when all faults end."""
         self._ender += 1
         number = self._ender
         self._enders[number] = end
@@ -174,7 +174,7 @@ class World:
 
     @property
     def whole(self) -> bool:
-        """All members vote, as all that run know."""
+        """Whether every running head sees all heads as committed voters."""
         known = [head for head in self.heads if head.replica is not None]
         return all(
             head.member and head.replica is not None
@@ -186,7 +186,7 @@ class World:
     # --- a run --------------------------------------------------------------------------------------------------------
 
     def run(self) -> str:
-        """All phases. Returns what the cluster did not come to do ("" if nothing): see `problems` for what is wrong."""
+        """Runs all phases. Returns a liveness failure, or "". Safety violations are in `problems`."""
         only = self.options.only
         with _tuned(self.tuning), _log_to(self.sim):
             for head in self.heads:
@@ -221,7 +221,7 @@ class World:
 
     @property
     def errors(self) -> list[str]:
-        """Exceptions that nobody expected."""
+        """Unexpected exceptions."""
         found = []
         for process in (*self.heads, *self.clients, *self.nodes, self.home):
             found += process.errors
@@ -274,7 +274,7 @@ class World:
         return "" if self.problems else f"the first commands were not answered: {done} {self.show()}"
 
     def _converge(self) -> str:
-        """Ends all faults. Returns what does not come about."""
+        """Ends all faults. Returns a liveness failure, or ""."""
         self.sim.note("all faults end")
         self.calm = True
         enders, self._enders = self._enders, {}
@@ -305,7 +305,7 @@ class World:
         return not self._unsettled()
 
     def _unsettled(self) -> str:
-        """What is not yet as it should be."""
+        """Describes a condition that has not converged yet, or ""."""
         engines = [head.engine for head in self.heads]
         if any(engine is None for engine in engines) or not all(head.member for head in self.heads):
             return f"a head has no part: {self.show()}"
@@ -329,7 +329,7 @@ class World:
     # --- supervision --------------------------------------------------------------------------------------------------
 
     def _supervise(self) -> None:
-        """What init systems and operators do: restart what has ended, replace what must not come back."""
+        """Acts as init system and operator: restarts ended processes, and replaces lost heads."""
         now_ms = self.sim.now_ms
         for head in self.heads:
             self._look_at_stop(head)
@@ -353,7 +353,7 @@ class World:
         self.sim.later(STEP_MS, self._supervise)
 
     def _look_at_stop(self, head: Head) -> None:
-        """A head has stopped by itself: had it a reason?"""
+        """Checks that a head which stopped by itself had a valid reason."""
         while head.stops:
             error = head.stops.pop()
             right = (
@@ -363,7 +363,7 @@ class World:
                 or isinstance(error, (JournalWriteError, JournalOpenError, OSError))
             )  # fmt: skip
             if isinstance(error, ReplicaRemovedError) and self._is_member(head):
-                right = False  # a head that joins takes old tables for the valid one
+                right = False  # a joining head mistook an old table for the current one
             if not right:
                 self.checks.problem(f"{head.name} has stopped: {type(error).__name__}: {error}")
 
@@ -375,7 +375,7 @@ class World:
 
 
 class _Setter(Process):
-    """Says what clients need to be there."""
+    """Registers the job that the clients need."""
 
     def __init__(self, world: World, done: list[str]) -> None:
         super().__init__(world.sim, world.network, "setter")
@@ -417,7 +417,7 @@ class _Lines(logging.Handler):
 
 @contextmanager
 def _log_to(sim: Simulation) -> Iterator[None]:
-    """What the production code logs goes into the event log."""
+    """Redirects the production log into the event log."""
     logger = logging.getLogger("ftray")
     lines = _Lines(sim)
     before = logger.level, logger.propagate
