@@ -1,4 +1,4 @@
-"""The bundles of placement groups that one node holds: prepared, committed, given back.
+"""The placement group bundles of one node: prepare, commit and return.
 
 Role: pure, on the ledger of `LeaseScheduler`. A *reservation* is all that the node holds for one attempt of one group.
 
@@ -7,18 +7,18 @@ Role: pure, on the ledger of `LeaseScheduler`. A *reservation* is all that the n
                   ▼                     ▼                    ▼
                  gone                  gone ◄─leases ended─ RETURNING
 
-- To prepare is to take the resources, all of a reservation at once. They may be in use by tasks, whose owners are asked
-  for them as for an actor; what has waited for `PREPARE_WAIT_MS` is refused, because other nodes hold theirs meanwhile.
-- To commit is to offer them under names of the bundle (`ids.bundle_resources`): leases that ask for those run in it.
-- To give back is to offer them no more, to end the leases that run in the bundle, and when the last one has ended to
-  free the resources. Only then is it said to be returned.
+- Prepare takes all of a reservation's resources at once. If tasks use them, their leases are reclaimed as for an actor.
+  A reservation is refused after `PREPARE_WAIT_MS`, because other nodes hold theirs meanwhile.
+- Commit offers the resources under the bundle's names (`ids.bundle_resources`). Leases that request those run in it.
+- Give back withdraws the offer and ends the leases in the bundle. After the last one has ended, the resources are freed
+  and the bundle is reported as returned.
 
-Rules: everything is told apart by group and attempt, so what is repeated does no harm; whoever asks is answered, also
-about what is not here. The methods return what the shell is to do, in order.
+Rules: requests are keyed by group and attempt, so they are idempotent. A request is answered even for an unknown
+reservation. The methods return the effects for the shell, in order.
 
-Rejected: two ledgers, one of the node and one in each bundle (a lease would have to know where it takes from; under
-names of their own a bundle's resources are dispatched, recalled and shown like all others); freeing the resources
-while the workers that use them are being killed.
+Rejected: separate ledgers for the node and each bundle (a lease would have to know its ledger; with their own names,
+bundle resources are dispatched, recalled and shown like all others); freeing the resources while their workers are
+still being killed.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ PREPARE_WAIT_MS = 5_000.0
 
 
 class BundleToken(NamedTuple):
-    """Under which a reservation asks the scheduler for its resources."""
+    """Identifies a reservation's request to the scheduler."""
 
     group_id: bytes
     attempt: int
 
 
 class EndLeases(NamedTuple):
-    """To the node: end what runs under these leases, and then the leases."""
+    """To the node: stop the work under these leases, then end the leases."""
 
     lease_ids: tuple[int, ...]
     reason: str
@@ -64,7 +64,7 @@ class Stage(enum.IntEnum):
 
 
 class Reservation:
-    """What is held for one attempt of one group."""
+    """The bundles held for one attempt of one group."""
 
     __slots__ = ("bundles", "ends", "lease_id", "offered", "preempted", "reason", "since_ms", "stage", "token")
 
@@ -78,9 +78,9 @@ class Reservation:
         self.offered: dict[str, int] = {}
         """Units on offer, by name."""
         self.ends: tuple[int, ...] = ()
-        """While it is given back, the leases that run in these bundles and are to end before."""
+        """While returning: the leases in these bundles that must end first."""
         self.reason = ""
-        """Why it is being given back."""
+        """Why it is being returned."""
         self.preempted = False
 
 
@@ -95,7 +95,7 @@ class BundleRow(NamedTuple):
 
 
 class NodeBundles:
-    """See the module."""
+    """The state machine of a node's reservations."""
 
     __slots__ = ("_by_group", "_node_id", "_reservations", "_returning", "_scheduler")
 
@@ -108,11 +108,11 @@ class NodeBundles:
 
     @property
     def returning(self) -> bool:
-        """Whether `leases_ended` is to be called when leases have ended."""
+        """Whether `leases_ended` must be called when leases end."""
         return bool(self._returning)
 
     def held(self) -> tuple[BundleToken, ...]:
-        """All that is here, for the report to a GCS to which the node has connected."""
+        """All reservations, for the report to the GCS after connecting."""
         return tuple(self._reservations)
 
     def rows(self) -> list[BundleRow]:
@@ -122,22 +122,22 @@ class NodeBundles:
         ]
 
     def in_use(self) -> dict[BundleToken, bool]:
-        """All that is here, and whether anything runs in it."""
+        """All reservations, and whether anything runs in each."""
         return {
             token: bool(self._scheduler.leases_on(each.offered)) or each.stage is Stage.RETURNING
             for token, each in self._reservations.items()
         }
 
-    # --- what the GCS asks --------------------------------------------------------------------------------------------
+    # --- requests from the GCS ----------------------------------------------------------------------------------------
 
     def prepare(
         self, group_id: bytes, attempt: int, bundles: Mapping[int, Mapping[str, float]], now_ms: float
     ) -> list[BundleEffect]:
-        """Hold these resources. The answer comes when they are there (`granted`), or can't be."""
+        """Reserves these resources. The answer follows when they are `granted` or refused."""
         token = BundleToken(group_id, attempt)
         known = self._reservations.get(token)
         if known is not None:
-            # The GCS asks again because it has not heard.
+            # The GCS is retrying because it got no answer.
             return [BundlesPrepared(*token, self._node_id)] if known.stage in (Stage.PREPARED, Stage.COMMITTED) else []
         effects: list[BundleEffect] = []
         former = [
@@ -145,25 +145,25 @@ class NodeBundles:
             if other.stage is not Stage.RETURNING and not other.bundles.keys().isdisjoint(bundles)
         ]  # fmt: skip
         if any(other.token.attempt > attempt for other in former):
-            return []  # an old request that was under way for long
+            return []  # a stale request
         for other in former:
             effects += self._give_back(other, "its bundles are placed anew")
         reservation = Reservation(token, {index: dict(each) for index, each in bundles.items()}, now_ms)
         try:
             self._scheduler.allocate_dedicated(token, _sum(reservation.bundles), now_ms)
-        except (TypeError, ValueError) as error:  # a DemandError is one
+        except (TypeError, ValueError) as error:  # includes DemandError
             return [*effects, BundlesRefused(*token, self._node_id, str(error))]
         self._reservations[token] = reservation
         self._by_group.setdefault(group_id, {})[token] = reservation
         return effects
 
     def commit(self, group_id: bytes, attempt: int) -> list[BundleEffect]:
-        """Offer what is held."""
+        """Makes the reserved resources available."""
         token = BundleToken(group_id, attempt)
         reservation = self._reservations.get(token)
         if reservation is None:
             return [BundlesReturned(*token, self._node_id, "the node does not hold it")]
-        if reservation.stage is Stage.QUEUED:  # nobody may have said that it is prepared
+        if reservation.stage is Stage.QUEUED:  # it was never reported as prepared
             return self._give_back(reservation, "it was to be committed before it was prepared")
         if reservation.stage is Stage.RETURNING:
             return []  # answered when it is returned
@@ -179,7 +179,7 @@ class NodeBundles:
         return [BundlesCommitted(*token, self._node_id)]
 
     def give_back(self, group_id: bytes, attempt: int, reason: str, preempted: bool = False) -> list[BundleEffect]:
-        """Free what is held, after what runs in it has ended. Answered also if nothing is here."""
+        """Frees a reservation after its leases have ended. Answered even if it is unknown."""
         token = BundleToken(group_id, attempt)
         reservation = self._reservations.get(token)
         if reservation is None:
@@ -187,21 +187,21 @@ class NodeBundles:
         return self._give_back(reservation, reason, preempted)
 
     def not_wanted(self, group_id: bytes, attempt: int, reason: str) -> list[BundleEffect]:
-        """The GCS refuses what the node has said of it: the same, unless it is not here any more."""
+        """Like `give_back`, after the GCS rejected the node's report. Ignores an unknown reservation."""
         reservation = self._reservations.get(BundleToken(group_id, attempt))
         return [] if reservation is None else self._give_back(reservation, reason)
 
     def drop_all(self, reason: str) -> list[BundleEffect]:
-        """The node is fenced: whatever it holds has no meaning any more, and nobody waits for answers."""
+        """Drops all reservations without answers, because the node is fenced."""
         effects: list[BundleEffect] = []
         for reservation in list(self._reservations.values()):
             effects += [each for each in self._give_back(reservation, reason) if isinstance(each, EndLeases)]
         return effects
 
-    # --- what the node tells ------------------------------------------------------------------------------------------
+    # --- events from the node -----------------------------------------------------------------------------------------
 
     def granted(self, token: BundleToken, lease_id: int) -> list[BundleEffect]:
-        """The scheduler has taken the resources."""
+        """The scheduler has allocated the resources."""
         reservation = self._reservations.get(token)
         if reservation is None:
             self._scheduler.end_lease(lease_id)
@@ -211,11 +211,11 @@ class NodeBundles:
         return [BundlesPrepared(*token, self._node_id)]
 
     def infeasible(self, token: BundleToken, missing: str) -> list[BundleEffect]:
-        """The node can't ever hold them."""
+        """Refuses a reservation that can never fit on this node."""
         return self._refuse(self._reservations.get(token), missing)
 
     def expire(self, now_ms: float) -> list[BundleEffect]:
-        """Refuses what has waited for too long."""
+        """Refuses reservations that have waited too long."""
         effects: list[BundleEffect] = []
         for reservation in list(self._reservations.values()):
             if reservation.stage is Stage.QUEUED and now_ms - reservation.since_ms >= PREPARE_WAIT_MS:
@@ -224,14 +224,14 @@ class NodeBundles:
         return effects
 
     def leases_ended(self) -> list[BundleEffect]:
-        """Leases have ended: some were perhaps the last ones in bundles that are given back."""
+        """Frees the returning reservations whose last lease has ended."""
         effects: list[BundleEffect] = []
         for reservation in list(self._returning.values()):
             if not self._scheduler.runs(reservation.ends):
                 effects += self._free(reservation)
         return effects
 
-    # --- within -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _give_back(self, reservation: Reservation, reason: str, preempted: bool = False) -> list[BundleEffect]:
         if reservation.stage is Stage.RETURNING and (preempted or not reservation.preempted):
@@ -250,10 +250,10 @@ class NodeBundles:
         return [_end_leases(reservation)]
 
     def _ends(self, reservation: Reservation) -> tuple[int, ...]:
-        """The leases that run in these bundles, which are not on offer any more.
+        """The leases that run in these withdrawn bundles.
 
-        Which bundle a lease runs in that asks for any one of the group is not decided: it goes on as long as the other
-        bundles have what it asked for, and of several the oldest ones do.
+        A lease for any bundle of the group is not tied to one. It continues as long as the other bundles have enough
+        resources, and the oldest leases have priority.
         """
         group_id = reservation.token.group_id
         others = [
@@ -305,7 +305,7 @@ def _end_leases(reservation: Reservation) -> EndLeases:
 
 
 def _in_certain_bundles(reservation: Reservation) -> set[str]:
-    """The names for those who ask for a certain bundle of it."""
+    """The resource names that address a specific bundle of the reservation."""
     return {
         group_resource(name, reservation.token.group_id, index)
         for index, resources in reservation.bundles.items()
@@ -314,13 +314,13 @@ def _in_certain_bundles(reservation: Reservation) -> set[str]:
 
 
 def _gpus(reservation: Reservation) -> dict[str, int]:
-    """What each bundle offers of GPUs."""
+    """The GPU units that each bundle offers."""
     names = (group_resource(GPU, reservation.token.group_id, index) for index in sorted(reservation.bundles))
     return {name: reservation.offered[name] for name in names if name in reservation.offered}
 
 
 def _sum(bundles: Mapping[int, Mapping[str, float]]) -> dict[str, float]:
-    """What all bundles need together."""
+    """The total resources of all bundles."""
     units: dict[str, int] = {}
     for resources in bundles.values():
         for name, amount in ResourceSet.of(resources).items():

@@ -1,24 +1,23 @@
-"""Where the leases of one node's owners come from: its picture of the cluster, and how a demand is divided.
+"""A node's view of the cluster, and how it divides lease demand among the nodes.
 
-Role: pure. Each node divides what its own drivers and workers want; the others grant, queue or refuse, and never pass
-anything on. Their reports (`report`) say what they have and what is free.
+Role: pure. Each node divides the demand of its own drivers and workers. The other nodes grant, queue or refuse, and
+never forward a request. They `report` their total and free resources.
 
 Rules:
-- What fits goes to the node that holds the arguments. Other nodes are packed until they are half full, the own one
-  first, then the fullest; after that the least full one is next. A node whose object store is nearly full comes last.
-- `SPREAD` goes round the nodes, one task after another, and round all that could ever do it once none has room.
-- What has room nowhere waits on every node that could ever run it: the first that becomes free grants, and the rest is
-  withdrawn. So nothing waits for one node while another has become free.
-- What was asked of a node and not granted yet is not free there, whatever its last report says.
-- A `Where` leaves out nodes that it does not allow. Of the others those that it likes are the only ones, as long as any
-  of them could do it.
-- A node that is silent gets nothing new; what it has stays. So does one that is being drained, or to which no link
-  leads, and only what no other node could ever run waits for it.
+- Work goes to the node with its arguments if it fits there. Other nodes are packed until half full, the local one
+  first, then the fullest; after that the least full is next. A node whose object store is nearly full comes last.
+- `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity.
+- Demand that fits nowhere now is queued on every feasible node. The first to become free grants it, and the rest is
+  withdrawn. So nothing waits for one node while another is free.
+- Resources requested from a node and not yet granted count as used, whatever its last report says.
+- A `Where` excludes the nodes that it does not allow. If any preferred node is feasible, only those are used.
+- A node that is silent, draining or disconnected keeps its leases and gets no new ones. Demand waits for it only if no
+  other node is feasible.
 - An excluded node is used only if no other node could run the class. A node where the task has failed is used only
   while the others are full.
 
-Rejected: a request that is passed from node to node until one takes it (each hop trusts an older picture than the one
-before); waiting on one node (long tasks there would hold up what others could run now).
+Rejected: forwarding a request from node to node (each hop trusts an older view than the last); queueing on one node
+(long tasks there would delay work that others could run now).
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
 from ftray.wire.where import Where, labels_of
 
 HALF = 2
-"""Nodes are packed until one part in so many is used."""
+"""Nodes are packed until 1/HALF of their resources is used."""
 STORE_FULL = 0.8
-"""The share of an object store above which a node is taken last."""
+"""A node whose object store is fuller than this is chosen last."""
 
 
 class _Node:
@@ -42,7 +41,7 @@ class _Node:
         self.total: Mapping[str, int] = {}
         self.free: Mapping[str, int] = {}
         self.promised: dict[str, int] = {}
-        """Asked for and not granted yet."""
+        """Requested and not yet granted."""
         self.store_used = 0.0
         self.silent = False
 
@@ -51,7 +50,7 @@ class _Node:
         return all(total.get(name, 0) >= units for name, units in request.units.items())
 
     def left(self, request: ResourceSet) -> list[tuple[int, int, int]]:
-        """Of each resource that is asked for: what is free, what there is, what is asked."""
+        """Free, total and requested units of each requested resource."""
         free, total, promised = self.free, self.total, self.promised
         return [
             (free.get(name, 0) - promised.get(name, 0), total.get(name, 0), units)
@@ -60,7 +59,7 @@ class _Node:
 
 
 class ClusterView:
-    """See the module. `own` is the node that divides."""
+    """The resources of all nodes, as seen by the local node `own`."""
 
     __slots__ = ("_labels", "_leaving", "_nodes", "_promises", "own")
 
@@ -68,7 +67,7 @@ class ClusterView:
         self.own = own
         self._nodes: dict[bytes, _Node] = {}
         self._promises: dict[Hashable, list[tuple[bytes, ResourceSet, int]]] = {}
-        """By who asks: nodes, and how many leases are to be granted there."""
+        """By requester: the nodes, and the number of leases pending on each."""
         self._labels: dict[bytes, Mapping[str, str]] = {}
         self._leaving: set[bytes] = set()
 
@@ -79,13 +78,13 @@ class ClusterView:
         return len(self._nodes)
 
     def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
-        """The labels with which a node was started."""
+        """Records a node's startup labels."""
         self._labels[node_id] = labels_of(node_id, labels)
 
     def report(
         self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0
     ) -> None:
-        """What a node says of itself."""
+        """Records a node's load report."""
         node = self._nodes.get(node_id)
         if node is None:
             node = self._nodes[node_id] = _Node()
@@ -96,7 +95,7 @@ class ClusterView:
         node.silent = False
 
     def silence(self, node_id: bytes) -> bool:
-        """Nothing is heard of the node. Returns whether that is news."""
+        """Marks a node as silent. Returns whether that is a change."""
         node = self._nodes.get(node_id)
         if node is None or node.silent:
             return False
@@ -104,33 +103,33 @@ class ClusterView:
         return True
 
     def leave(self, node_id: bytes) -> None:
-        """The node is being drained."""
+        """Marks a node as draining."""
         self._leaving.add(node_id)
 
     def is_leaving(self, node_id: bytes) -> bool:
         return node_id in self._leaving
 
     def staying(self) -> dict[bytes, float]:
-        """The other nodes that are heard and are not being drained, with the used share of their object stores."""
+        """The other nodes that are neither silent nor draining, with the used share of their object stores."""
         return {
             node_id: node.store_used for node_id, node in self._nodes.items()
             if node_id != self.own and not node.silent and node_id not in self._leaving
         }  # fmt: skip
 
     def unlink(self, node_id: bytes) -> None:
-        """No link leads to the node, until it reports again."""
+        """Marks a node as disconnected until it reports again."""
         node = self._nodes.get(node_id)
         if node is not None:
             node.silent, node.free = True, {}
 
     def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
-        """Whether a link leads to a node that could run it."""
+        """Whether a reachable node could run the request."""
         return any(not node.silent for node in self._able(request, where).values())
 
     def next_in_line(
         self, who: Hashable, request: ResourceSet, where: Where | None, excluded: Collection[bytes]
     ) -> list[bytes]:
-        """The nodes that have room for the request, or had it when `who` last asked them."""
+        """The nodes that have capacity for the request, or had it when `who` last asked them."""
         asked = {node_id for node_id, _, _ in self._promises.get(who, ())}
         return [
             node_id for node_id, node in self._able(request, where, excluded).items()
@@ -138,11 +137,11 @@ class ClusterView:
         ]  # fmt: skip
 
     def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
-        """Whether a node could run it that is not being drained."""
+        """Whether a node that is not draining could run the request."""
         return not self._leaving.issuperset(self._able(request, where))
 
     def drop(self, node_id: bytes) -> None:
-        """The node is dead."""
+        """Removes a dead node."""
         self._labels.pop(node_id, None)
         self._leaving.discard(node_id)
         self._nodes.pop(node_id, None)
@@ -150,7 +149,7 @@ class ClusterView:
             self._promises[who] = [each for each in self._promises[who] if each[0] != node_id]
 
     def amounts(self) -> dict[bytes, tuple[dict[str, float], dict[str, float]]]:
-        """What each node has, and what is free there, for people."""
+        """Each node's total and free resources, for display."""
         return {
             node_id: (
                 {name: units / UNITS_PER_ONE for name, units in node.total.items()},
@@ -178,7 +177,7 @@ class ClusterView:
         return f"{need} asked on one node; the most that any of the {len(self._nodes)} nodes has is {has}"
 
     def forget(self, who: Hashable) -> None:
-        """It asks for nothing any more."""
+        """Drops a requester's pending leases."""
         for node_id, request, count in self._promises.pop(who, ()):
             node = self._nodes.get(node_id)
             if node is not None:
@@ -189,10 +188,10 @@ class ClusterView:
         turns: Mapping[bytes, int] | None = None, where: Where | None = None, excluded: Collection[bytes] = (),
         failed_on: Collection[bytes] = (),
     ) -> dict[bytes, int]:  # fmt: skip
-        """How many leases to ask of each node in all, those held there included. Replaces what was said for `who`.
+        """The total leases to request from each node, including those held there. Replaces `who`'s last division.
 
-        `prefer` is the node that holds the arguments. With `turns`, how many each has had, leases go round the nodes.
-        Empty if no node could ever grant one.
+        `prefer` is the node with the arguments. With `turns` (the leases that each node has had), the division is
+        round-robin. Empty if no node is feasible.
         """
         self.forget(who)
         asked = {node_id: count for node_id, count in held.items() if count}
@@ -231,7 +230,7 @@ class ClusterView:
         self, request: ResourceSet, where: Where | None, excluded: Collection[bytes] = (),
         failed_on: Collection[bytes] = (),
     ) -> dict[bytes, _Node]:  # fmt: skip
-        """The nodes that could ever run it; of these the ones where it had better be, if there are any."""
+        """The feasible nodes, narrowed to the preferred ones if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.could(request)}
         labels, leaving = self._labels, self._leaving
         if where is not None:
@@ -239,7 +238,7 @@ class ClusterView:
         if leaving:
             able = {node_id: node for node_id, node in able.items() if node_id not in leaving} or able
         able = {node_id: node for node_id, node in able.items() if not node.silent} or able
-        if CPU not in request.units and where is None:  # a head without CPUs is not meant to run things
+        if CPU not in request.units and where is None:  # a head without CPUs is not meant to run tasks
             able = {node_id: node for node_id, node in able.items() if node.total.get(CPU)} or able
         if excluded:
             able = {node_id: node for node_id, node in able.items() if node_id not in excluded} or able
@@ -250,7 +249,7 @@ class ClusterView:
     def _pack(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]
     ) -> int:
-        """Fills nodes up to the half, and `prefer` altogether. Returns how many leases are left."""
+        """Fills `prefer` completely and other nodes to half. Returns how many leases are left."""
         order: list[tuple[bool, bool, bool, float, bytes, int]] = []
         for node_id, node in nodes.items():
             amounts = node.left(request)
@@ -272,7 +271,7 @@ class ClusterView:
     def _spread(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]
     ) -> int:
-        """Gives to nodes with room one after another, the least full first. Returns how many leases are left."""
+        """Assigns leases one at a time to the least full node with capacity. Returns how many are left."""
         heap: list[tuple[bool, float, bool, bool, bytes]] = []
 
         def offer(node_id: bytes) -> None:
@@ -299,8 +298,9 @@ class ClusterView:
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], held: Mapping[bytes, int],
         turns: Mapping[bytes, int], promised: dict[bytes, int],
     ) -> None:  # fmt: skip
-        """Gives to the node that has had the fewest turns, one after another. Those that others have filled are left
-        out as long as any has room. One with room always gets a lease: a full node's tasks may never end."""
+        """Assigns leases one at a time to the node with the fewest turns. Nodes filled by other work are skipped while
+        any has capacity. One with capacity always gets a lease: a full node's tasks may never end.
+        """
         room = {x for x, node in nodes.items() if all(free >= units for free, _, units in node.left(request))}
         heap = [
             (node.store_used > STORE_FULL, turns.get(node_id, 0) + held.get(node_id, 0), node_id != self.own, node_id)

@@ -1,19 +1,18 @@
-"""What the control groups around a process allow it: memory and CPUs.
+"""Reads the memory and CPU limits of a process's control groups (cgroups).
 
-Role: pure. `Read` gives the text of a file, so that versions and layouts are tested which no single kernel shows.
+Role: pure. `Read` supplies file contents, so that tests cover versions and layouts that no single kernel has.
 
 Rules:
-- A limit holds for everything below the group that has it. So each group counts, from the process's own up to the
-  highest that is mounted here, and the one with the least room wins.
-- A controller has a hierarchy of its own (version 1) or shares the common one (version 2); a machine may have both.
-- In a container `/proc/self/cgroup` may name groups of the host, of which some are mounted under other names or not at
-  all: `/proc/self/mountinfo` tells what is where. Groups that can't be seen are passed over.
-- `memory.high` is a limit like any other: above it the kernel slows the group down until hardly anything goes on.
-- Pages of files that the kernel may drop are no use of memory, however often they have been read.
+- A limit applies to all descendants of its group. So every group from the process's own up to the highest mounted one
+  counts, and the one with the least headroom wins.
+- A controller has its own hierarchy (version 1) or shares the unified one (version 2); a machine may have both.
+- In a container `/proc/self/cgroup` may name host groups that are mounted under other names or not at all.
+  `/proc/self/mountinfo` gives the mapping. Invisible groups are skipped.
+- `memory.high` counts as a limit: above it the kernel throttles the group almost to a halt.
+- Reclaimable page cache does not count as used memory, however often it was read.
 
-Rejected: `/sys/fs/cgroup/memory.max` and its kin alone (that is the highest group, not that of a service, a session or
-a batch job); counting what was read more than once as used (a program that reads its files twice is not short of
-memory).
+Rejected: reading only `/sys/fs/cgroup/memory.max` and its siblings (that is the highest group, not that of a service,
+session or batch job); counting active file pages as used (a program that reads its files twice is not short of memory).
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ from typing import NamedTuple
 from ftray.scheduling.memory import Usage
 
 Read = Callable[[str], str | None]
-"""The text of a file; None if there is none, or it can't be read by us."""
+"""Returns the text of a file; None if it is missing or unreadable."""
 
 NO_LIMIT_BYTES = 1 << 60
-"""Groups of version 1 without a limit have one of about this size."""
+"""Version 1 reports about this value for a group without a limit."""
 DROPPABLE = {
     1: frozenset(("total_active_file", "total_inactive_file")),
     2: frozenset(("active_file", "inactive_file", "slab_reclaimable")),
 }
-"""By version, what of `memory.stat` can be dropped. Version 1 also has the first two without the groups below."""
+"""By version, the reclaimable entries of `memory.stat`. Version 1 also lists the first two without descendants."""
 
 
 class Group(NamedTuple):
-    """A control group that the process is in, directly or by way of others."""
+    """A control group that contains the process, directly or indirectly."""
 
     directory: str
     version: int
@@ -59,20 +58,20 @@ def groups_of(read: Read, controller: str) -> tuple[Group, ...]:
         root, place = (_unescaped(field) for field in mount.split(" ")[3:5])
         root = root.rstrip("/")
         if path != root and not path.startswith(f"{root}/"):
-            found = found or (1 << 30, place, "")  # another name for it: what is mounted is around us in any case
-        elif found is None or len(root) < found[0]:  # the more of the hierarchy there is to be seen, the better
+            found = found or (1 << 30, place, "")  # mounted under another name, but it still contains us
+        elif found is None or len(root) < found[0]:  # prefer the mount that shows most of the hierarchy
             found = len(root), place, path[len(root) :]
     if found is None:
         return ()
     _, place, below = found
     names = [name for name in below.split("/") if name]
-    if ".." in names:  # the process is outside of what its namespace shows
+    if ".." in names:  # the process is outside its cgroup namespace
         names = []
     return tuple(Group("/".join((place, *names[:count])), version) for count in range(len(names) + 1))
 
 
 def _own_path(text: str, controller: str) -> tuple[int, str]:
-    """In which version of groups the controller is, and the path of this process there."""
+    """The controller's cgroup version, and this process's path in it."""
     common = "/"
     for line in text.splitlines():
         _, controllers, path = line.split(":", 2)
@@ -84,15 +83,15 @@ def _own_path(text: str, controller: str) -> tuple[int, str]:
 
 
 def _unescaped(field: str) -> str:
-    """A path of `mountinfo`, where blanks and the like are octal numbers."""
+    """Decodes the octal escapes, such as for spaces, in a `mountinfo` path."""
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
 def memory_of(read: Read, group: Group) -> Usage | None:
-    """What a group uses of its memory; None if it has no limit, or is gone."""
+    """A group's memory usage; None if it has no limit, or is gone."""
     if group.version == 1:
         stat = _facts(read(f"{group.directory}/memory.stat"))
-        # The second one is also that of groups above which can't be seen from here.
+        # The second limit includes ancestors that are invisible from here.
         limits = [_number(read(f"{group.directory}/memory.limit_in_bytes")), stat.get("hierarchical_memory_limit")]
     else:
         limits = [_number(read(f"{group.directory}/memory.{name}")) for name in ("max", "high")]
@@ -111,7 +110,7 @@ def memory_of(read: Read, group: Group) -> Usage | None:
 
 
 def cpus_allowed(read: Read, groups: Iterable[Group], usable: int) -> int:
-    """How many CPUs a process can keep busy that may run on `usable` ones: whole ones, and at least one."""
+    """How many of its `usable` CPUs a process can keep busy: rounded down, and at least one."""
     least = float(usable)
     for group in groups:
         if group.version == 1:
@@ -125,12 +124,12 @@ def cpus_allowed(read: Read, groups: Iterable[Group], usable: int) -> int:
 
 
 def _facts(text: str | None) -> dict[str, int]:
-    """`memory.stat`: a name and a number in each line."""
+    """Parses `memory.stat`: a name and a number per line."""
     pairs = (line.partition(" ") for line in (text or "").splitlines())
     return {name: int(value) for name, _, value in pairs if value.isdigit()}
 
 
 def _number(text: str | None) -> int | None:
-    """None for "max", -1, and what is not there: no limit."""
+    """None for "max", -1 or a missing file: no limit."""
     text = (text or "").strip()
     return int(text) if text.isdigit() else None

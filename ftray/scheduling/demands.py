@@ -1,12 +1,12 @@
-"""What the drivers and workers of one node want of the whole cluster, and where they have it from.
+"""Tracks the cluster-wide lease demand of one node's drivers and workers, and where their leases are.
 
-Role: pure, between them and `cluster.py`, which divides. Each demand is a level for each node: how many leases it
-should grant in all. `divide` says which levels have changed; the shell tells the nodes, and tells us of grants and
-ends.
+Role: pure, between those clients and `cluster.py`, which divides the demand. Each demand has a level per node: the
+total leases that it should grant. `divide` returns the changed levels. The shell sends them to the nodes, and reports
+grants and ended leases.
 
-Rules: a demand that is met costs nothing until something about it changes. What a node has been told is forgotten when
-its link breaks, and said anew. Leases of the own node are counted by its scheduler, which is asked. A client that has
-waited `STARVED_MS` without any lease on the other nodes may use avoided ones.
+Rules: a satisfied demand costs nothing until it changes. Levels are resent after a node's link breaks. The local
+scheduler counts the local leases. A client that has waited `STARVED_MS` without any lease on the other nodes may use
+avoided ones.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ UNFIT_MAX = 2
 
 
 class Level(NamedTuple):
-    """Effect: this node is to grant so many leases in all."""
+    """Effect: the node should grant this many leases in total."""
 
     key: Key
     node_id: bytes
     leases: int
     last: bool = False
-    """The class is forgotten."""
+    """The class is deleted."""
 
 
 class _Demand:
@@ -54,19 +54,20 @@ class _Demand:
         """Nodes that could not set up its runtime environment."""
         self.starved_ms = 0.0
         self.hopeless = False
-        """No node could ever grant it, as far as was known."""
+        """No known node was feasible."""
         self.held: dict[bytes, int] = {}
         """Leases on other nodes."""
         self.said: dict[bytes, int] = {}
         self.told: set[bytes] = set()
-        """The nodes that have heard of it."""
+        """The nodes that know this class."""
         self.last = False
-        """It is forgotten when no lease of it is left on other nodes."""
+        """Delete it when it has no leases left on other nodes."""
 
 
 class Demands:
-    """The lease demands of one node's clients. `own_held(client, class)` counts the leases from the own node;
-    `lost(resources, where)` says which lost node a request would have fitted."""
+    """The lease demands of one node's clients. `own_held(client, class)` counts the local leases; `lost(resources,
+    where)` says which lost node a request would have fitted.
+    """
 
     __slots__ = (
         "_demands", "_lost", "_own_held", "_unmet", "avoided", "awaiting", "impossible", "leases", "possible", "view",
@@ -85,20 +86,20 @@ class Demands:
         self._own_held = own_held
         self._demands: dict[Key, _Demand] = {}
         self._unmet: dict[Key, None] = {}
-        """To be looked at."""
+        """Demands that `divide` must check."""
         self.impossible: dict[Key, str] = {}
-        """Effects: why there is no node for these."""
+        """Effects: demands that are infeasible, with the reason."""
         self.possible: list[Key] = []
-        """Effects: there was no node for these, and now there is one."""
+        """Effects: demands that have become feasible."""
         self.leases: dict[int, tuple[Key, bytes]] = {}
-        """Those on other nodes."""
+        """Leases on other nodes."""
 
     def __contains__(self, key: object) -> bool:
         return key in self._demands
 
     @property
     def unmet(self) -> bool:
-        """Whether anybody waits for a lease."""
+        """Whether any client waits for a lease."""
         return bool(self._unmet)
 
     def __bool__(self) -> bool:
@@ -107,14 +108,14 @@ class Demands:
     def declare(
         self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None
     ) -> None:
-        """A client names a class for the first time."""
+        """Registers a client's new scheduling class."""
         self._demands[key] = _Demand(request, prefer, spread, where)
 
     def want(
         self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),
         excluded: tuple[bytes, ...] = (),
     ) -> None:  # fmt: skip
-        """It wants so many leases in all; with `last` none, ever again. The nodes are those of `LeaseDemand`."""
+        """Sets the total leases wanted; `last` means none, permanently. The nodes are as in `LeaseDemand`."""
         demand = self._demands[key]
         demand.want, demand.last, demand.failed_on, demand.excluded = count, last, failed_on, excluded
         if not count:
@@ -173,7 +174,7 @@ class Demands:
         return nodes
 
     def ended_here(self, key: Key) -> None:
-        """A lease of the own node was returned."""
+        """A local lease was returned."""
         if key in self._demands:
             self._had_turn(key, self.view.own)
             self._unmet[key] = None
@@ -181,11 +182,11 @@ class Demands:
     def _had_turn(self, key: Key, node_id: bytes) -> None:
         demand = self._demands[key]
         turns = demand.turns
-        if turns is not None and demand.want:  # else all begin anew
+        if turns is not None and demand.want:  # otherwise the turns are reset
             turns[node_id] = turns.get(node_id, 0) + 1
 
     def granted(self, key: Key, node_id: bytes, lease_id: int) -> bool:
-        """Another node has granted a lease. False if nobody wants it any more: give it back."""
+        """Records a lease from another node. False if the demand is gone: return the lease."""
         demand = self._demands.get(key)
         if demand is None:
             return False
@@ -208,7 +209,7 @@ class Demands:
         self._unmet[key] = None
 
     def forget_client(self, client: bytes) -> None:
-        """It is dead."""
+        """Drops a dead client's demands and leases."""
         for key in [key for key in self._demands if key[0] == client]:
             self._forget(key)
         for lease_id in [lease_id for lease_id, (key, _) in self.leases.items() if key[0] == client]:
@@ -221,7 +222,7 @@ class Demands:
         self.view.forget(key)
 
     def forget_node(self, node_id: bytes, dead: bool) -> None:
-        """Its link is gone: nothing can be asked of it. If it is `dead`, its leases have ended."""
+        """Handles a lost link to a node. If the node is `dead`, its leases have ended."""
         self.view.unlink(node_id)
         if dead:
             self.view.drop(node_id)
@@ -234,13 +235,13 @@ class Demands:
             if dead:
                 demand.told.discard(node_id)
             if dead and demand.where is not None and demand.where.node == node_id:
-                demand.hopeless = False  # it may have heard only that the node is not known: now it hears why
+                demand.hopeless = False  # report again: the last reason may have been only "unknown node"
 
     def linked(self, node_id: bytes) -> list[Level]:
-        """There is a new link to a node: what it has to know at once, so that it keeps the leases that it has given."""
+        """The levels to send at once on a new link, so that the node keeps the leases that it granted."""
         levels = []
         for key, demand in self._demands.items():
-            if demand.said.pop(node_id, None) is not None:  # while there was no link
+            if demand.said.pop(node_id, None) is not None:  # set while there was no link
                 self._unmet[key] = None
             count = demand.held.get(node_id, 0)
             if count:
@@ -253,14 +254,14 @@ class Demands:
         return [(key[0], lease_id) for lease_id, (key, at) in self.leases.items() if at == node_id]
 
     def replaceable_at(self, node_id: bytes) -> list[tuple[Key, int]]:
-        """The leases on a node without a link, the like of which others could grant."""
+        """The leases on a disconnected node that other nodes could replace."""
         return [
             (key, lease_id) for lease_id, (key, at) in self.leases.items()
             if at == node_id and self.view.within_reach(self._demands[key].request, self._demands[key].where)
         ]  # fmt: skip
 
     def divide(self) -> list[Level]:
-        """What the nodes are to be told now."""
+        """Returns the changed levels to send to the nodes."""
         levels: list[Level] = []
         own = self.view.own
         for key in list(self._unmet):
@@ -288,7 +289,7 @@ class Demands:
                 elif awaited := self._lost(demand.request.amounts(), where):
                     self.impossible[key] = self.awaiting[key] = awaited
                 elif where is None:
-                    asked = {own: demand.want}  # which says what is missing
+                    asked = {own: demand.want}  # the local scheduler reports the missing resources
                 elif not demand.hopeless:
                     self.impossible[key] = self.view.missing(demand.request, where)
                 demand.hopeless = True

@@ -1,14 +1,13 @@
-"""Numbered devices: which GPUs a lease has, so that no two have the same one unless they asked for parts.
+"""Assigns numbered GPUs to leases, so that only fractional requests share a device.
 
-Role: pure. `Devices` knows how much of each device is free, in the fixed-point units of `resources.py`. There is one
-for the GPUs of the node, and one for those that the bundles of a placement group hold on it, from which the leases in
-these bundles take theirs.
+Role: pure. `Devices` tracks the free part of each device, in the fixed-point units of `resources.py`. There is one for
+the node's GPUs, and one per placement group for the GPUs that its bundles hold here and offer to their leases.
 
 Rules:
-- Whole devices are nobody else's. Parts of one are taken from the device that has the least room for them: so parts
-  gather on few devices, and whole ones stay free.
-- Of equals the lowest number is first, so that the same program sees the same devices each time.
-- What is asked for may be free in all and yet not fit (two halves of two devices are no whole one): `fits` tells.
+- Whole devices are exclusive. A fraction comes from the fullest device on which it fits, so fractions gather on few
+  devices and whole ones stay free.
+- Ties go to the lowest number, so that the same program sees the same devices each time.
+- A request may not fit although enough is free in total (halves of two devices are not a whole one): see `fits`.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ ONE: Final = 10_000
 """A whole device, in units."""
 
 Share: TypeAlias = tuple[tuple[int, int], ...]
-"""What one lease has: numbers of devices, and units of each."""
+"""The devices of one lease: pairs of device number and units."""
 
 
 class Devices:
-    """See the module. `rooms`: what there is of each device by number."""
+    """An allocator of whole and fractional devices. `rooms`: the capacity of each device by number."""
 
     __slots__ = ("_free", "_rooms")
 
@@ -34,13 +33,13 @@ class Devices:
 
     @classmethod
     def counted(cls, units: int) -> Devices:
-        """So many devices, numbered from 0; the last one may be a part."""
+        """Devices for this many units, numbered from 0; the last may be fractional."""
         devices = cls({})
         devices.resize(units)
         return devices
 
     def resize(self, units: int) -> None:
-        """There are more or fewer devices from now on; what is held stays held."""
+        """Changes the total capacity; existing allocations stay."""
         whole, part = divmod(units, ONE)
         rooms = dict.fromkeys(range(whole), ONE)
         if part:
@@ -54,12 +53,12 @@ class Devices:
         self._rooms = rooms
 
     def fits(self, units: int, reserved: int = 0) -> bool:
-        """Whether so much could be taken now, after what is reserved for others has been."""
+        """Whether the units could be taken now, after setting `reserved` units aside."""
         if not reserved:
             return self._choose(units) is not None
         kept = self._choose(reserved)
         if kept is None:
-            return False  # every part that is taken could be the one that is missing
+            return False  # any fraction taken now could be the one that the reservation needs
         for number, amount in kept:
             self._free[number] -= amount
         fits = self._choose(units) is not None
@@ -68,15 +67,16 @@ class Devices:
         return fits
 
     def lacking(self, units: int) -> int:
-        """How much would have to come free, where it is nearest to that, before so much fits."""
+        """The fewest units that must be freed before the request fits."""
         whole, part = divmod(units, ONE)
         rooms = sorted((max(0, room) for room in self._free.values()), reverse=True)
         lack = sum(ONE - min(room, ONE) for room in rooms[:whole])
         return max(1, lack + (part - min(part, rooms[whole]) if part and len(rooms) > whole else 0))
 
     def take(self, units: int, rather: Sequence[int] = ()) -> Share:
-        """Takes so much, of the devices `rather` if these have room. Where it does not fit at all, which the caller has
-        decided to bear, the devices with most room are shared."""
+        """Allocates units, preferring the devices in `rather`. If they do not fit, which the caller has accepted, the
+        emptiest devices are oversubscribed.
+        """
         share = Devices({number: self._free.get(number, 0) for number in rather})._choose(units) or self._choose(units)
         if share is None:
             share = self._overfill(units)
@@ -85,16 +85,16 @@ class Devices:
         return share
 
     def give_back(self, share: Share) -> None:
-        """What a lease has had is free."""
+        """Releases a lease's share."""
         for number, amount in share:
             free = self._free.get(number, 0) + amount
             if free or number in self._rooms:
                 self._free[number] = free
             else:
-                del self._free[number]  # the last of a device that is not here any more
+                del self._free[number]  # the last share of a removed device
 
     def add(self, share: Share, sign: int = 1) -> None:
-        """There is so much more (`sign` 1) or less (-1) of these devices."""
+        """Adds (`sign` 1) or removes (-1) capacity of these devices."""
         for number, amount in share:
             room = self._rooms.get(number, 0) + sign * amount
             free = self._free.get(number, 0) + sign * amount
@@ -137,10 +137,10 @@ class Devices:
 
 
 def visible(ids: Sequence[str], amd: bool) -> dict[str, str]:
-    """The variables that make these devices the only ones that libraries see.
+    """The environment variables that expose only these devices to libraries.
 
-    AMD's runtime has two, one below the other: what `ROCR_VISIBLE_DEVICES` leaves is what `HIP_VISIBLE_DEVICES` counts
-    from 0, so the lower one is not touched, except to hide everything, which an empty upper one does not do.
+    AMD's runtime has two layers: `HIP_VISIBLE_DEVICES` indexes from 0 into the devices that `ROCR_VISIBLE_DEVICES`
+    leaves. So the latter is set only to hide all devices, which an empty `HIP_VISIBLE_DEVICES` does not do.
     """
     listed = ",".join(ids)
     variables = {"CUDA_VISIBLE_DEVICES": listed}
@@ -152,7 +152,7 @@ def visible(ids: Sequence[str], amd: bool) -> dict[str, str]:
 
 
 def listed(text: str) -> list[str]:
-    """The devices that such a variable names. What follows a number below zero does not count, as for the libraries."""
+    """The devices that such a variable names. As in the libraries, a negative number ends the list."""
     found: list[str] = []
     for item in text.split(","):
         name = item.strip()

@@ -1,25 +1,25 @@
-"""What a node that is to end has to hand on, in which order, and when it may go.
+"""Plans a node drain: what to migrate, in which order, and when the node may exit.
 
-Role: pure. `raylet/draining.py` tells what is here (`Here`) again and again, and carries out the effects.
+Role: pure. `raylet/draining.py` repeatedly reports the node's contents (`Here`) and carries out the effects.
 
-| what is here | what becomes of it |
+| on the node | action |
 | --- | --- |
-| a task that runs | its owner sends nothing more behind it; at `tasks_ms` it is ended, and runs again elsewhere |
-| an actor | finishes the calls that have begun, and begins again elsewhere; one that can't lives until `tasks_ms` |
-| bundles of a placement group | are given back when nothing runs in them |
-| a primary copy whose owner lives on | goes to another node: one that has a copy, else the one that was given least |
-| what owners here have that others hold | they hand it over when they run nothing any more |
-| a program that is connected here | is waited for until `tasks_ms`, if at all |
+| a running task | its owner queues nothing behind it; at `tasks_ms` it is killed and retried elsewhere |
+| an actor | finishes its started calls and restarts elsewhere; one that cannot restart lives until `tasks_ms` |
+| bundles of a placement group | are returned when nothing runs in them |
+| a primary copy whose owner survives | moves to a node that has a copy, else to the one that was given least |
+| owners of objects that others hold | transfer ownership once they are idle |
+| a connected driver | is waited for until `tasks_ms`, if at all |
 
 Rules
-- Each thing is asked once, and once more with force when its time is up.
-- The node goes when nothing is left. What is left after `limit_ms`, or when for `STUCK_MS` after `tasks_ms` nothing has
-  got on, is given up, and named. Owners get `OWNERS_STUCK_MS`: no retry brings back what is lost with them.
-- Owners wait for the tasks that they have submitted for half of that time. The rest is for the transfer.
-- A node that does not answer for what it was given is asked again, or another one in its place.
+- Each request is made once, and once more with force at its deadline.
+- The node exits when nothing is left. It reports and abandons the remainder at `limit_ms`, or after `STUCK_MS` without
+  progress past `tasks_ms`. Owners get `OWNERS_STUCK_MS`, because no retry recovers their objects.
+- Owners wait for their submitted tasks for half of that time. The rest is for the transfer.
+- If a node does not acknowledge its objects, they are sent again, to it or to another node.
 
-Rejected: steps one after the other (the last task would hold up the first object); the heads as those who conduct it (a
-change of leader in the middle, and all that only the node knows told to them).
+Rejected: sequential phases (the last task would delay the first object); coordination by the heads (the leader may
+change midway, and the node would have to send them all its local state).
 """
 
 from __future__ import annotations
@@ -34,18 +34,18 @@ STUCK_MS = 10_000.0
 OWNERS_STUCK_MS = 60_000.0
 PROGRAMS = "programs"
 STORE_FULL = 0.8
-"""The share of an object store above which a node is given something last."""
+"""A node whose object store is fuller than this receives objects last."""
 
 
 class Bundles(NamedTuple):
-    """What is held for one attempt of a placement group."""
+    """The reservation of one attempt of a placement group."""
 
     group_id: bytes
     attempt: int
 
 
 class Primary(NamedTuple):
-    """The copy of an object that must not be lost."""
+    """A primary copy."""
 
     size: int
     copies: Collection[bytes] = ()
@@ -53,23 +53,23 @@ class Primary(NamedTuple):
 
 
 class Here(NamedTuple):
-    """What there is on the node."""
+    """A snapshot of the node's contents."""
 
     tasks: Collection[int] = ()
     """Leases under which tasks run."""
     actors: Mapping[Hashable, bool] = {}
-    """By token, whether it may begin again elsewhere."""
+    """By token, whether the actor may restart elsewhere."""
     bundles: Mapping[Bundles, bool] = {}
-    """And whether anything runs in them."""
+    """For each reservation, whether anything runs in it."""
     objects: Mapping[bytes, Primary] = {}
     owners: Collection[bytes] = ()
-    """Workers that run nothing and own what others hold, those that are exiting, and successors that are starting."""
+    """Idle workers that own objects that others hold, exiting workers, and successors that are starting."""
     drivers: int = 0
     homeless: Collection[Hashable] = ()
-    """Actors that may begin again, and that no other node could host: one may join."""
+    """Restartable actors that no other node can host; a suitable node may still join."""
 
     def left(self) -> dict[str, int]:
-        """How much of each kind, for people."""
+        """Counts by kind, for display."""
         counts = {
             "tasks": len(self.tasks), "actors": len(self.actors), "placement groups": len(self.bundles),
             "objects": len(self.objects), "owners": len(self.owners), PROGRAMS: self.drivers,
@@ -78,52 +78,52 @@ class Here(NamedTuple):
 
 
 class AskBack(msgspec.Struct, frozen=True):
-    """Effect: the owner of this lease is to give it back after the task that runs."""
+    """Effect: ask the owner to return this lease after the running task."""
 
     lease_id: int
 
 
 class EndTask(msgspec.Struct, frozen=True):
-    """Effect: what runs under this lease is ended, and runs again elsewhere."""
+    """Effect: kill the task under this lease, so that it is retried elsewhere."""
 
     lease_id: int
 
 
 class MoveActor(msgspec.Struct, frozen=True):
-    """Effect: the actor ends, and begins again elsewhere. With `now` it does not finish what it does."""
+    """Effect: stop the actor and restart it elsewhere. With `now`, its running calls are interrupted."""
 
     token: Hashable
     now: bool
 
 
 class EndActor(msgspec.Struct, frozen=True):
-    """Effect: the actor ends for good."""
+    """Effect: stop the actor permanently."""
 
     token: Hashable
 
 
 class GiveBack(msgspec.Struct, frozen=True):
-    """Effect: the bundles are given back."""
+    """Effect: return the bundles."""
 
     bundles: Bundles
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Effect: another node is to have these primary copies."""
+    """Effect: move these primary copies to another node."""
 
     node_id: bytes
     object_ids: tuple[bytes, ...]
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """Effect: a worker hands what it owns to another process, and ends. With `now` it stops waiting for its tasks."""
+    """Effect: a worker transfers ownership to a successor and exits. With `now` it stops waiting for its tasks."""
 
     worker_id: bytes
     now: bool = False
 
 
 class Finish(msgspec.Struct, frozen=True):
-    """Effect, the last one: the node may go. What is `lost` had no time, by kind."""
+    """The last effect: the node may exit. `lost` counts the abandoned items by kind."""
 
     lost: dict[str, int]
 
@@ -132,7 +132,7 @@ Effect: TypeAlias = AskBack | EndTask | MoveActor | EndActor | GiveBack | Send |
 
 
 class Drain:
-    """See the module. `tasks_ms`: until when what runs may finish; `limit_ms`: when the node goes in any case."""
+    """The state of one drain. `tasks_ms` is the deadline for running work, `limit_ms` for the node's exit."""
 
     __slots__ = ("_asked", "_given", "_moved_ms", "_seen", "_sent", "finished", "limit_ms", "tasks_ms")
 
@@ -141,18 +141,19 @@ class Drain:
         self.limit_ms = limit_ms
         self.finished = False
         self._asked: set[Hashable] = set()
-        """Effects that were given."""
+        """Effects already issued."""
         self._sent: dict[bytes, bytes] = {}
-        """Objects that are on their way -> where to."""
+        """Objects in transit -> their destination."""
         self._given: dict[bytes, int] = {}
         """Bytes by node."""
         self._moved_ms = now_ms
-        """When something has got on last."""
+        """The time of the last progress."""
         self._seen: Here | None = None
 
     def plan(self, here: Here, nodes: Mapping[bytes, float], now_ms: float) -> list[Effect]:
-        """What is to be done now. `nodes` are the others that can be reached and stay, with the used share of their
-        object stores. Call it when something has changed, and often enough for the times."""
+        """Returns the next effects. `nodes` are the other reachable, non-draining nodes, with the used share of their
+        object stores. Call it on each change, and often enough for the deadlines.
+        """
         if self.finished:
             return []
         if here != self._seen:
@@ -194,9 +195,9 @@ class Drain:
         return [Send(node_id, tuple(ids)) for node_id, ids in by_node.items()]
 
     def not_taken(self, object_id: bytes) -> None:
-        """The node that was to have an object has not got it."""
+        """The destination failed to take an object."""
         self._sent.pop(object_id, None)
 
     def unanswered(self, node_id: bytes) -> None:
-        """The connection to a node broke: what it was asked, it may not have heard."""
+        """The connection to a node broke, so its requests may be lost."""
         self._sent = {x: at for x, at in self._sent.items() if at != node_id}

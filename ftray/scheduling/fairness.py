@@ -1,23 +1,23 @@
-"""Fairness: what clients are asked to give back because others wait, and what is kept back for a large request.
+"""Fairness: reclaims leases when other clients wait, and reserves resources for large requests.
 
-Role: pure; the half of `LeaseScheduler` that deals in time. The other half (`leases.py`) tells it who waits, who was
-served and who holds what.
+Role: pure; the time-dependent half of `LeaseScheduler`. The other half (`leases.py`) reports waiters, grants and
+holders to it.
 
 Rules:
-- Idle leases come back at once: while somebody waits for a resource, each other holder of it is asked for its idle
-  ones, at most once in `ASK_PERIOD_MS`. So is a client that waits alone, if it holds leases of other classes.
-- Busy leases come back by fairness: for a class that was not served for `FAIR_AFTER_MS`, and whose client holds nothing
-  of what it lacks (or at least two leases fewer than the client with the most), that client's oldest leases are
-  recalled, as many as cover the lack. If the client's own other classes hold the resources, theirs are. Again after
-  pauses that grow. Running tasks end first; nothing is killed. The class goes to the front of the queue.
-- Large requests are not starved by small ones: one that has waited for `RESERVE_AFTER_MS`, and has less than its share,
-  keeps back from others what it needs; one after the other, in the order of their claims. A reservation that comes to
-  nothing, since some lease does not end, lapses; the next one begins after a pause of three times its length, and the
-  same request's next one is longer. So what can't be met costs the node a quarter of these resources at worst. None is
-  made if actors hold so much that the request can't fit.
+- Idle leases are reclaimed at once. While a request waits for a resource, each other holder is asked for its idle
+  leases, at most once per `ASK_PERIOD_MS`. So is a client that waits alone, if it holds leases of other classes.
+- Busy leases are recalled for a class that was not served for `FAIR_AFTER_MS`, if its client holds none of the missing
+  resource or at least two leases fewer than the largest holder. That holder's oldest leases are recalled until they
+  cover the shortfall. If the client's own other classes hold the resources, theirs are. Recalls repeat with backoff.
+  Running tasks finish first; nothing is killed. The class moves to the front of the queue.
+- Small requests cannot starve large ones. A request that has waited `RESERVE_AFTER_MS` and has less than its share
+  reserves the resources that it needs, one request at a time in claim order. A reservation expires if some lease does
+  not end. The next begins after a pause of three times its length, and the same request's next one is longer. So an
+  unsatisfiable request costs at most a quarter of these resources. Nothing is reserved if actors hold so much that the
+  request cannot fit.
 
-Cost: amortised constant for each event and each pause of each waiting class. A round of asking scans the holders of
-one resource, whose number the resources of the node bound.
+Cost: amortized constant per event and per backoff step of each waiting class. A round of reclaims scans the holders of
+one resource, whose number the node's resources bound.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ ASK_PERIOD_MS: Final = 50
 FAIR_AFTER_MS: Final = 100
 """For a class that was not served for longer than this, busy leases are recalled."""
 RECALL_PAUSE_MAX_MS: Final = 1_600
-"""The longest pause between two such recalls for one class; they double from `FAIR_AFTER_MS`."""
+"""The longest pause between two recalls for one class; it doubles from `FAIR_AFTER_MS`."""
 RECALLS_AT_ONCE_MAX: Final = 64
 RESERVE_AFTER_MS: Final = 200
-"""A request that has waited this long may keep resources back from others."""
+"""A request that has waited this long may reserve resources."""
 RESERVE_MS: Final = 500
-"""For how long at first."""
+"""The length of a first reservation."""
 RESERVE_MAX_MS: Final = 8_000
-"""For how long at most: longer each time it came to nothing."""
+"""The maximum length; it grows after each expired reservation."""
 RESERVE_PAUSES: Final = 3
-"""After a reservation that came to nothing there is none for this many times as long."""
+"""After a reservation expires, there is none for this many times its length."""
 
 
 class Reclaim(NamedTuple):
@@ -55,7 +55,7 @@ class Reclaim(NamedTuple):
 
 
 class Fairness:
-    """Who waits how long, who holds what, and what follows. `waiting` is the scheduler's own dictionary."""
+    """Tracks waiters and holders, and decides on reclaims. `waiting` is the scheduler's own dictionary."""
 
     __slots__ = (
         "dedicated_turn", "reserved", "_claims", "_dedicated_units", "_due", "_fresh", "_holders", "_node",
@@ -73,17 +73,17 @@ class Fairness:
         self.dedicated_turn = 0
         """The turn of the queue of actors."""
         self.reserved: DemandClass | Dedicated | None = None
-        """Who is next as soon as it fits, and before whom nobody takes what it needs."""
+        """The waiter with the reservation: it is served as soon as it fits, and others may not take its resources."""
         self._claims: dict[DemandClass | Dedicated, None] = {}
-        """Who would reserve, the first to say so first."""
+        """Waiters that want a reservation, in claim order."""
         self._reserved_until_ms = 0.0
         self._reserve_again_ms = 0.0
         self._reserve_more_ms = 0.0
 
-    # --- what the scheduler tells ------------------------------------------------------------------------------------
+    # --- events from the scheduler -----------------------------------------------------------------------------------
 
     def begins(self, waiter: DemandClass | Dedicated) -> None:
-        """It had nothing to wait for, and now has."""
+        """Records that a waiter has started to wait."""
         if isinstance(waiter, Dedicated):
             self._time(waiter, waiter.since_ms + FAIR_AFTER_MS)
         elif not waiter.fresh:
@@ -91,12 +91,12 @@ class Fairness:
             self._fresh.append(waiter)
 
     def stamp(self, now_ms: float) -> None:
-        """Writes the time to classes that began to wait since the clock was last seen (demand comes without one)."""
+        """Timestamps the classes that began to wait since the last call (demand arrives without a time)."""
         if self.reserved is not None and now_ms >= self._reserved_until_ms:
             self._reserve_again_ms = now_ms + self.reserved.reserve_ms * RESERVE_PAUSES
             self.reserved = None
         due = self._due
-        while due and not due[0][2].waiting:  # on a node where nobody has to wait, `reclaims` is never asked
+        while due and not due[0][2].waiting:  # `reclaims` is never called on a node where nothing waits
             _, timer, waiter = heappop(due)
             if timer == waiter.timer:
                 waiter.timer = 0
@@ -107,28 +107,28 @@ class Fairness:
             self._fresh.clear()
 
     def served(self, demand: DemandClass, now_ms: float) -> None:
-        """Its patience begins anew."""
+        """Restarts a class's waiting time."""
         demand.since_ms = now_ms
         demand.backoff_ms = 0.0
         if demand.waiting:
             self._time(demand, now_ms + FAIR_AFTER_MS)
 
     def settled(self, waiter: DemandClass | Dedicated) -> None:
-        """It was served, or wants nothing any more."""
+        """Records that a waiter was served or withdrew its demand."""
         waiter.reserve_ms = 0.0
         self._claims.pop(waiter, None)
         if self.reserved is waiter:
             self.reserved = None
 
     def ask_again(self, shape: Shape) -> None:
-        """Somebody new waits with this request: holders may be asked as soon as each one's own period is over."""
+        """A new waiter has this request: each holder may be asked as soon as its own period is over."""
         for name in shape.names:
             holders = self._holders.get(name)
             if holders is not None:
                 holders.ask_again()
 
     def enlist(self, lease: Lease, client: Client) -> None:
-        """The lease can be asked back for what it holds."""
+        """Makes a lease reclaimable for the resources that it holds."""
         if lease.recalled or client.dropped:
             return
         for name in lease.shape.names_blocked if lease.blocked else lease.shape.names:
@@ -138,7 +138,7 @@ class Fairness:
             holders.add(client, lease)
 
     def delist(self, lease: Lease, client: Client) -> None:
-        """The lease can't be asked back any more, or not for the same."""
+        """Removes a lease from the reclaimable ones, for good or until its resources change."""
         if lease.recalled:
             return
         for name in lease.shape.names_blocked if lease.blocked else lease.shape.names:
@@ -148,16 +148,16 @@ class Fairness:
                 del self._holders[name]
 
     def dedicated_holds(self, shape: Shape, sign: int) -> None:
-        """An actor got (`sign` 1) or gave back (-1) an allocation."""
+        """An actor took (`sign` 1) or released (-1) an allocation."""
         for name, units in shape.request.items():
             self._dedicated_units[name] = self._dedicated_units.get(name, 0) + sign * units
             if not self._dedicated_units[name]:
                 del self._dedicated_units[name]
 
-    # --- what the scheduler asks -------------------------------------------------------------------------------------
+    # --- queries from the scheduler ----------------------------------------------------------------------------------
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
-        """What to ask clients for."""
+        """Returns the reclaim requests to send to clients."""
         found: list[Reclaim] = []
         self.stamp(now_ms)
         waits = False
@@ -176,14 +176,14 @@ class Fairness:
         if self.reserved is not None and self._reserve_more_ms <= now_ms:
             self._reserve_more_ms = now_ms + FAIR_AFTER_MS
             lack = self._node.short(self.reserved.shape.request).get(GPU)
-            if lack:  # what has come back may be parts of several devices
+            if lack:  # the freed units may be fractions of several devices
                 self._recall(self.reserved, {GPU: lack}, now_ms, found, reserves=True)
         while self._claims and self.reserved is None and self._reserve_again_ms <= now_ms:
             self._reserve(now_ms, found)
         return found
 
     def _time(self, waiter: DemandClass | Dedicated, due_ms: float) -> None:
-        """Sees to it that the waiter is looked at when `due_ms` is past (or earlier, which does no harm)."""
+        """Schedules a check of the waiter for `due_ms` (an earlier one is harmless)."""
         if not waiter.timer or waiter.due_ms > due_ms:
             waiter.timer = self._turns.last()
             waiter.due_ms = due_ms
@@ -222,11 +222,10 @@ class Fairness:
         self, waiter: DemandClass | Dedicated, short: dict[str, int], now_ms: float, found: list[Reclaim],
         reserves: bool = False,
     ) -> bool:  # fmt: skip
-        """Names the oldest leases of those with the most until what is short would be covered.
+        """Recalls the oldest leases of the largest holders until the shortfall is covered.
 
-        A client has leases of others recalled for one of its classes at a time, unless the class `reserves`.
-
-        Returns whether the waiter has less than its share, even if there was nothing to name.
+        Other clients' leases are recalled for one class of a client at a time, unless the class `reserves`. Returns
+        whether the waiter has less than its share, even if there was nothing to recall.
         """
         client = waiter.client if isinstance(waiter, DemandClass) else None
         from_others = reserves or client is None or client.recall_after_ms < now_ms
@@ -234,7 +233,7 @@ class Fairness:
         deserves = False
         for name, units in short.items():
             holders = self._holders.get(name)
-            if holders is None or not holders.clients:  # all recalled already, or not to be had
+            if holders is None or not holders.clients:  # all already recalled, or not reclaimable
                 deserves = deserves or isinstance(waiter, Dedicated) or not waiter.held
             while units > 0 and left and holders is not None:
                 victim = self._victim(waiter, holders)
@@ -255,7 +254,7 @@ class Fairness:
         return deserves
 
     def _victim(self, waiter: DemandClass | Dedicated, holders: Holders) -> Client | None:
-        """Whose oldest lease on the resource the waiter may have recalled."""
+        """The client whose oldest lease on the resource may be recalled for the waiter."""
         top = holders.top()
         if top is None:
             return None
@@ -264,11 +263,11 @@ class Fairness:
         own = holders.count(waiter.client)
         if own == 0 or top[1] >= own + 2:
             return top[0]
-        # Nobody has more to give than the client itself: one of its classes makes room for one that has nothing.
+        # No other client has more to give: one of this client's classes yields to one without leases.
         return waiter.client if not waiter.held else None
 
     def _advance(self, waiter: DemandClass | Dedicated) -> None:
-        """What comes back is for the waiter: it goes to the front, behind those who went there before."""
+        """Moves the waiter to the front, behind those already there, so that it gets the recalled resources."""
         if isinstance(waiter, Dedicated):
             if self.dedicated_turn >= 0:
                 self.dedicated_turn = self._turns.front()
@@ -280,7 +279,7 @@ class Fairness:
         waiter.shape.advance(waiter, self._turns.last())
 
     def _reserve(self, now_ms: float, found: list[Reclaim]) -> None:
-        """Reserves for the first who claims it, if there is still reason to."""
+        """Reserves for the first claimant, if that is still useful."""
         waiter = next(iter(self._claims))
         del self._claims[waiter]
         short = self._node.short(waiter.shape.request)

@@ -1,24 +1,23 @@
-"""Leases: which client may use a worker of this node, and what is asked back when others wait.
+"""The lease scheduler: decides which client may use a worker of this node.
 
-Role: pure. Clients (drivers and workers, as owners of tasks) declare demand by class, "n leases of these resources in
-all"; actors ask for one dedicated allocation each. `dispatch` turns free resources into grants, `reclaims` names what
-clients should give back (its rules are in `fairness.py`), `infeasible` who waits in vain. The shell finds a worker for
-each grant, and calls `end_lease` when the owner has returned it or the worker is dead.
+Role: pure. Clients (drivers and workers, as task owners) declare demand by class: "n leases of these resources in
+total". Each actor requests one dedicated allocation. `dispatch` turns free resources into grants, `reclaims` lists the
+leases that clients should return (see `fairness.py`), and `infeasible` reports demand that can never fit. The shell
+finds a worker for each grant, and calls `end_lease` when the owner returns it or the worker dies.
 
 Rules:
-- Demand is a level, not a request: it is repeated without harm, and a lease that ends while it is still wanted is
-  granted anew without a word from the client.
-- Turns go round: of those whose request fits, the client served longest ago is next (the queue of actors counts as one
-  client), then its class served longest ago. Clients that hold nothing come first, in the order in which they came to
-  that: they can't get on at all, and they are often workers whose task waits for a task of its own, which it is better
-  to finish than to start more like it.
-- A blocked worker lends its CPU, nothing else, and takes it back without asking: free CPU may be negative for a while.
+- Demand is a level, not a request. It is idempotent, and a lease that ends while still wanted is granted again without
+  a message from the client.
+- Grants are round-robin. Among requests that fit, the least recently served client is next (the queue of actors counts
+  as one client), then its least recently served class. Clients without leases come first, in FIFO order. They can make
+  no progress at all, and are often workers waiting for a child task; finishing it beats starting more like it.
+- A blocked worker lends only its CPU, and takes it back unconditionally: free CPU may be negative for a while.
 
-Cost: a grant looks at each *distinct* waiting request once, the end of a client's last lease at the classes in which it
-waits, any other event at nothing but what it names; none scans leases, clients or classes.
+Cost: a grant checks each *distinct* waiting request once. The end of a client's last lease visits its waiting classes.
+Other events touch only the records that they name; none scans leases, clients or classes.
 
-Rejected: priorities by age alone (one client with many old classes holds the node); strict first-come order (a
-request for all CPUs idles the node for as long as the longest task runs); revoking leases by killing workers.
+Rejected: priority by age alone (one client with many old classes monopolizes the node); strict FIFO (a request for all
+CPUs idles the node for as long as the longest task runs); revoking leases by killing workers.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from ftray.scheduling.resources import GPU, NodeResources, ResourceSet
 
 
 class DemandError(ValueError):
-    """A client declared demand that makes no sense: its own mistake, and nobody else's state is touched."""
+    """A client declared invalid demand. No other client's state is affected."""
 
 
 class Grant(NamedTuple):
-    """A lease for a client: the shell finds a worker of the job for it. `resources` is shared: not to be changed."""
+    """A lease for a client; the shell finds a worker of the job for it. `resources` is shared: do not modify."""
 
     client: bytes
     class_id: int
@@ -46,7 +45,7 @@ class Grant(NamedTuple):
     job_id: bytes
     resources: Mapping[str, float]
     gpus: tuple[int, ...] = ()
-    """The numbers of the devices that it has."""
+    """The numbers of its devices."""
 
 
 class DedicatedGrant(NamedTuple):
@@ -59,7 +58,7 @@ class DedicatedGrant(NamedTuple):
 
 
 class EndedLease(NamedTuple):
-    """What a lease was, told when it ends; `token` is None unless it was dedicated, and then `client` is b''."""
+    """Describes an ended lease. `token` is None unless it was dedicated, and then `client` is b''."""
 
     client: bytes
     class_id: int
@@ -67,7 +66,7 @@ class EndedLease(NamedTuple):
 
 
 class Infeasible(NamedTuple):
-    """This node can never grant what the client asks for."""
+    """This node can never grant the client's request."""
 
     client: bytes
     class_id: int
@@ -76,7 +75,7 @@ class Infeasible(NamedTuple):
 
 
 class DedicatedInfeasible(NamedTuple):
-    """This node can never grant what was asked for under `token`."""
+    """This node can never grant the request made under `token`."""
 
     token: Hashable
     missing: str
@@ -118,13 +117,12 @@ class LeaseScheduler:
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0) -> None:
-        """`total`: what the node has; `base`: leases are numbered from here on, after it. Raises TypeError or
-        ValueError as `ResourceSet.of` does."""
+        """`total`: the node's resources. Lease ids start after `base`. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self._group_gpus: dict[bytes, Devices] = {}
         """The GPUs that the bundles of each placement group hold here."""
         self._bundle_gpus: dict[str, tuple[int, ...]] = {}
-        """Which of them are a certain bundle's, by the name under which that offers them."""
+        """The GPUs of each bundle, by the bundle's GPU resource name."""
         self._clients: dict[bytes, Client] = {}
         self._leases: dict[int, Lease] = {}
         self._next_lease_id = base + 1
@@ -137,12 +135,12 @@ class LeaseScheduler:
 
     @property
     def total(self) -> dict[str, float]:
-        """What the node has."""
+        """The node's total resources."""
         return self._node.total
 
     @property
     def available(self) -> dict[str, float]:
-        """What of it is free; negative where blocked workers woke up."""
+        """The free resources; negative where blocked workers woke up."""
         return self._node.available
 
     @property
@@ -158,11 +156,11 @@ class LeaseScheduler:
         resources: Mapping[str, float] | None = None,
         job_id: bytes = b"",
     ) -> None:
-        """The client wants `want` leases of the class in all, those it holds included. Replaces what it said before.
+        """Sets the total leases that the client wants of the class, including those it holds.
 
-        `resources` is needed the first time a client names the class, and stays. Raises DemandError, and changes
-        nothing, for a `want` that is not a whole number of zero or more, for a class that is new without resources or
-        known with other ones, and for amounts that are not valid.
+        `resources` is required for a new class and is then fixed. Raises DemandError, and changes nothing, for a `want`
+        that is not a non-negative integer, a new class without resources, a known class with different ones, or invalid
+        amounts.
         """
         if not isinstance(want, int) or isinstance(want, bool) or want < 0:
             raise DemandError(f"class {class_id}: want={want!r} is not a number of leases")
@@ -181,17 +179,17 @@ class LeaseScheduler:
             raise DemandError(f"class {class_id} was declared with {demand.shape.amounts}, now with {dict(resources)}")
         demand.want = want
         if not want:
-            demand.reported = False  # asked anew later, it is told anew
+            demand.reported = False  # later demand is reported again
         self._refresh(demand)
 
     def forget_class(self, client: bytes, class_id: int) -> None:
-        """The client will not name the class again. Its leases hold their resources until `end_lease`."""
+        """Deletes a class that the client no longer uses. Its leases hold their resources until `end_lease`."""
         self.set_demand(client, class_id, 0)
         if client in self._clients:
             self._clients[client].classes.pop(class_id, None)
 
     def drop_client(self, client: bytes) -> list[int]:
-        """The client is gone: its demand with it. Returns its leases, which hold their resources until `end_lease`."""
+        """Drops a client and its demand. Returns its leases, which hold their resources until `end_lease`."""
         owner = self._clients.pop(client, None)
         if owner is None:
             return []
@@ -216,7 +214,7 @@ class LeaseScheduler:
         return True
 
     def cancel_dedicated(self, token: Hashable) -> int | None:
-        """Forgets a waiting allocation. Returns the lease if it has been granted already (end it), or else None."""
+        """Cancels a waiting allocation. If it was already granted, returns the lease, which the caller ends."""
         dedicated = self._dedicated.get(token)
         if dedicated is None:
             return None
@@ -270,7 +268,7 @@ class LeaseScheduler:
         return EndedLease(client.client_id, demand.class_id, None)
 
     def block(self, lease_id: int) -> bool:
-        """The worker waits in `get`: lends its CPU. Returns whether the lease is known; doing it twice is once."""
+        """Lends the CPU of a worker blocked in `get`. Idempotent. Returns whether the lease is known."""
         lease = self._leases.get(lease_id)
         if lease is None:
             return False
@@ -284,7 +282,7 @@ class LeaseScheduler:
         return True
 
     def unblock(self, lease_id: int) -> bool:
-        """The worker goes on: takes its CPU back, free or not. Returns whether the lease is known; twice is once."""
+        """Takes a resumed worker's CPU back, free or not. Idempotent. Returns whether the lease is known."""
         lease = self._leases.get(lease_id)
         if lease is None:
             return False
@@ -298,7 +296,7 @@ class LeaseScheduler:
         return True
 
     def set_total(self, total: Mapping[str, float]) -> None:
-        """The node has more or less from now on; what is infeasible is reported anew. Raises as `ResourceSet.of`."""
+        """Changes the node's resources and reports infeasible demand again. Raises like `ResourceSet.of`."""
         self._node.set_total(ResourceSet.of(total))
         for shape in self._shapes.values():
             shape.feasible = self._node.feasible(shape.request)
@@ -311,10 +309,7 @@ class LeaseScheduler:
             self._refresh_dedicated(dedicated)
 
     def change_total(self, units: Mapping[str, int], sign: int) -> None:
-        """The node has so many units more (`sign` 1) or less (-1) of these resources, as when a bundle comes or goes.
-
-        Looks at the demand for these alone.
-        """
+        """Adds (`sign` 1) or removes (-1) units of these resources, as for a bundle. Rechecks only their demand."""
         self._node.change_total(units, sign)
         changed: set[Shape] = set()
         for shape in self._shapes.values():
@@ -336,8 +331,9 @@ class LeaseScheduler:
                 self._refresh_dedicated(dedicated)
 
     def open_group(self, group_id: bytes, lease_id: int, bundles: Mapping[str, int], sign: int = 1) -> None:
-        """What this lease has of GPUs is for the leases in bundles of the group, from now on or (-1) no more.
-        `bundles` has the name and units of the GPUs of each."""
+        """Offers this lease's GPUs to the leases in the group's bundles, or withdraws them (`sign` -1). `bundles` has
+        each bundle's GPU resource name and units.
+        """
         lease = self._leases.get(lease_id)
         if lease is not None and lease.share:
             devices = self._group_gpus.setdefault(group_id, Devices({}))
@@ -362,7 +358,7 @@ class LeaseScheduler:
         return any(lease_id in self._leases for lease_id in lease_ids)
 
     def leases_on(self, names: Collection[str]) -> list[int]:
-        """The leases that hold some of these resources, oldest first. Looks at all leases."""
+        """The leases that hold any of these resources, oldest first. Scans all leases."""
         if not names:
             return []
         return [
@@ -370,8 +366,9 @@ class LeaseScheduler:
         ]
 
     def leases_over(self, name: str, left_out: Collection[int], spared: Collection[int]) -> list[int]:
-        """The newest leases on `name` without which the others fit into what there is of it, `left_out` not counted.
-        None of `spared` is among them. Looks at all leases."""
+        """The newest leases on `name` that must end for the others to fit its total. Ignores `left_out` and never
+        returns `spared`. Scans all leases.
+        """
         used = [
             (lease.lease_id, lease.shape.request.units[name])
             for lease in self._leases.values()
@@ -401,7 +398,7 @@ class LeaseScheduler:
         return found
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
-        """What to ask clients for, because others wait: idle leases, and by fairness busy ones."""
+        """The leases to reclaim because others wait: idle ones, and busy ones by the fairness rules."""
         return self._fairness.reclaims(now_ms)
 
     def demands(self) -> list[DemandRow]:
@@ -439,10 +436,10 @@ class LeaseScheduler:
             )  # fmt: skip
         return rows
 
-    # --- who is next ------------------------------------------------------------------------------------------------
+    # --- choosing the next grant ------------------------------------------------------------------------------------
 
     def _next_in_turn(self) -> DemandClass | Dedicated | None:
-        """Of all whose request fits, the one whose turn it is; None if nobody's does."""
+        """The next waiter in turn among those that fit, or None."""
         reserved = self._fairness.reserved
         if reserved is not None and self._node.fits(reserved.shape.request):
             return reserved
@@ -460,14 +457,14 @@ class LeaseScheduler:
         return best
 
     def _head(self, shape: Shape) -> tuple[tuple[int, int], DemandClass | Dedicated]:
-        """Of all who wait with this request, the one whose turn it is, and its turn."""
+        """The next waiter with this request, and its turn."""
         demand = shape.head()
         if shape.dedicated:
             dedicated = next(iter(shape.dedicated.values()))
             turn = (self._fairness.dedicated_turn, dedicated.turn)
             if demand is None or turn < (demand.client.turn, demand.turn):
                 return turn, dedicated
-        assert demand is not None  # a shape is among the waiting only while somebody waits
+        assert demand is not None  # a shape is listed only while it has waiters
         return (demand.client.turn, demand.turn), demand
 
     def _grant(self, demand: DemandClass, now_ms: float) -> Grant:
@@ -504,13 +501,13 @@ class LeaseScheduler:
         return lease
 
     def _devices_of(self, lease: Lease) -> Devices:
-        """Where it has its GPUs from."""
+        """The device pool that a lease's GPUs come from."""
         group = lease.shape.group_gpus
         if group is None or GPU in lease.shape.request.units:
             return self._node.gpus
-        return self._group_gpus.get(group[0]) or Devices({})  # a bundle that is gone has taken them back
+        return self._group_gpus.get(group[0]) or Devices({})  # a removed bundle has taken them back
 
-    # --- who waits --------------------------------------------------------------------------------------------------
+    # --- waiters ----------------------------------------------------------------------------------------------------
 
     def _shape(self, what: Hashable, resources: Mapping[str, float]) -> Shape:
         try:
@@ -523,7 +520,7 @@ class LeaseScheduler:
         return shape
 
     def _refresh(self, demand: DemandClass) -> None:
-        """Puts the class where it belongs after any change: waiting, to be reported, or neither."""
+        """Updates the class's state after any change: waiting, to be reported, or neither."""
         client, shape = demand.client, demand.shape
         unmet = demand.want > len(demand.held) and not client.dropped
         self._report(demand, unmet and not shape.feasible)

@@ -1,18 +1,17 @@
-"""Which process to end when the node runs short of memory.
+"""The out-of-memory policy: chooses the worker to kill when the node is low on memory.
 
-Role: pure. The monitor (`raylet/memory_monitor.py`) measures and kills; here is decided when, and whom.
+Role: pure. The monitor (`raylet/memory_monitor.py`) measures and kills; this module decides when and which.
 
 Rules:
-- An idle worker that holds a good deal of memory goes first: nothing is lost with it.
-- Then the process whose work may be repeated and that was started last: it has the least to lose, and what ran before
-  it fitted. Among equals the larger one.
-- Then an idle one that holds a good deal of memory, though others would lose objects with it.
-- Only if nothing may be repeated, the one started last of the others. A process that owns what others hold counts as
-  such even if its work may be repeated: those objects can't be. Drivers and the node itself are never chosen.
-- One at a time: the next is chosen when the last one is gone, since its memory comes back only then.
+- An idle worker that holds much memory is killed first: nothing is lost with it.
+- Next is the newest process with retriable work: it has the least to lose, and the work before it fitted. Ties go to
+  the larger one.
+- Next is an idle worker with much memory that owns objects that others hold.
+- Only if nothing is retriable, the newest of the rest. A process that owns objects that others hold counts as not
+  retriable, since those objects cannot be recovered. Drivers and the node itself are never chosen.
+- One at a time: the next is chosen after the last has exited, since only then is its memory freed.
 
-Rejected: the largest process first (it is often the one that has worked longest, and a small leak elsewhere would keep
-killing it).
+Rejected: the largest process first (it has often worked longest, and a small leak elsewhere would keep killing it).
 """
 
 from __future__ import annotations
@@ -22,28 +21,28 @@ from typing import NamedTuple
 
 MIB, GIB = 1 << 20, 1 << 30
 IDLE_BYTES_MIN = 128 << 20
-"""Less than this in an idle worker is not worth its end."""
+"""An idle worker with less memory than this is not worth killing."""
 LISTED_MAX = 5
 
 
 class Candidate(NamedTuple):
-    """A worker process, as far as it matters here."""
+    """A worker process that the monitor could kill."""
 
     worker_id: bytes
     pid: int
     what: str
     """The task or actor class that it runs; empty when idle."""
     since_ms: float
-    """When it got its present work."""
+    """When it got its current work."""
     retriable: bool
     idle: bool
     used_bytes: int
     owns: bool = False
-    """Others would lose objects with it."""
+    """Other processes would lose objects if it died."""
 
 
 class Usage(NamedTuple):
-    """Memory in use and its limit, in bytes; `where` names what the limit is of."""
+    """Memory in use and its limit, in bytes; `where` names the scope of the limit."""
 
     used_bytes: int
     limit_bytes: int
@@ -56,7 +55,7 @@ def is_short(usage: Usage, threshold_percent: float) -> bool:
 
 
 def choose(candidates: Iterable[Candidate]) -> Candidate | None:
-    """The process whose end costs least; None if there is none."""
+    """The process that is cheapest to kill, or None."""
     best: Candidate | None = None
     best_key: tuple[int, float, int] | None = None
     for one in candidates:
@@ -72,7 +71,7 @@ def choose(candidates: Iterable[Candidate]) -> Candidate | None:
 
 
 def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidates: Iterable[Candidate]) -> str:
-    """Why this process is ended, for logs and for the exception of its work."""
+    """Why this process is killed, for logs and for the exception of its work."""
     largest = sorted(candidates, key=lambda one: one.used_bytes, reverse=True)[:LISTED_MAX]
     listed = ", ".join(f"pid {one.pid} {_size(one.used_bytes)} ({one.what or 'idle'})" for one in largest)
     if victim.idle:
@@ -89,5 +88,5 @@ def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidate
 
 
 def _size(size_bytes: int) -> str:
-    """Exact enough that what is over a threshold of a few percent looks so."""
+    """Precise enough to show an excess over a threshold of a few percent."""
     return f"{size_bytes / GIB:.2f} GiB" if size_bytes >= 10 * GIB else f"{size_bytes / MIB:,.0f} MiB"

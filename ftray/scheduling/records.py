@@ -1,14 +1,14 @@
-"""What the lease scheduler remembers: clients, their demand by class, leases, and two indexes over them.
+"""The lease scheduler's records: clients, their demand by class, leases, and two indexes over them.
 
 Role: pure data with the operations that keep it consistent; the decisions are in `leases.py`.
 
-- A **shape** is one resource request, interned: all who ask for the same amounts queue there, so a dispatch looks at
-  each distinct request once, however many wait for it.
-- The queue of a shape is a heap by (client's turn, class's turn). A turn usually grows, and then the stored key is a
-  lower bound: a head whose key is out of date is put back under its true one. A turn that shrinks needs a new entry
-  (`advance`), and the old one is skipped when it surfaces.
-- **Holders**, one for each resource name, say which clients hold how many leases on it: buckets by count, in which the
-  top moves by one at a time, and each client's leases in the order of their grant.
+- A **shape** is an interned resource request. All waiters for the same amounts queue there, so a dispatch checks each
+  distinct request once.
+- A shape's queue is a heap by (client's turn, class's turn). A turn usually grows, so the stored key is a lower bound,
+  and a head with a stale key is reinserted. A turn that shrinks needs a new entry (`advance`); the old one is skipped
+  when it surfaces.
+- **Holders**, one per resource name, count each client's leases on it. Clients are bucketed by count, so the maximum
+  moves one step at a time. Each client's leases are in grant order.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def _is_cpu(name: str) -> bool:
 
 
 class Turns:
-    """Numbers that say who is next: the lowest. Those of the front are below all others; each kind only grows."""
+    """Queue positions; the lowest is next. Front positions are below all others, and each kind only grows."""
 
     __slots__ = ("_front", "_last")
 
@@ -48,12 +48,12 @@ class Turns:
         self._front = -(1 << 62)
 
     def last(self) -> int:
-        """After everybody."""
+        """A position at the back."""
         self._last += 1
         return self._last
 
     def front(self) -> int:
-        """Before everybody but those who are at the front already."""
+        """A position at the front, behind those already there."""
         self._front += 1
         return self._front
 
@@ -85,7 +85,7 @@ class Client:
 
 
 class DemandClass:
-    """A client's demand for leases of one kind: `want` in all, `held` of them granted."""
+    """A client's demand for leases of one kind: `want` in total, of which `held` are granted."""
 
     __slots__ = (
         "client", "class_id", "job_id", "shape", "want", "held", "turn", "since_ms", "backoff_ms", "timer", "due_ms",
@@ -107,14 +107,14 @@ class DemandClass:
         """The number of its entry among the timers of `Fairness`, due at `due_ms`; 0 if it has none."""
         self.due_ms = 0.0
         self.fresh = False
-        """It has begun to wait and nobody has looked at the clock yet."""
+        """It has begun to wait and has no timestamp yet."""
         self.waiting = False
         self.entry = 0
         """The number of its entry in its shape's heap while it waits, or else 0."""
         self.reported = False
-        """Its client has been told that the node can never give it."""
+        """Its client has been told that it is infeasible."""
         self.reserve_ms = 0.0
-        """How long its last reservation was, if that came to nothing."""
+        """The length of its last reservation, if that expired."""
 
 
 class Dedicated:
@@ -154,13 +154,13 @@ class Lease:
         self.blocked = False
         """Its CPU is lent to others."""
         self.recalled = False
-        """Its client has been asked for this very lease; it is not asked twice."""
+        """This lease has been recalled; it is not recalled twice."""
         self.share: Share = ()
-        """The GPUs that it has."""
+        """Its GPUs."""
 
 
 class Shape:
-    """One resource request and all who wait for it."""
+    """One resource request and its waiters."""
 
     __slots__ = (
         "request", "amounts", "cpu", "rest", "names", "names_blocked", "feasible", "dedicated", "waiting", "group_gpus",
@@ -170,15 +170,15 @@ class Shape:
     def __init__(self, request: ResourceSet, feasible: bool) -> None:
         self.request = request
         self.amounts = request.amounts()
-        """Amounts by name, shared by all grants of this shape: not to be changed."""
+        """Amounts by name, shared by all grants of this shape: do not modify."""
         self.cpu = ResourceSet({name: units for name, units in request.items() if _is_cpu(name)})
-        """Its CPU, also that of a bundle of a placement group: what a blocked worker lends."""
+        """Its CPU, including a bundle's CPU: the part that a blocked worker lends."""
         self.rest = ResourceSet({name: units for name, units in request.items() if not _is_cpu(name)})
-        """What a blocked worker keeps: memory and GPUs stay full of its data whether it runs or not."""
+        """The part that a blocked worker keeps: its data still occupies memory and GPUs."""
         self.names = tuple(request.units)
         self.names_blocked = tuple(self.rest.units)
         self.group_gpus = _gpus_of_group(request)
-        """Of which placement group it asks for GPUs, and how much; a request for those of the node has none."""
+        """The placement group and units of its GPU request; None unless it requests a group's GPUs."""
         self.feasible = feasible
         self.dedicated: dict[Hashable, Dedicated] = {}
         """Waiting allocations for actors, oldest first."""
@@ -191,20 +191,20 @@ class Shape:
         return bool(self.waiting) or bool(self.dedicated)
 
     def enqueue(self, demand: DemandClass, entry: int) -> None:
-        """The class begins to wait under its own and its client's turn. `entry`: a number never used before."""
+        """Queues the class under its own and its client's turn. `entry`: a number never used before."""
         client = demand.client
         self.waiting[client] = self.waiting.get(client, 0) + 1
         demand.entry = entry
         heappush(self._heap, (client.turn, demand.turn, entry, demand))
 
     def advance(self, demand: DemandClass, entry: int) -> None:
-        """Its turn, or its client's, has become lower. `entry`: a number never used before."""
+        """Requeues a class whose turn, or whose client's, has decreased. `entry`: a number never used before."""
         demand.entry = entry
         heappush(self._heap, (demand.client.turn, demand.turn, entry, demand))
         self._sweep()
 
     def dequeue(self, demand: DemandClass) -> None:
-        """The class waits no longer."""
+        """Removes the class from the queue."""
         client = demand.client
         count = self.waiting[client] - 1
         if count:
@@ -241,7 +241,7 @@ class Shape:
 
 
 class Holders:
-    """Who holds leases on one resource that could be asked back."""
+    """The clients that hold reclaimable leases on one resource."""
 
     __slots__ = ("clients", "ask_after_ms", "_buckets", "_top")
 
@@ -268,7 +268,7 @@ class Holders:
         return len(self.clients.get(client, ())) if client is not None else 0
 
     def top(self) -> tuple[Client, int] | None:
-        """The client with the most leases, and how many; of several, the one that has been there longest."""
+        """The client with the most leases, and how many; ties go to the one with that count the longest."""
         if not self._top:
             return None
         return next(iter(self._buckets[self._top])), self._top
@@ -277,7 +277,7 @@ class Holders:
         return next(iter(self.clients[client].values()))
 
     def ask_again(self) -> None:
-        """Somebody new waits: the clients may be asked again as soon as each one's own period is over."""
+        """Lets each client be asked again as soon as its own period is over, for a new waiter."""
         self.ask_after_ms = _LONG_AGO_MS
 
     def _move(self, client: Client, before: int, after: int) -> None:
@@ -287,7 +287,7 @@ class Holders:
             if not bucket:
                 del self._buckets[before]
                 if self._top == before:
-                    # One step is enough: either this client has gone there, or `after` is 0 and nobody is left above.
+                    # One step is enough: this client is in that bucket now, or `after` is 0 and no client is above.
                     self._top = before - 1
         if after:
             self._buckets.setdefault(after, {})[client] = None

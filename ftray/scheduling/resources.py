@@ -1,19 +1,19 @@
-"""Resources: what tasks and actors ask for, and what a node has.
+"""Resource requests of tasks and actors, and the resource ledger of a node.
 
-Role: pure. `parse_resources` turns what a user wrote into a checked mapping of names to amounts; `ResourceSet` is that
-mapping in fixed point, immutable and hashable, so that equal requests can share one queue; `NodeResources` is what one
-node has in all and what of it is free.
+Role: pure. `parse_resources` validates a user's options into a mapping of names to amounts. `ResourceSet` is that
+mapping in fixed point, immutable and hashable, so that equal requests can share one queue. `NodeResources` tracks one
+node's total and free resources.
 
 Rules:
-- Amounts are whole numbers of 1/10,000 inside. Sums of floats drift (ten times 0.1 CPU is not one CPU), and a node that
-  drifts runs one task too few, or too many, for ever.
-- An amount of zero is no entry, so equal requests are equal sets.
-- Free plus held is the total, always: releasing more than is held raises, for it can only be a bug of ours.
-- Free may be negative: a worker that wakes up in `get` takes its CPU back whether or not somebody else has it now
-  (`force_allocate`). New requests wait until it is positive again.
+- Amounts are stored as integer multiples of 1/10,000. Float sums drift (ten times 0.1 CPU is not one CPU), and a node
+  that drifts would permanently run one task too few or too many.
+- An amount of zero has no entry, so equal requests are equal sets.
+- Free plus held always equals the total. Releasing more than is held raises, because it can only be a bug.
+- Free may be negative: a worker that wakes up in `get` takes its CPU back even if it is in use (`force_allocate`). New
+  requests wait until it is positive again.
 
-Rejected: `decimal` (20 times slower, and the precision is a setting of the thread); a vector with one column for each
-known name (custom names come and go; a request has one or two entries).
+Rejected: `decimal` (20 times slower, and its precision is a per-thread setting); a vector with one column per known
+name (custom names come and go; a request has one or two entries).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _RESERVED: Final = {CPU: "num_cpus", GPU: "num_gpus", MEMORY: "memory"}
 
 
 class ResourceAccountingError(RuntimeError):
-    """Resources were taken that were not free, or given back that were not held: a bug in the caller."""
+    """A caller bug: it allocated resources that were not free, or released ones that were not held."""
 
 
 def parse_resources(
@@ -47,13 +47,12 @@ def parse_resources(
     memory: float | None = None,
     resources: Mapping[str, float] | None = None,
 ) -> dict[str, float]:
-    """Checks what a user asks for (or gives a node) and returns amounts by name: `CPU`, `GPU`, `memory`, custom ones.
+    """Validates a user's request or node resources. Returns amounts by name: `CPU`, `GPU`, `memory`, custom ones.
 
-    `memory` is in bytes, rounded up to whole ones. What is None or zero has no entry. Defaults are the caller's matter.
-
-    Raises TypeError for what is not a number (bool included) or not a mapping of names, ValueError for amounts that are
-    negative, not finite, too large or finer than 1/10,000, for more than one GPU that is not a whole number, and for
-    names that are empty, no text, or have an option of their own.
+    `memory` is in bytes, rounded up. None and zero have no entry. The caller applies defaults. Raises TypeError for
+    non-numbers (bool included) or a bad mapping. Raises ValueError for amounts that are negative, not finite, too large
+    or finer than 1/10,000, for a fractional GPU count above one, and for names that are empty, not UTF-8, or have their
+    own option.
     """
     amounts: dict[str, float] = {}
     if num_cpus is not None:
@@ -118,7 +117,7 @@ def _to_units(amount: float) -> int:
     """Fixed point of a checked amount. Raises ValueError when it has digits below one unit, rounding errors aside."""
     scaled = amount * UNITS_PER_ONE
     units = round(scaled)
-    # One millionth of a unit forgives what binary floats do to 0.0007 or 0.1 + 0.2, and nothing a person would write.
+    # A millionth of a unit absorbs float error in 0.0007 or 0.1 + 0.2, but no digit that a user would write.
     if abs(scaled - units) > max(1e-6, scaled * 1e-15):
         raise ValueError(f"{amount!r} is finer than 1/{UNITS_PER_ONE:,}")
     return units
@@ -130,7 +129,7 @@ class ResourceSet:
     __slots__ = ("_hash", "units")
 
     units: dict[str, int]
-    """Units by name. Shared, never to be changed."""
+    """Units by name. Shared: do not modify."""
 
     def __init__(self, units: Mapping[str, int]) -> None:
         self.units = {name: amount for name, amount in units.items() if amount}
@@ -172,9 +171,9 @@ class ResourceSet:
 
 
 class NodeResources:
-    """What one node has in all, and what is free. Mutable; one instance for each node.
+    """One node's total and free resources. Mutable; one instance per node.
 
-    GPUs are numbered devices besides: a request for them fits when there are devices for it, not only an amount.
+    GPUs are also numbered devices: a GPU request fits only if suitable devices are free.
     """
 
     __slots__ = ("_available", "_total", "gpus")
@@ -183,11 +182,11 @@ class NodeResources:
         self._total = dict(total.units)
         self._available = dict(total.units)
         self.gpus = Devices.counted(total.units.get(GPU, 0))
-        """Taken and given back by whoever knows the leases."""
+        """The lease scheduler allocates and releases these."""
 
     @property
     def total(self) -> dict[str, float]:
-        """Amounts by name in all."""
+        """Total amounts by name."""
         return {name: units / UNITS_PER_ONE for name, units in self._total.items()}
 
     @property
@@ -196,7 +195,7 @@ class NodeResources:
         return {name: units / UNITS_PER_ONE for name, units in self._available.items()}
 
     def total_units(self, name: str) -> int:
-        """What there is of it in all, free or not."""
+        """The total units of a resource, free or not."""
         return self._total.get(name, 0)
 
     def fits(self, request: ResourceSet) -> bool:
@@ -214,7 +213,7 @@ class NodeResources:
         return all(total.get(name, 0) - taken.get(name, 0) >= units for name, units in request.units.items())
 
     def fits_beside(self, request: ResourceSet, reserved: ResourceSet) -> bool:
-        """Whether the request could be allocated now and leave what `reserved` needs of the same resources."""
+        """Whether the request could be allocated now and leave enough of the same resources for `reserved`."""
         available = self._available
         for name, units in request.units.items():
             if available.get(name, 0) < units + reserved.units.get(name, 0):
@@ -230,7 +229,7 @@ class NodeResources:
             if available.get(name, 0) < units
         }
         if GPU in request.units and GPU not in short and not self.gpus.fits(request.units[GPU]):
-            short[GPU] = self.gpus.lacking(request.units[GPU])  # enough in all, in parts of several devices
+            short[GPU] = self.gpus.lacking(request.units[GPU])  # enough in total, but split across devices
         return short
 
     def allocate(self, request: ResourceSet) -> None:
@@ -246,7 +245,7 @@ class NodeResources:
             available[name] = available.get(name, 0) - units
 
     def release(self, request: ResourceSet) -> None:
-        """Gives the request back. Raises ResourceAccountingError, and changes nothing, if that much is not held."""
+        """Releases the request. Raises ResourceAccountingError, and changes nothing, if that much is not held."""
         available, total = self._available, self._total
         for name, units in request.units.items():
             if available.get(name, 0) + units > total.get(name, 0):
@@ -261,7 +260,7 @@ class NodeResources:
                 del available[name]  # the last of a resource that the node has lost meanwhile
 
     def set_total(self, total: ResourceSet) -> None:
-        """Changes what the node has; what is held stays held, so `available` may become negative."""
+        """Changes the node's total; allocations stay, so `available` may become negative."""
         for name in sorted(self._total.keys() | total.units.keys()):
             change = total.units.get(name, 0) - self._total.get(name, 0)
             units = self._available.get(name, 0) + change
@@ -273,7 +272,7 @@ class NodeResources:
         self.gpus.resize(total.units.get(GPU, 0))
 
     def change_total(self, units: Mapping[str, int], sign: int) -> None:
-        """The node has so much more (`sign` 1) or less (-1) of these; what is held of them stays held."""
+        """Adds (`sign` 1) or removes (-1) units of these resources; allocations stay."""
         for name, amount in units.items():
             total = self._total.get(name, 0) + sign * amount
             available = self._available.get(name, 0) + sign * amount
@@ -287,9 +286,9 @@ class NodeResources:
                 self._available.pop(name, None)
 
     def missing(self, request: ResourceSet) -> str:
-        """For people: what keeps the request from being allocated, or '' if nothing does.
+        """Explains why the request cannot be allocated, or returns ''.
 
-        What the node could never give comes first and alone; otherwise, what is not free at the moment.
+        Reports only the infeasible resources if there are any, else those that are not free now.
         """
         never = [
             f"{_show(name, units)} asked, the node has {_show_bare(name, self._total.get(name, 0))} in all"
