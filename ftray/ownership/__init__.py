@@ -1,1 +1,1 @@
-"""Ownership (logic): who owns an object, who borrows it, which task makes it and how often it may be retried."""
+"""Ownership (logic): reference counting, task dispatch, retries and object reconstruction."""

@@ -1,19 +1,18 @@
-"""Calls of one actor, as seen by one caller: order, concurrency groups, restarts, retries.
+"""One caller's queue of calls to one actor: ordering, concurrency groups, restarts, retries.
 
-Role: pure. Calls go out in the order in which they were submitted, over one connection to the actor's current
-incarnation. In an actor that keeps the order, a call whose arguments are not there yet holds back those after it; in
-one that does not (`out_of_order`) it waits aside, and goes behind those that are ready when its arguments come.
+Role: pure. Calls are sent in submission order, over one connection to the actor's current incarnation. In an ordered
+actor, a call with pending arguments blocks the calls after it. In an `out_of_order` actor it waits aside, and joins the
+back of the queue when its arguments are ready.
 
-A concurrency group is a *lane* with a queue and a bound of its own, so that a group whose calls do not return holds up
-no other. Calls without a group are in the main lane, `queue`.
+A concurrency group is a *lane* with its own queue and limit, so a blocked group delays no other. Calls without a group
+are in the main lane, `queue`.
 
-When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or fail; those that were never pushed just
-wait for the next incarnation. Retried calls go before the waiting ones, in their old order. As soon as the actor is
-known not to live any more, nothing is pushed, though its channel may be open still: what its last process would answer
-then is of no use to anybody.
+When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or fail. Unsent calls wait for the next
+incarnation. Retried calls go before them, in their original order. Once the actor is known not to be alive, nothing is
+pushed, even if its channel is still open: replies from the old process would be useless.
 
-Rejected: sequence numbers on the wire (the connection is first-in first-out, and the caller alone decides what is sent
-again); failing queued calls when the actor restarts (they had no effect yet).
+Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
+calls when the actor restarts (they have had no effect yet).
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from ftray.ownership.tasks import TaskRecord
 
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 TAKEN_OUT = -1
-"""`TaskRecord.deps_left` of a call that was taken out of a queue (less if arguments come later): it is skipped when it
-comes to the front."""
+"""`TaskRecord.deps_left` of a call removed from a queue (lower if arguments arrive later). It is skipped at the front.
+"""
 
 
 class Lane:
@@ -61,37 +60,37 @@ class ActorCalls:
         self.cause: Any = None
         self.link: Any = None
         self.linked = -1
-        """The incarnation that it leads to: it may be open still when the next one is alive."""
+        """The incarnation that the link leads to. The link may still be open when the next one is alive."""
         self.live = False
         """The link leads to a live incarnation: calls may be pushed."""
         self.connecting = False
         self.queue: deque[TaskRecord] = deque()
         self.inflight: dict[bytes, TaskRecord] = {}
-        """What was pushed, of all lanes, oldest first."""
+        """The pushed calls of all lanes, oldest first."""
         self.inflight_max = inflight_max
         """The most calls of one lane that are in flight."""
         self.lanes: dict[str, Lane] = {}
-        """The lanes of concurrency groups, made at their first call."""
+        """The lanes of concurrency groups, created on first use."""
         self.grouped = 0
         """How many of those in flight have a group."""
         self.out_of_order = False
         self.waiting: dict[bytes, TaskRecord] = {}
-        """Reruns, and calls to an actor without order, whose arguments are not there yet."""
+        """Reruns and out-of-order calls with pending arguments."""
         self.pending_max = -1
-        """The most unfinished calls (`max_pending_calls`); -1 is no bound."""
+        """The most unfinished calls (`max_pending_calls`); -1 is no limit."""
         self.taken_out = 0
-        """How many calls in the queues were taken out."""
+        """How many calls in the queues are marked `TAKEN_OUT`."""
         self.ran = ""
-        """The method that ran when the last life ended, as far as this caller knows."""
+        """The method running when the last incarnation died, as far as this caller knows."""
         self.name_kept = False
-        """The GCS keeps facts for handles made from its name, which end with it."""
+        """The GCS stores metadata for handles obtained by name, which is deleted with the actor."""
         self.unowned = False
-        """No handle is left here; the record is watched on for what the constructor's arguments hold."""
+        """No handle is left here; the record is still watched for the references in the constructor's arguments."""
 
-    # --- on their way ------------------------------------------------------------------------------------------------
+    # --- sending -----------------------------------------------------------------------------------------------------
 
     def go(self, task: TaskRecord) -> bool:
-        """Puts a new call in flight if nothing stands before it; else it is to be `submit`ted. The common case."""
+        """The fast path: puts a new call in flight if nothing precedes it. If False, `submit` it."""
         if (
             self.queue
             or task.deps_left
@@ -111,7 +110,7 @@ class ActorCalls:
             self._queue_of(task).append(task)
 
     def ready(self, task: TaskRecord) -> None:
-        """The last of its arguments has come."""
+        """Queues a call whose last argument has arrived."""
         if self.waiting.pop(task.task_id, None) is None:
             return
         if task.rerun:
@@ -120,26 +119,25 @@ class ActorCalls:
             self._queue_of(task).append(task)
 
     def resubmit(self, task: TaskRecord) -> None:
-        """Queues a rerun. It takes no part in the order of calls: those that wait may need its results, and it may need
-        the results of other reruns."""
+        """Queues a rerun. It ignores call order: waiting calls may need its results, and it may need other reruns'."""
         if task.deps_left:
             self.waiting[task.task_id] = task
         else:
             self.again(task)
 
     def again(self, task: TaskRecord) -> None:
-        """A call that was answered is to be made once more, before those that wait."""
+        """Queues an answered call for a retry, at the front."""
         self._queue_of(task).appendleft(task)
 
     def put_back(self, task: TaskRecord) -> None:
-        """A call that was taken waits for its arguments once more, and those after it with it."""
+        """Requeues a taken call that must wait for its arguments again; later calls wait behind it."""
         if task.deps_left and (self.out_of_order or task.rerun):
             self.waiting[task.task_id] = task
         else:
             self._queue_of(task).appendleft(task)
 
     def take(self) -> TaskRecord | None:
-        """The next call that may be pushed; it is in flight from now on."""
+        """Returns the next call that may be pushed, and marks it as in flight."""
         if not self.live:
             return None
         if self.queue and len(self.inflight) - self.grouped < self.inflight_max:
@@ -178,7 +176,7 @@ class ActorCalls:
         return lane.queue
 
     def done(self, task_id: bytes) -> TaskRecord | None:
-        """A reply arrived. None when nothing is known of the call."""
+        """Removes the call that a reply answers; None if it is unknown."""
         task = self.inflight.pop(task_id, None)
         if task is not None and task.group:
             self.left_lane(task)
@@ -190,20 +188,20 @@ class ActorCalls:
         self.grouped -= 1
 
     def take_out(self, task: TaskRecord) -> bool:
-        """A call that waits will not be made. False when it does not wait here."""
+        """Removes a waiting call. False if it is not waiting here."""
         if self.waiting.pop(task.task_id, None) is not None:
             return True
         if task.task_id in self.inflight or task.deps_left <= TAKEN_OUT:
             return False
-        # Not removed from its queue: each removal would cost a walk through all that wait.
+        # Only marked: removing it from the queue would take linear time.
         task.deps_left = TAKEN_OUT
         self.taken_out += 1
         return True
 
-    # --- lives and deaths --------------------------------------------------------------------------------------------
+    # --- connections and restarts ------------------------------------------------------------------------------------
 
     def connected(self, link: Any, again: bool = False) -> None:
-        """There is a link to the current incarnation; `again` after one that broke, perhaps because it has died."""
+        """Sets the link to the current incarnation; `again` after a broken one, which may mean that it died."""
         self.link = link
         self.live = True
         self.connecting = False
@@ -227,8 +225,9 @@ class ActorCalls:
         return failed
 
     def returned(self, begun: Collection[bytes]) -> list[TaskRecord]:
-        """The actor leaves its node, and answers no more. What had not begun waits for its next life, and so does what
-        may be repeated, for nothing; the others are returned to fail."""
+        """The actor migrates and sends no more replies. Unstarted and retriable calls wait for its next incarnation,
+        without spending a retry. The others are returned to fail.
+        """
         failed = [task for task in self.inflight.values() if task.task_id in begun and task.retries_left == 0]
         for task in failed:
             del self.inflight[task.task_id]
@@ -239,7 +238,7 @@ class ActorCalls:
         return failed
 
     def unsent(self) -> None:
-        """The link closed before it was open: what was pushed has never left, and waits for the next one."""
+        """The link closed before it opened: the pushed calls were never sent, and wait for the next link."""
         self.link = None
         self.live = False
         self.connecting = False
@@ -249,7 +248,7 @@ class ActorCalls:
             self._queue_of(task).appendleft(task)
 
     def update(self, state: str, incarnation: int, worker_id: bytes, node_id: bytes, endpoint: str, cause: Any) -> bool:
-        """The GCS says so. Returns whether to connect to `endpoint`. Old news is ignored."""
+        """Applies the actor's state from the GCS, unless it is stale. Returns whether to connect to `endpoint`."""
         if self.state == DEAD or incarnation < self.incarnation:
             return False
         if incarnation == self.incarnation and state == self.state:
@@ -282,7 +281,7 @@ class ActorCalls:
         for lane in self.lanes.values():
             lane.inflight = 0
 
-    # --- looking -----------------------------------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------------------------------
 
     def queued(self) -> Iterator[TaskRecord]:
         """Calls that were not pushed yet."""

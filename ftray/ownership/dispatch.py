@@ -1,31 +1,30 @@
-"""Which task goes to which leased worker, how many at once, and how many leases to ask for.
+"""Assigns tasks to leased workers, and decides the pipeline depth and the lease demand.
 
-Role: pure, the owner's half of scheduling. Tasks queue per scheduling class (what they need, not which function they
-are, so that one function's leases serve the next); leases of a class take tasks round robin, as many as are expected
-to fill `pipeline_work_us`: many of microseconds, one long one. Effects are lists that the shell drains: `pushes`,
-`demands`, `returns`, `recalls`.
+Role: pure, the owner's half of scheduling. Tasks queue per scheduling class (by requirements, not by function, so that
+functions share leases). A class's leases take tasks round-robin, as many as are expected to fill `pipeline_work_us`:
+many short ones or one long one. Effects are lists that the shell drains: `pushes`, `demands`, `returns`, `recalls`.
 
 Rules:
-- A function that has never been measured is taken for a long one: pipelining must not cost parallelism.
-- A lease whose head has not finished between two ticks is *stuck*: what queues behind the head is recalled and the
-  lease takes nothing until the head is done. No clock is read for this, ticks are enough.
-- After a worker's death its oldest unfinished task spends a retry. Those behind it may have run or not; they run again
-  *solo* (nothing else in flight on that lease), so that a task that kills its worker is told from its neighbours. A
-  task that may not be retried is solo from the start: it runs at most once, and no neighbour's crash can fail it.
-- A worker that owns what others hold (`Lease.only`) goes on with the function that has made it so, since its next calls
-  would do the same to any other worker. Before a task of another function it is exchanged for one that owns nothing:
-  what that task may do to its process is no business of theirs.
-- A worker that is killed on purpose (`ending`) is nobody's fault: what else it had is queued again as if never pushed.
-- A task whose function is `speculative` is a straggler when it has run for `STRAGGLES` times the mean of that function,
-  and nothing else waits for a lease: it is told once for each tick, and `backups.py` knows what was begun already.
-- A cancelled task stays where it is in the queue and is passed over; the front of a queue is never cancelled, so that
-  an empty queue is an empty deque. One that comes back from a lease is not queued again but put into `ended`.
-- When there are many classes, those without tasks and leases are forgotten, here and by the nodes: each placement
-  group has its own, and each amount of memory. One that is used again has a new id, so nothing late is taken for its.
+- An unmeasured function is assumed to be long: pipelining must not cost parallelism.
+- A lease whose head task has not finished between two ticks is *stuck*. The tasks behind it are recalled, and the lease
+  takes nothing until the head is done. This needs only ticks, no clock.
+- After a worker's death its oldest unfinished task spends a retry. The tasks behind it may or may not have run. They
+  run again *solo* (alone on their lease), to identify a task that kills its worker. A task without retries is solo from
+  the start: it runs at most once, and no neighbour's crash can fail it.
+- A worker that owns objects that others hold (`Lease.only`) keeps running the function that created them, whose next
+  calls would do the same to any other worker. For another function it is exchanged for a worker that owns nothing, so
+  that such a task cannot endanger those objects.
+- When a worker is killed on purpose (`ending`), its other tasks are requeued as if never pushed.
+- A task of a `speculative` function is a straggler when it has run for `STRAGGLES` times the function's mean and
+  nothing else waits for a lease. It is reported on each tick; `backups.py` ignores duplicates.
+- A cancelled task stays in the queue and is skipped. The front task is never a cancelled one, so an empty queue is an
+  empty deque. A cancelled task that returns from a lease goes to `ended`.
+- When there are many classes (each placement group and memory amount has its own), those without tasks and leases are
+  deleted, here and on the nodes. A reused class gets a new id, so late messages cannot apply to it.
 
-Rejected: one lease request per task (a round trip to the raylet each); choosing the least loaded lease by a scan
-(O(leases) per task; round robin over those with room is as even); removing cancelled tasks from the middle of a queue
-(O(queue) for each).
+Rejected: one lease request per task (a round trip to the raylet each); scanning for the least loaded lease (O(leases)
+per task; round-robin over those with capacity is as even); removing cancelled tasks from the middle of a queue
+(O(queue) each).
 """
 
 from __future__ import annotations
@@ -41,18 +40,19 @@ from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.where import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 
 OVERHEAD_US = 10.0
-"""What a task costs beyond its own time."""
+"""The overhead of a task beyond its own run time."""
 CLASSES_KEPT = 64
-"""Up to so many classes none is forgotten."""
+"""No class is deleted while there are at most this many."""
 RECLAIMED_EARLY_MAX = 4096
 FAILED_ON_MAX = 3
 """A retry stays away from the nodes of its latest failures."""
 
 STRAGGLES = 3.0
-"""Times of a function may well differ: of ten that are spread evenly from nothing to a maximum, none takes longer than
-twice the mean, and with an exponential distribution one of twenty takes longer than three times it."""
+"""Durations vary: uniformly distributed ones never exceed twice the mean, and one in twenty exponentially distributed
+ones exceeds three times the mean.
+"""
 STRAGGLES_TICKS = 5
-"""For less it is not worth to begin anything anew."""
+"""A shorter delay is not worth a speculative attempt."""
 
 
 class Lease:
@@ -78,26 +78,26 @@ class Lease:
         self.inflight: dict[bytes, TaskRecord] = {}
         self.link: Any = None
         self.load_us = 0.0
-        """Expected work of what is in flight."""
+        """Expected work of the tasks in flight."""
         self.blocked = False
         self.closing = False
         self.ending = False
-        """Its worker is about to be killed on purpose: it gets nothing more, and is not returned but ends with it."""
+        """Its worker is about to be killed on purpose. The lease takes no tasks, and ends with the worker."""
         self.solo = False
         self.in_room = False
         self.done_count = 0
         self.seen_count = -1
         self.slow_ticks = 0
-        """For so many ticks the same task has been running."""
+        """How many ticks the same task has been running."""
         self.idle_ticks = 0
         self.doomed = ""
-        """Why the node is about to end its worker for want of memory, if it is."""
+        """Why the node is about to kill its worker for lack of memory, if it is."""
         self.only: FunctionInfo | None = None
-        """If its worker owns something that others hold: the function that may run there."""
+        """If its worker owns objects that others hold: the only function that may run there."""
 
 
 class ClassQueue:
-    """Tasks with the same needs, and the leases that serve them."""
+    """Tasks with the same requirements, and the leases that serve them."""
 
     __slots__ = (
         "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
@@ -110,32 +110,32 @@ class ClassQueue:
         self.resources = dict(resources)
         self.name = name
         self.retriable = retriable
-        """Its tasks may be repeated: the memory monitor ends those first."""
+        """Its tasks may be retried: the memory monitor kills those first."""
         self.environment = ""
         """The runtime environment of its tasks, packed."""
         self.prefer = b""
         """The node that holds most of the arguments of its tasks, if that is another one."""
         self.spread = False
-        """They are to go round the nodes."""
+        """Spread its tasks across the nodes."""
         self.group = b""
-        """The placement group of which they ask resources."""
+        """The placement group whose resources they request."""
         self.group_removed: str | None = None
-        """Why that was removed, if it was."""
+        """Why that group was removed, if it was."""
         self.where: Where | None = None
-        """The nodes that may run them, if not all."""
+        """Restricts the nodes that may run them."""
         self.base: ClassQueue | None = None
-        """Of a variant: the class that it was derived from, with the same needs and other preferred nodes."""
+        """For a variant: its base class, with the same requirements and other preferred nodes."""
         self.speculative = False
         """A variant for backups of stragglers."""
         self.failed_on: tuple[bytes, ...] = ()
-        """Of a variant for retries: the nodes on which its tasks have failed."""
+        """For a retry variant: the nodes on which its tasks have failed."""
         self.full_nodes: tuple[bytes, ...] = ()
-        """Of the same: the nodes that had no space for them."""
+        """For a retry variant: the nodes that had no space for them."""
         self.paused: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
         """Nodes to stay away from: for all tasks of the family, and for retries (`node_failures.py`)."""
         self.queue: deque[TaskRecord] = deque()
         self.cancelled = 0
-        """How many of the queue are cancelled."""
+        """How many queued tasks are cancelled."""
         self.index = QueueIndex()
         self.leases: dict[int, Lease] = {}
         self.room: deque[Lease] = deque()
@@ -143,7 +143,7 @@ class ClassQueue:
         """The most leases it may hold: how many of its tasks may run at once."""
         self.want = 0
         self.said = 0
-        """The want that the raylet knows."""
+        """The last `want` sent to the raylet."""
         self.declared = False
 
     @property
@@ -156,7 +156,7 @@ class ClassQueue:
 
 
 class TaskDispatcher:
-    """See the module. Not thread-safe: the shell holds its lock."""
+    """The task queues and leases of one owner. Not thread-safe: the shell holds its lock."""
 
     def __init__(self, want_max: int, depth_max: int, pipeline_work_us: float, tick_us: float = 20_000.0) -> None:
         self.tick_us = tick_us
@@ -165,18 +165,19 @@ class TaskDispatcher:
         self.pipeline_work_us = pipeline_work_us
         self.classes: WeakValueDictionary[Any, ClassQueue] = WeakValueDictionary()
         self.by_id: dict[int, ClassQueue] = {}
-        """Those that are not forgotten."""
+        """The classes that are not deleted."""
         self.classes_max = CLASSES_KEPT
-        """With more of them it is time for `forget_idle`."""
+        """Call `forget_idle` when there are more classes than this."""
         self._ids = itertools.count(1)
         self.leases: dict[int, Lease] = {}
         self.pushes: list[tuple[Lease, TaskRecord]] = []
         self.demands: dict[int, ClassQueue] = {}
         self.lagging: dict[int, ClassQueue] = {}
-        """Demands that may be said a little later."""
+        """Demands that may be sent a little later."""
         self.reclaimed_early: dict[int, None] = {}
-        """Leases that the raylet wants back although their grant has not arrived yet. Or they have just been
-        returned, which can't be told from that: the oldest go."""
+        """Leases that the raylet reclaimed before their grant arrived. Leases that were just returned look the same, so
+        the oldest entries are dropped.
+        """
         self.returns: list[int] = []
         self.recalls: list[tuple[Lease, tuple[bytes, ...]]] = []
         self.ended: list[TaskRecord] = []
@@ -186,7 +187,7 @@ class TaskDispatcher:
     def class_for(
         self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True
     ) -> ClassQueue:
-        """The queue of a scheduling class, made at first use."""
+        """The queue of a scheduling class, created on first use."""
         cls = self.classes.get(key)
         if cls is None:
             cls = ClassQueue(next(self._ids), resources, name, retriable)
@@ -196,7 +197,7 @@ class TaskDispatcher:
         return cls
 
     def forget_idle(self) -> list[int]:
-        """Forgets the classes without tasks and leases; returns the ids of those that the raylet knows."""
+        """Deletes the classes without tasks and leases; returns the ids of those that the raylet knows."""
         known = []
         for cls in [cls for cls in self.by_id.values() if not cls.queue and not cls.leases]:
             for table in (self.by_id, self.demands, self.lagging):
@@ -273,7 +274,7 @@ class TaskDispatcher:
     # --- tasks -------------------------------------------------------------------------------------------------------
 
     def enqueue(self, task: TaskRecord) -> None:
-        """A task whose dependencies are there."""
+        """Queues a task whose dependencies are ready."""
         cls = task.cls
         assert cls is not None
         cls.queue.append(task)
@@ -292,7 +293,7 @@ class TaskDispatcher:
             self._ask(cls)
 
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
-        """Tasks that come back go to the front, in their order; cancelled ones do not."""
+        """Puts returned tasks at the front, in order, except cancelled ones."""
         back = list(tasks)
         touched: dict[int, ClassQueue] = {}
         for task in reversed(back):
@@ -309,8 +310,9 @@ class TaskDispatcher:
                 self._ask(cls)
 
     def _ask(self, cls: ClassQueue) -> None:
-        """Declares more demand when the queue has outgrown it. Doublings are said at once, which keeps the messages of
-        a burst few; what lies between is said when the caller blocks, or at the next tick."""
+        """Raises the demand when the queue has outgrown it. Only doublings are sent at once, so a burst needs few
+        messages. The rest is sent when the caller blocks, or at the next tick.
+        """
         need = len(cls.queue) - cls.cancelled + len(cls.leases)
         if need > cls.want_max:
             need = cls.want_max
@@ -321,11 +323,11 @@ class TaskDispatcher:
                 self.demands[cls.class_id] = cls
             else:
                 self.lagging[cls.class_id] = cls
-        elif cls.group_removed is not None:  # no lease will come: whoever sends the demands fails these tasks
+        elif cls.group_removed is not None:  # no lease will come: the shell fails these tasks when it sends demands
             self.by_id[cls.class_id] = self.demands[cls.class_id] = cls
 
     def pump(self, cls: ClassQueue) -> None:
-        """Pushes what the leases of a class have room for."""
+        """Pushes as many tasks as the class's leases can take."""
         queue, room, pushes = cls.queue, cls.room, self.pushes
         depth, work_us = self.depth_max, self.pipeline_work_us
         cancelled = cls.cancelled
@@ -375,7 +377,7 @@ class TaskDispatcher:
     # --- cancelling --------------------------------------------------------------------------------------------------
 
     def find_queued(self, task_id: bytes) -> TaskRecord | None:
-        """The queued task with this id. The first question after `forget_index` reads the queues, others do not."""
+        """The queued task with this id. Only the first lookup after `forget_index` scans the queues."""
         for cls in self.by_id.values():
             if cls.queue:
                 task = cls.index.find(cls.queue, task_id)
@@ -384,7 +386,7 @@ class TaskDispatcher:
         return None
 
     def find_pushed(self, task_id: bytes) -> tuple[Lease, TaskRecord] | None:
-        """The task in flight with this id, and where."""
+        """The task in flight with this id, and its lease."""
         for lease in self.leases.values():
             task = lease.inflight.get(task_id)
             if task is not None and task.original is None:
@@ -392,12 +394,12 @@ class TaskDispatcher:
         return None
 
     def forget_index(self) -> None:
-        """No more questions for a while."""
+        """Drops the queue indexes when no lookups are expected for a while."""
         for cls in self.by_id.values():
             cls.index.clear()
 
     def cancel_queued(self, task: TaskRecord) -> None:
-        """A queued task will not run. The demand falls with it."""
+        """Cancels a queued task and lowers the demand."""
         if task.cancelled:
             return
         cls: ClassQueue = task.cls
@@ -415,14 +417,14 @@ class TaskDispatcher:
             self.lagging[cls.class_id] = cls
 
     def end_worker(self, lease: Lease) -> None:
-        """Its worker is about to be killed on purpose."""
+        """Marks a lease whose worker is about to be killed on purpose."""
         lease.ending = True
         self._leave_room(lease)
 
     def spare_worker(self, lease: Lease) -> None:
-        """It is not, after all."""
+        """Undoes `end_worker`."""
         if lease.lease_id not in self.leases:
-            return  # it leaves of its own will
+            return  # the worker is exiting by itself
         lease.ending = False
         if lease.closing:
             if not lease.inflight:
@@ -463,7 +465,7 @@ class TaskDispatcher:
         return task
 
     def handed_back(self, lease: Lease, task_ids: Iterable[bytes], blocked: bool) -> None:
-        """The worker returned tasks that it had not started. It may say so when it works for somebody else by now."""
+        """Requeues tasks that the worker had not started. The worker may have another owner by now."""
         if lease.lease_id not in self.leases:
             return
         if blocked and lease.inflight:
@@ -483,7 +485,7 @@ class TaskDispatcher:
         self.requeue(tasks)
 
     def take_back(self, lease: Lease, task: TaskRecord) -> bool:
-        """A task that was to be pushed can't be, and is not queued either. False if the lease does not have it."""
+        """Removes a task that cannot be pushed after all, without queueing it. False if the lease does not have it."""
         if lease.inflight.pop(task.task_id, None) is None:
             return False
         self.handed_back(lease, (), False)
@@ -503,9 +505,10 @@ class TaskDispatcher:
     # --- leases ------------------------------------------------------------------------------------------------------
 
     def grant(self, class_id: int, lease: Lease, once: bool = False) -> None:
-        """A lease was granted, `once`: for one task. One that is not needed any more goes straight back; one that
-        others want by now runs one task before, since otherwise classes whose workers take long to get ready could
-        recall each other's for ever."""
+        """Adds a granted lease; `once`: for one task. An unneeded lease is returned at once. One that was already
+        reclaimed runs one task first, or else classes with slow worker startup could recall each other's leases
+        forever.
+        """
         cls = lease.cls
         cls.leases[lease.lease_id] = lease
         self.leases[lease.lease_id] = lease
@@ -521,7 +524,7 @@ class TaskDispatcher:
         self.pump(cls)
 
     def owns(self, lease: Lease) -> None:
-        """Others would lose something with its worker from now on."""
+        """Records that the lease's worker now owns objects that others hold."""
         if lease.lease_id not in self.leases:
             return
         inflight = iter(lease.inflight.values())
@@ -536,7 +539,7 @@ class TaskDispatcher:
             self.recalls.append((lease, others))
 
     def close(self, lease: Lease) -> None:
-        """The lease goes back when its running tasks are done."""
+        """Returns the lease once its running tasks are done."""
         lease.closing = True
         self._leave_room(lease)
         if not lease.inflight and not lease.ending:
@@ -561,8 +564,9 @@ class TaskDispatcher:
                 lease.cls.room.remove(lease)
 
     def lost(self, lease: Lease) -> list[TaskRecord]:
-        """The worker died; returns its unfinished tasks, oldest first, all marked solo unless it was killed on purpose.
-        The demand stands."""
+        """The worker died. Returns its unfinished tasks, oldest first, marked solo unless it was killed on purpose. The
+        demand is unchanged.
+        """
         self._remove(lease)
         tasks = list(lease.inflight.values())
         lease.inflight.clear()
@@ -572,9 +576,9 @@ class TaskDispatcher:
         return tasks
 
     def leaving(self, lease: Lease, task_id: bytes) -> TaskRecord | None:
-        """The worker ends of its own will after this task: it gets nothing more; what it has not begun is queued anew.
+        """The worker exits by itself after this task, so its unstarted tasks are requeued.
 
-        The lease is not returned: it ends with the worker, which must not be given to anybody meanwhile.
+        The lease is not returned: it ends with the worker, which must not be leased again meanwhile.
         """
         task = lease.inflight.pop(task_id, None)
         unbegun = list(lease.inflight.values())
@@ -584,7 +588,7 @@ class TaskDispatcher:
         return task
 
     def reclaim(self, lease_id: int) -> None:
-        """Others wait: idle leases go back, and the named one as soon as its running tasks are done."""
+        """Returns the idle leases because others wait, and the named one once its running tasks are done."""
         for lease in list(self.leases.values()):
             if not lease.inflight and not lease.cls.queue and not lease.ending:
                 self.give_back(lease)
@@ -600,7 +604,7 @@ class TaskDispatcher:
                 self.recalls.append((named, tuple(named.inflight)[1:]))
 
     def tick(self, linger_ticks: int) -> bool:
-        """Recalls from stuck leases, returns long idle ones. True while there is a reason to tick again."""
+        """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
         for lease in list(self.leases.values()):
             if lease.inflight:
                 lease.idle_ticks = 0
@@ -621,7 +625,7 @@ class TaskDispatcher:
         return bool(self.leases)
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
-        """Takes all queued tasks of a class (it is infeasible), and its demand."""
+        """Removes the queued tasks and the demand of an infeasible class."""
         cls = self.by_id.get(class_id)
         if cls is None:
             return []
@@ -633,7 +637,7 @@ class TaskDispatcher:
         return tasks
 
     def take_out(self, lacks: Callable[[TaskRecord], bool]) -> list[TaskRecord]:
-        """Takes those queued tasks out that lack something, and what was asked for them. Reads all queues."""
+        """Removes the queued tasks that match `lacks`, and their demand. Scans all queues."""
         taken: list[TaskRecord] = []
         for cls in list(self.by_id.values()):
             kept: list[TaskRecord] = []

@@ -1,14 +1,14 @@
-"""Finding one task in a long queue by its id.
+"""Finds a task in a long queue by its id.
 
-Role: pure. A queue of tasks has no index, since most tasks are never asked for and an index would cost each of them.
-The first question reads the queue once; later ones read only what has been queued since.
+Role: pure. Most tasks are never looked up, so queues have no permanent index. The first lookup scans the queue once;
+later ones scan only the tasks queued since.
 
-Rules: between two calls of `clear` the queue grows at its right end and shrinks at its left end, or by taking out tasks
-that are not asked for again. Whoever puts tasks back at the left end calls `clear`; where that is not done, a task may
-be missed, and one that has left be found.
+Rules: between two calls of `clear` the queue grows at its right end, and shrinks at its left end or by removing tasks
+that are not looked up again. After putting tasks back at the left end, call `clear`. Otherwise a lookup may miss a
+task, or find one that has left.
 
-Rejected: a scan for each question (cancelling a queue of ten thousand would take a minute); an index of all tasks that
-is kept up to date (50 ns and 100 bytes for each task submitted).
+Rejected: a scan per lookup (cancelling a queue of ten thousand would take a minute); an always current index (50 ns and
+100 bytes per submitted task).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ftray.ownership.tasks import TaskRecord
 
 
 class QueueIndex:
-    """See the module. Belongs to one queue."""
+    """A lazily built index of one task queue."""
 
     __slots__ = ("_count", "_known")
 
@@ -43,13 +43,13 @@ class QueueIndex:
             self._count += 1
             known[_key(task)] = (self._count, task)
         found = known.get(task_id)
-        # What has left at the front is older than what is at the front now.
+        # Tasks that have left are older than the current front.
         if found is None or found[0] < known[_key(queue[0])][0]:
             return None
         return found[1]
 
     def clear(self) -> None:
-        """Forgets everything: the queue has changed in another way, or nobody asks any more."""
+        """Drops the index, because the queue changed in another way or lookups have stopped."""
         self._known.clear()
 
 

@@ -1,16 +1,17 @@
-"""How objects were made, for as long as it may matter: what an owner needs to make them again.
+"""Lineage: the finished tasks that an owner keeps in order to reconstruct its objects.
 
-Role: pure. A task whose results are large, and so lie on some node, is remembered when it has ended. What has been lost
-is then made again by running it again, and before it those that have made its arguments, if these are gone too.
+Role: pure. A task with large results, which are stored on some node, is recorded when it ends. A lost result is
+reconstructed by running its task again, after the tasks of any arguments that are gone too.
 
 Rules
-- A task is remembered while somebody holds one of its stored results, or another remembered task needs one. It need not
-  hold the values of arguments that can be made again themselves (`needs`); all others stay held for it.
-- Over `bytes_max` the oldest tasks are forgotten. Their results can't be made again, and that is said when it matters.
-- `plan` names each task once, arguments first, however many ways lead to it. One that runs again already is left out.
+- A task is kept while one of its stored results is referenced, or needed by another kept task. It does not hold
+  arguments that can be reconstructed themselves (`needs`); it holds all others.
+- Above `bytes_max` the oldest tasks are evicted. Their results cannot be reconstructed, and the error says why.
+- `plan` lists each task once, arguments first, however many paths lead to it. It omits tasks that are already
+  rerunning.
 
-Rejected: a copy of each object on another node (twice the memory and the network for what hardly ever happens);
-remembering tasks with small results (their values are at their owner, and are lost only with it).
+Rejected: a replica of each object on another node (twice the memory and network for a rare event); lineage for small
+results (their values are at their owner, and are lost only with it).
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 FORGOTTEN_MAX = 100_000
-"""Of so many tasks it is known that they were forgotten for want of room."""
+"""How many evicted task ids are remembered."""
 
 
 class Yielded(NamedTuple):
-    """How far a generator has got."""
+    """A generator's progress."""
 
     items: int = 0
     complete: bool = True
@@ -32,11 +33,11 @@ class Yielded(NamedTuple):
 
 
 ALL_RETURNS = Yielded()
-"""Of a task with a fixed number of returns."""
+"""For a task with a fixed number of returns."""
 
 
 class Remembered:
-    """A task that has ended."""
+    """A finished task in the lineage."""
 
     __slots__ = ("held", "needed_by", "needs", "runs", "size", "task", "task_id", "yielded")
 
@@ -45,18 +46,18 @@ class Remembered:
         self.task = task
         self.size = size
         self.needs = needs
-        """Arguments whose values are not held for it: results of other remembered tasks."""
+        """Arguments that it does not hold: results of other tasks in the lineage."""
         self.held: set[bytes] = set()
         """Its results that have references, and are or were stored."""
         self.needed_by: set[bytes] = set()
-        """Remembered tasks that need one of its results."""
+        """Tasks in the lineage that need one of its results."""
         self.runs = False
-        """It runs again."""
+        """It is rerunning."""
         self.yielded = yielded
 
 
 class Lineage:
-    """See the module. Results are named by 20 bytes, of which the first 16 are their task."""
+    """The graph of one owner's finished tasks. An object id has 20 bytes; the first 16 are its task's id."""
 
     __slots__ = ("_bytes", "_forgotten", "bytes_max", "tasks")
 
@@ -67,24 +68,25 @@ class Lineage:
         self._forgotten: OrderedDict[bytes, None] = OrderedDict()
 
     def of(self, object_id: bytes) -> Remembered | None:
-        """The task that has made an object, if it is remembered."""
+        """The task that produced an object, if it is in the lineage."""
         return self.tasks.get(object_id[:16])
 
     def maker(self, object_id: bytes) -> Remembered | None:
-        """The same for an object that has references, but only if running the task again would make it."""
+        """Like `of`, for a referenced object, but only if a rerun would produce it."""
         found = self.tasks.get(object_id[:16])
         return found if found is not None and object_id in found.held else None
 
     def was_forgotten(self, object_id: bytes) -> bool:
-        """Whether there was no room for how this was made."""
+        """Whether the object's lineage was evicted for lack of space."""
         return object_id[:16] in self._forgotten
 
     def keep(
         self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes],
         yielded: Yielded = ALL_RETURNS,
     ) -> list[Remembered]:  # fmt: skip
-        """A task has ended, perhaps anew, and these of its results are stored and held. `needs` must be of remembered
-        tasks. Returns those that are forgotten for it."""
+        """Records a finished task or rerun, and its stored, referenced results. `needs` must be results of tasks in the
+        lineage. Returns the tasks removed as a result.
+        """
         wanted = tuple(needs)
         former = self.tasks.pop(task_id, None)
         made = self.tasks[task_id] = Remembered(task_id, task, size, wanted, yielded)
@@ -118,13 +120,13 @@ class Lineage:
                 self.tasks[object_id[:16]].needed_by.add(found.task_id)
 
     def evict(self, found: Remembered) -> list[Remembered]:
-        """Forgets a task. Returns all that are forgotten with it."""
+        """Evicts a task. Returns all tasks removed with it."""
         gone: list[Remembered] = []
         self._forget(found, gone)
         return gone
 
     def freed(self, object_id: bytes) -> list[Remembered]:
-        """Nobody holds this result any more. Returns the tasks that need not be remembered for it."""
+        """Records that a result was freed. Returns the tasks removed as a result."""
         found = self.tasks.get(object_id[:16])
         gone: list[Remembered] = []
         if found is not None:
@@ -133,7 +135,7 @@ class Lineage:
         return gone
 
     def ran(self, task_id: bytes) -> list[Remembered]:
-        """A task that ran again has ended. Returns what need not be remembered any more."""
+        """Records the end of a rerun. Returns the tasks removed as a result."""
         found = self.tasks.get(task_id)
         gone: list[Remembered] = []
         if found is not None:
@@ -142,9 +144,9 @@ class Lineage:
         return gone
 
     def plan(self, object_id: bytes, is_there: Callable[[bytes], bool]) -> list[Remembered]:
-        """The tasks to run again for a lost result: its own last, before it those of arguments that are not there.
+        """The tasks to rerun for a lost result: those of missing arguments first, its own last.
 
-        Empty if it is being made again already. Raises KeyError if the task is not remembered.
+        Empty if it is already being reconstructed. Raises KeyError if the task is not in the lineage.
         """
         order: list[Remembered] = []
         seen: set[bytes] = set()
@@ -178,7 +180,7 @@ class Lineage:
                     left.append(maker)
         return inputs
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _look(self, found: Remembered, gone: list[Remembered]) -> None:
         if not found.held and not found.needed_by and not found.runs:
@@ -191,7 +193,7 @@ class Lineage:
             self._look(found, gone)
 
     def _forget(self, first: Remembered, gone: list[Remembered]) -> None:
-        """Forgets a task, and all that were remembered only for it. Those that need it can't run again either."""
+        """Removes a task, the tasks kept only for it, and the tasks that need it and so cannot rerun."""
         left = [first]
         while left:
             found = left.pop()

@@ -1,7 +1,7 @@
-"""An owner's lineage as it travels to its successor.
+"""Serializes an owner's lineage for its successor.
 
 Role: pure. Task records point to scheduling classes, functions and actors of their process, so these are sent as plain
-data and made anew. The references that the lineage holds travel with the reference table (`succession.py`).
+data and recreated. The references that the lineage holds are sent with the reference table (`succession.py`).
 
 Consecutive releases share a cluster: the structures here may only grow by trailing fields with defaults.
 """
@@ -79,7 +79,7 @@ class PackedLineage(msgspec.Struct, array_like=True):
     functions: dict[bytes, bytes]
     """Serialized, by id. The GCS forgets them when their job ends, which a successor may outlive."""
     lost_nodes: dict[bytes, str]
-    """The nodes that have taken objects with them, and why."""
+    """The nodes on which objects were lost, and why."""
 
 
 def pack(lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str]) -> bytes:

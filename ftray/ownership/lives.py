@@ -1,23 +1,23 @@
-"""Who is dead: the one judge in each driver and worker of the lives of all others.
+"""The failure detector of a driver or worker: its only authority on whether other processes are dead.
 
-Role: pure. Whoever loses a connection to another process, or gets none, says so here (`lost`), and goes on as if that
-process lived. A lost connection proves nothing: the other one may be stopped, or busy in one long call that holds the
-interpreter's lock; this process may be short of descriptors or memory; the network may have been cut.
+Role: pure. A component that loses a connection, or cannot connect, reports it here (`lost`) and assumes that the
+process is alive. A lost connection proves nothing: the peer may be stopped or in a long call that holds the GIL, this
+process may lack descriptors or memory, or the network may be partitioned.
 
-| who speaks | what is said | then |
+| source | report | verdict |
 | --- | --- | --- |
-| the node of the other process | it is gone: its process has ended, or its own connection to the node | dead |
-| the control service | it has died, or its node has | dead |
-| the kernel at its endpoint, and this node | nobody listens there; no such process is known here | dead |
-| its node | it is there | it lives; its node says so if that changes |
-| anybody | anything else | it lives, as far as can be told: connect again, with growing pauses |
+| the peer's node | the process has exited, or its connection to the node has closed | dead |
+| the GCS | the process or its node has died | dead |
+| the kernel at its endpoint, and this node | nothing listens there, and this node does not know the process | dead |
+| the peer's node | the process is there | alive; the node reports any change |
+| any | anything else | presumed alive: reconnect with backoff |
 
-Rules: death is for ever, since each process draws an id of its own. Effects are queued on `effects`, in order, and may
-be repeated by the shell without harm. Nothing here depends on the kind of connection, or on which machine the other
-process is: its node is asked first, and who is not known there is the control service's to judge.
+Rules: death is permanent, since each process has its own random id. Effects are queued on `effects`, in order, and are
+idempotent. Nothing depends on the kind of connection or the peer's machine: the node is asked first, and the GCS
+decides on processes that the node does not know.
 
-Rejected: a closed connection as proof (right for a unix socket between two healthy processes, and only there); a limit
-of time after which a silent process counts as dead (its node sees it end, however silent it was).
+Rejected: a closed connection as proof (true only for a unix socket between two healthy processes); a timeout for silent
+processes (a node sees its processes exit, however silent they were).
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 DEAD_MAX = 100_000
-"""So many deaths are remembered. Who asks for one that is forgotten is told anew."""
+"""How many deaths are remembered. A forgotten one is discovered again on demand."""
 REFUSALS_MAX = 60
-"""A process that is there, but refuses so many connections in a row, has closed its door for good."""
+"""A running process that refuses this many connections in a row counts as dead."""
 PAUSE_MS, PAUSE_MAX_MS = 5.0, 200.0
 
 
 class Word(enum.IntEnum):
-    """What a node says of a process."""
+    """A node's report about a process."""
 
     UNKNOWN = 0
-    """It is none of this node's."""
+    """The node does not know the process."""
     HERE = 1
     GONE = 2
 
@@ -50,20 +50,20 @@ class AskNode(NamedTuple):
 
 
 class AskService(NamedTuple):
-    """Watch what the control service says of the process, and of its node if that is known; see `service_says`."""
+    """Watch the GCS for the death of the process, and of its node if that is known; see `service_says`."""
 
     worker_id: bytes
     node_id: bytes
 
 
 class TryAgain(NamedTuple):
-    """The process is there, or at least nobody knows that it is dead: who has lost a connection may make a new one."""
+    """The process is alive, or not known to be dead: lost connections may be redialled."""
 
     worker_id: bytes
 
 
 class Died(NamedTuple):
-    """The process is dead. Said once."""
+    """The process is dead. Emitted once."""
 
     worker_id: bytes
     endpoint: str
@@ -85,13 +85,13 @@ class _Doubt:
 
 
 class Lives:
-    """See the module."""
+    """Decides which peers are dead, from connection failures and the reports of the node and the GCS."""
 
     __slots__ = ("_doubts", "dead", "effects")
 
     def __init__(self) -> None:
         self.dead: dict[bytes, str] = {}
-        """Who is dead, and why."""
+        """The cause of death, by worker id."""
         self._doubts: dict[bytes, _Doubt] = {}
         self.effects: list[Effect] = []
 
@@ -101,7 +101,7 @@ class Lives:
         return effects
 
     def lost(self, worker_id: bytes, endpoint: str, why: str, refused: bool = False, node_id: bytes = b"") -> None:
-        """A connection to the process broke, or none could be made; `refused`: nobody listens there."""
+        """Reports a broken or failed connection to the process; `refused`: nothing listens there."""
         if worker_id in self.dead:
             return
         doubt = self._doubts.get(worker_id)
@@ -114,25 +114,26 @@ class Lives:
         self._judge(worker_id, doubt)
 
     def found(self, worker_id: bytes) -> None:
-        """There is a connection to the process: it lives. Who has lost another one need not wait for its node's word,
-        which would find no doubt any more."""
+        """Reports a connection, so the process is alive. Other lost connections are redialled now, since the node's
+        answer would be ignored.
+        """
         doubt = self._doubts.pop(worker_id, None)
         if doubt is not None and doubt.word is None:
             self.effects.append(TryAgain(worker_id))
 
     def moved(self, worker_id: bytes, endpoint: str) -> None:
-        """Its heir is there. The node that was asked about it may have ended without an answer."""
+        """The process's successor is at this endpoint. The node that was asked may have exited without answering."""
         doubt = self._doubts.get(worker_id)
         if doubt is not None and doubt.endpoint != endpoint:
             doubt.endpoint, doubt.refusals = endpoint, 0
             self.effects.append(AskNode(worker_id, endpoint))
 
     def doubted(self, there: Callable[[str], bool]) -> set[bytes]:
-        """Of those whose lives are in doubt, the ones that listened at such an endpoint."""
+        """The suspected processes whose endpoint matches `there`."""
         return {worker_id for worker_id, doubt in self._doubts.items() if there(doubt.endpoint)}
 
     def node_says(self, worker_id: bytes, word: Word, why: str = "") -> None:
-        """This node's answer, or its news."""
+        """Handles this node's answer or update."""
         if word is Word.GONE:
             self._bury(worker_id, why)
             return
@@ -144,7 +145,7 @@ class Lives:
                 self.effects.append(AskService(worker_id, doubt.node_id))
 
     def service_says(self, worker_id: bytes, why: str) -> None:
-        """The control service knows that the process is dead, or its node."""
+        """Handles the GCS's report that the process or its node is dead."""
         self._bury(worker_id, why)
 
     def _judge(self, worker_id: bytes, doubt: _Doubt) -> None:
@@ -166,5 +167,5 @@ class Lives:
 
 
 def pause_ms(tries: int) -> float:
-    """How long to wait after so many connections in a row that came to nothing."""
+    """The backoff after this many failed connections in a row."""
     return min(PAUSE_MS * 2.0 ** min(tries - 1, 20), PAUSE_MAX_MS)

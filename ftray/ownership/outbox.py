@@ -1,16 +1,14 @@
-"""What was told to another process and may be lost with the connection to it.
+"""Buffers one-way messages to another process, which a broken connection may have lost.
 
-Role: pure. On one connection messages arrive in order, so the answer to a question proves that all that was told
-before it has arrived. What was told since is told again, in order, when a connection broke and there is a new one. That
-does no harm, because all that is told this way means the same when it is heard twice:
+Role: pure. A connection delivers in order, so the reply to a request acknowledges every message sent before it. Later
+messages are resent, in order, on a new connection. That is safe because all of them are idempotent:
 
-- a borrower that is removed twice: it registers anew only with a question, and until that is answered somebody else
-  keeps the object (`references.py`);
-- returns that are held, objects that are pinned, tasks that are recalled or cancelled: named by ids that do not come
-  again, or to be done once for all;
-- items that have been read: the largest number counts.
+- removing a borrower: it registers again only with a request, and another process keeps the object until that is
+  answered (`references.py`);
+- held returns, pinned objects, recalled or cancelled tasks: their ids are never reused, or the effect is permanent;
+- counts of items read: the largest wins.
 
-Questions themselves are not kept here: who asks knows what is not answered yet, and asks again.
+Requests are not buffered here: their sender tracks the unanswered ones and resends them.
 """
 
 from __future__ import annotations
@@ -19,13 +17,13 @@ from collections import deque
 from typing import Generic, TypeVar
 
 ASK_EVERY = 64
-"""So much is told at most without a question in between."""
+"""The most messages sent without a request in between."""
 
 M = TypeVar("M")
 
 
 class Outbox(Generic[M]):
-    """See the module."""
+    """The resend buffer for one peer."""
 
     __slots__ = ("_first", "_marks", "_told")
 
@@ -34,19 +32,19 @@ class Outbox(Generic[M]):
         self._first = 0
         """How many were dropped from the front."""
         self._marks: deque[int] = deque()
-        """For each question that is not answered, how much had been told before it."""
+        """For each unanswered request, the number of messages sent before it."""
 
     def tell(self, message: M) -> bool:
-        """Keeps what is being told. Returns whether it is time for a question, so that it can be let go of."""
+        """Buffers a message. Returns whether a request is due, so that its reply can trim the buffer."""
         self._told.append(message)
         return len(self._told) >= ASK_EVERY and not self._marks
 
     def asked(self) -> None:
-        """A question is being asked."""
+        """Records that a request was sent."""
         self._marks.append(self._first + len(self._told))
 
     def answered(self) -> None:
-        """The oldest question is answered."""
+        """Drops the messages that precede the oldest request, now answered."""
         if self._marks:
             arrived = self._marks.popleft() - self._first
             self._first += arrived
@@ -54,10 +52,10 @@ class Outbox(Generic[M]):
                 self._told.popleft()
 
     def restore(self, told: deque[M]) -> None:
-        """Goes on for a process whose place this one takes."""
+        """Takes over the buffer of the process that this one succeeds."""
         self._told = told
 
     def again(self) -> list[M]:
-        """There is a new connection: what to tell on it first. Questions that were under way have to be asked anew."""
+        """The messages to send first on a new connection. The caller must resend unanswered requests."""
         self._marks.clear()
         return list(self._told)

@@ -42,7 +42,7 @@ class Rerun:
         """The suspect node for whose objects it was started, until that node is dead."""
         self.submitted = False
         self.yielded = found.yielded
-        """By its first run."""
+        """The items that its first run yielded."""
         self.last_needed = 0
         self.closed = False
         """The generator was told to stop, because nothing more was needed."""
@@ -122,7 +122,7 @@ class Rebuilds:
     # --- reruns ------------------------------------------------------------------------------------------------------
 
     def begin(self, found: Remembered, provisional: bytes | None) -> TaskRecord:
-        """Returns the record to submit. The makers of its freed arguments must be running."""
+        """Returns the record to submit. The producers of its freed arguments must be running."""
         task: TaskRecord = replace(found.task, holds=(*found.task.holds, *found.needs), rerun=True)
         task.spend_node_retry()
         found.runs = True

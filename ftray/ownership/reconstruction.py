@@ -79,7 +79,7 @@ class Reconstruction:
         self.stranded: dict[bytes, Missing] = {}
         """Objects on dead or suspect nodes that nothing has needed yet."""
         self.awaited: dict[bytes, dict[bytes, None]] = {}
-        """By unfinished task: the lost or revived objects that it is expected to make again."""
+        """By unfinished task: the lost or revived objects that it is expected to reconstruct."""
         self._missing: dict[bytes, Missing] = {}
         """Objects that were marked lost, until they are freed."""
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
@@ -94,8 +94,9 @@ class Reconstruction:
         self.lineage.bytes_max = lineage_bytes_max
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
-        """The owner exits: undoes all recovery that is under way, which its successor starts anew when it is needed.
-        Returns the nodes whose objects are lost, and why."""
+        """Undoes all recovery in progress because the owner exits; its successor restarts it on demand. Returns the
+        nodes whose objects are lost, and why.
+        """
         lost = {**self.stranded, **{x: each for x, each in self._missing.items() if self.is_lost(x)}}
         for run in list(self._rebuilds.runs.values()):
             self._undo(run)

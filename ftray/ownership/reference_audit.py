@@ -1,7 +1,7 @@
-"""The validator of a reference table, and its report.
+"""Validates a reference table and reports its contents.
 
-Both read the parts of a `ReferenceTable` and change nothing. They walk over everything, so neither is for a fast path:
-tests and the simulator run `audit` after each step, `ftray memory` asks for `rows`.
+Both functions only read, but scan the whole `ReferenceTable`, so neither is for a fast path. Tests and the simulator
+run `audit` after each step; `ftray memory` uses `rows`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def audit(
     borrowed_by: Mapping[bytes, AbstractSet[bytes]],
     borrowed_from: Mapping[bytes, AbstractSet[bytes]],
 ) -> None:
-    """Recount everything that is kept as a count or an index. Raises AssertionError at the first difference."""
+    """Recomputes every count and index. Raises AssertionError at the first difference."""
     contained: Counter[bytes] = Counter()
     covering: Counter[bytes] = Counter()
     waiting: Counter[int] = Counter()
@@ -94,7 +94,7 @@ def audit(
 
 
 def reasons(entry: Entry) -> tuple[str, ...]:
-    """What keeps an entry, in words."""
+    """The reasons that keep an entry alive, for display."""
     counted = (
         (entry.local, "local reference", "local references"),
         (entry.submitted, "argument of an unfinished task", "unfinished tasks have it as an argument"),
@@ -113,7 +113,7 @@ def reasons(entry: Entry) -> tuple[str, ...]:
 
 
 def rows(entries: Mapping[bytes, Entry]) -> list[Row]:
-    """A line for each entry, in the order in which the entries were made."""
+    """A row for each entry, in creation order."""
     return [
         Row(
             object_id,

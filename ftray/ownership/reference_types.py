@@ -1,6 +1,6 @@
-"""What a reference table is made of: the entry of an object, the effects, and the line that `ftray memory` prints.
+"""The types of a reference table: object entries, effects, and the rows of `ftray memory`.
 
-Rules and reasons are in `ftray.ownership.references`, which gives all these names on; import them from there.
+`ftray.ownership.references` has the rules and re-exports these names; import them from there.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ class Entry(msgspec.Struct, gc=False, eq=False):
     contained: int = 0
     """Live outer objects here whose value contains it."""
     handoffs: int = 0
-    """Replies sent with it and not yet acknowledged."""
+    """Unacknowledged replies that contain it."""
     covering: int = 0
-    """Registrations under way that rely on this object being held here."""
+    """Pending registrations that rely on this object being held here."""
     registration: int = COVERED
-    """Of a borrowed entry."""
+    """For a borrowed entry."""
     pinned: bool = False
-    """Serialised out of band: never let go."""
+    """Serialized out of band: never released."""
     borrowers: set[bytes] | None = None
-    """Of an owned entry: ids of registered workers."""
+    """For an owned entry: ids of registered workers."""
     contains: tuple[bytes, ...] | None = None
     """Inner objects held while this entry lives."""
     covers: list[Any] | None = None
-    """While registering: what to release afterwards, `Wait`s and ids of outer objects."""
+    """While registering: the `Wait`s and outer object ids to release afterwards."""
     guards: set[Any] | None = None
-    """Of a borrowed entry: tokens of running tasks whose submitter covers it."""
+    """For a borrowed entry: tokens of running tasks whose submitter covers it."""
     state: ObjectState = PENDING
     value: Any = None
     waiters: Any = None
@@ -77,18 +77,18 @@ class RemoveBorrower(ToOwner, frozen=True):
 
 
 class PinAtOwner(ToOwner, frozen=True):
-    """Tell `owner` to `pin_forever` the objects, which were serialised out of band here. There is no answer."""
+    """Tell `owner` to `pin_forever` the objects, which were serialized out of band here. There is no answer."""
 
 
 class Freed(msgspec.Struct, frozen=True):
-    """An object owned here is not held by anybody: delete its value everywhere."""
+    """An object owned here has no references left: delete its value everywhere."""
 
     object_id: bytes
     entry: Entry
 
 
 class Forgot(msgspec.Struct, frozen=True):
-    """A borrowed object is not held in this process any more: drop what is cached of it."""
+    """A borrowed object is no longer held in this process: drop its cached data."""
 
     object_id: bytes
     entry: Entry
@@ -108,7 +108,7 @@ class AckReturns(msgspec.Struct, frozen=True):
 
 
 class TaskMayReply(msgspec.Struct, frozen=True):
-    """The reply of the task `token`, for which `end_task` returned False, may leave now."""
+    """The reply of the task `token`, for which `end_task` returned False, may be sent now."""
 
     token: Token
 
@@ -129,7 +129,7 @@ class Wait:
 
 
 class Row(NamedTuple):
-    """One line of `ftray memory`. `owner` is None for an object owned here; `registration` is "" for such."""
+    """One row of `ftray memory`. For an object owned here, `owner` is None and `registration` is empty."""
 
     object_id: bytes
     owner: bytes | None

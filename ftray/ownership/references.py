@@ -1,39 +1,38 @@
-"""Who keeps an object alive: the reference counts and the borrowing protocol of one process.
+"""Distributed reference counting: the reference counts and the borrowing protocol of one process.
 
-Every process has one `ReferenceTable`. An object's *owner* (whoever submitted its task, or put it) frees it once
-nothing holds it: no local reference, no unfinished task, no live outer object, no reply on its way, no *borrower*. A
-borrower is another process that holds a reference and has registered with the owner.
+Every process has one `ReferenceTable`. An object's *owner* (the process that submitted its task, or put it) frees it
+once nothing holds it: no local reference, unfinished task, live outer object, reply in flight or *borrower*. A borrower
+is another process that holds a reference and has registered with the owner.
 
-The rule is **hand on before letting go**: at every moment a process that holds a reference is the owner, is registered
-with the owner, or is covered by somebody who is one of these and will not let go before hearing back. The covers are:
+The rule is **transfer before release**. A process that holds a reference is always the owner, is registered with the
+owner, or is *covered* by such a process, which keeps its reference until it is acknowledged. The covers are:
 
-- *a task*: its submitter holds the arguments until the reply. What is still held when the task ends is registered
-  before the reply leaves; what was dropped by then costs no message at all (`begin_task`, `note_task_ref`, `end_task`).
-  A reference that several running tasks cover is registered when the first of them ends: the others may be covers in a
-  circle, since their submitters may have the reference from this very process.
-- *a reply*: its sender keeps the references in it until the receiver has registered them (`hand_off`, `handed_off`
-  there, `receive_contained` and `AckReturns` here).
-- *an outer object*: whoever owns it holds what is in it, so holding the outer covers the inner (`note_from_outer`).
-  When the outer is itself covered by a running task, so is the inner, and registering can wait for the task's end.
+- *a task*: its submitter holds the arguments until the reply. References still held when the task ends are registered
+  before the reply is sent; those dropped by then cost no message (`begin_task`, `note_task_ref`, `end_task`). A
+  reference that several running tasks cover is registered when the first of them ends: the other covers may be
+  circular, since their submitters may have the reference from this process.
+- *a reply*: its sender keeps the references in it until the receiver has registered them (`hand_off` and `handed_off`
+  at the sender, `receive_contained` and `AckReturns` at the receiver).
+- *an outer object*: its owner holds its contents, so holding the outer covers the inner (`note_from_outer`). If a
+  running task covers the outer, it covers the inner too, and registering can wait for the task's end.
 
 A covered entry registers with `AddBorrower`, keeps its covers until the acknowledgement (`registered`), and leaves with
 `RemoveBorrower`. Only a registered entry sends the latter, and one that loses its last hold while registering stays
-until the acknowledgement is there: so at most one registration of an object is ever under way, no acknowledgement can
-be taken for another, and on a first-in first-out link a removal followed by a new registration arrives in that order.
+until the acknowledgement. So at most one registration per object is in flight, acknowledgements are unambiguous, and on
+a FIFO link a removal arrives before the next registration.
 
-If a cover dies before the covered process has registered, the object may be gone: the owner answers "missing" and the
-entry is `LOST` from then on, until its last hold goes. `LOST` entries send nothing.
+If a cover dies before the covered process has registered, the object may be gone. The owner answers "missing", and the
+entry is `LOST` until its last hold is released. `LOST` entries send nothing.
 
-Counting cannot free a cycle. Values are immutable, so there is none, except where a task that was given a reference to
-its own result (by way of an actor, say) returns it: such an object stays until its owner ends.
+Counting cannot free a cycle. Values are immutable, so the only cycle is a task that returns a reference to its own
+result (obtained through an actor, say). Such an object stays until its owner exits.
 
-Effects are queued on `effects`, in order. Take the list away before acting on it (`take_effects`), for successive
-messages to one owner are joined while they wait there. Messages to one owner must be sent in the order given.
+Effects are queued on `effects`, in order. Call `take_effects` before acting on them, because successive messages to one
+owner are merged in the list. Messages to one owner must be sent in order.
 
-Rejected: registering each reference on arrival (two messages for every argument of every task); forwarding chains,
-where a borrower reports its own borrowers to whoever lent to it (a death in the middle loses the whole branch, and a
-release must travel back along it); weighted counts (a holder that dies takes its weight along, and the owner cannot
-tell).
+Rejected: registering each reference on arrival (two messages per argument of every task); forwarding chains, where a
+borrower reports its own borrowers to its lender (a death in the middle loses the whole branch, and a release must
+travel back along it); weighted counts (a dead holder's weight is lost, and the owner cannot tell).
 """
 
 from __future__ import annotations
@@ -70,11 +69,10 @@ __all__ = [
 
 
 class ReferenceTable:
-    """The references of one process; all methods run under one lock and cost O(1) for each reference concerned.
+    """The references of one process; all methods run under one lock and cost O(1) per reference.
 
-    `entries` is open to the submit path, which may inline `add_owned` for an id that was never used before:
-    `entries[object_id] = entry = Entry(None, "", 1)`; and `add_local` for an entry at hand: `entry.local += 1`.
-    Letting go always takes the method.
+    The submit path may inline `add_owned` for a new id: `entries[object_id] = entry = Entry(None, "", 1)`; and
+    `add_local` for a known entry: `entry.local += 1`. A release must always use the method.
     """
 
     __slots__ = (
@@ -112,7 +110,7 @@ class ReferenceTable:
                 entry.local += 1
 
     def add_owned(self, object_id: bytes) -> Entry:
-        """Enter a new object with one local reference. An id known already (a re-execution made it) gets one more."""
+        """Adds a new object with one local reference. A known id (from a re-execution) gets one more."""
         entry = self.entries.get(object_id)
         if entry is None:
             self.entries[object_id] = entry = Entry(None, "", 1)
@@ -121,9 +119,9 @@ class ReferenceTable:
         return entry
 
     def add_borrowed(self, object_id: bytes, owner: bytes, owner_endpoint: str) -> Entry:
-        """The entry of an object of another owner, made if need be, without a hold: the caller adds one at once.
+        """Gets or creates the entry of another owner's object, without a hold: the caller must add one at once.
 
-        A new entry counts as covered by somebody. Where nobody is known to cover it, call `register` as well.
+        A new entry is assumed to be covered. If no cover is known, call `register` as well.
         """
         entry = self.entries.get(object_id)
         if entry is None:
@@ -134,7 +132,7 @@ class ReferenceTable:
             else:
                 ids.add(object_id)
             if owner == self.worker_id:
-                # Our own object came back after we freed it (a cover died). It is of no use to ask ourselves.
+                # Our own object came back after we freed it (a cover died), so there is no other owner to ask.
                 entry.registration = LOST
                 self.effects.append(BorrowLost(object_id, entry))
         return entry
@@ -168,9 +166,9 @@ class ReferenceTable:
                     self.release(object_id, entry)
 
     def set_contains(self, outer_id: bytes, inner_ids: Sequence[bytes]) -> None:
-        """Hold the inner objects for as long as the outer entry lives; replaces what was said of the outer before.
+        """Holds the inner objects for as long as the outer entry lives, replacing its previous contents.
 
-        Nothing happens when the outer is gone. Raises KeyError, and changes nothing, for an unknown inner object.
+        Ignores an outer that is gone. Raises KeyError, and changes nothing, for an unknown inner object.
         """
         outer = self.entries.get(outer_id)
         if outer is not None:
@@ -179,7 +177,7 @@ class ReferenceTable:
             self._replace_contains(outer, inner_ids)
 
     def pin_forever(self, object_id: bytes) -> bool:
-        """Never let the object go. Returns False for an unknown one. A borrower has its owner do the same."""
+        """Pins an object permanently; a borrower asks its owner to do the same. False for an unknown object."""
         entry = self.entries.get(object_id)
         if entry is None:
             return False
@@ -192,7 +190,7 @@ class ReferenceTable:
     # Borrowing: running tasks
 
     def begin_task(self, token: Token) -> None:
-        """A task starts here. Raises ValueError if one of this name runs already."""
+        """Records the start of a task. Raises ValueError if its token is in use."""
         if token in self._tasks:
             raise ValueError(f"task {token!r} is running already; end it before it begins again")
         self._tasks[token] = None
@@ -211,10 +209,10 @@ class ReferenceTable:
         return entry
 
     def end_task(self, token: Token) -> bool:
-        """The task is over and its return values have been handed off: may the reply leave?
+        """Ends a task whose return values have been handed off. Returns whether the reply may be sent.
 
-        If False, `TaskMayReply` follows when all that is still held has been registered. To be called at once, even
-        while the task runs on, when its submitter has died, for then nobody covers its arguments any more.
+        If False, `TaskMayReply` follows when all references still held are registered. If the submitter dies, call this
+        at once, even while the task runs, because its arguments are no longer covered.
         """
         notes = self._tasks.pop(token, None)
         if not notes:
@@ -229,7 +227,7 @@ class ReferenceTable:
             if not is_held(entry):
                 self.release(object_id, entry)
             elif entry.registration < REGISTERED:
-                # Also if another running task covers it: the submitter of that one may have the reference from us.
+                # Even if another running task covers it: that task's submitter may have the reference from us.
                 if wait is None:
                     wait = Wait(TaskMayReply(token))
                 self._register(object_id, entry, wait)
@@ -238,10 +236,10 @@ class ReferenceTable:
     # Borrowing: replies and values that contain references
 
     def hand_off(self, token: Token, object_ids: Sequence[bytes], receiver: bytes) -> None:
-        """Hold the references in a reply until the worker `receiver` has taken them over. Call it before `end_task`.
+        """Holds the references in a reply until the worker `receiver` has taken them over. Call it before `end_task`.
 
-        Not for a receiver whose death `process_died` has told already: nobody would let go of them.
-        Raises ValueError if a reply of this name is on its way already, KeyError for an unknown object.
+        Do not call it after `process_died` for the receiver: the references would leak. Raises ValueError if the token
+        is in use, KeyError for an unknown object.
         """
         if token in self._handoffs:
             raise ValueError(f"reply {token!r} is handed off already; each attempt needs a token of its own")
@@ -271,11 +269,11 @@ class ReferenceTable:
     def receive_contained(
         self, outer_id: bytes, inner: Sequence[tuple[bytes, bytes, str]], token: Token | None, extend: bool = False
     ) -> None:
-        """The value of `outer_id` is here and contains the references `inner` (object id, owner, owner's endpoint).
+        """Records that the value of `outer_id` contains the references `inner` (object id, owner, owner's endpoint).
 
-        They are held while the outer entry lives. They replace what was said of it before, unless they `extend` that
-        because a copy of an earlier value may still be read. With a token, the sender of the reply keeps them until
-        `AckReturns`; without one they are covered by the outer, as in `note_from_outer`.
+        They are held while the outer entry lives. They replace its previous contents, or `extend` them if a copy of an
+        earlier value may still be read. With a token, the reply's sender keeps them until `AckReturns`; without one the
+        outer covers them, as in `note_from_outer`.
         """
         outer = self.entries.get(outer_id)
         wait = None if token is None else Wait(AckReturns(token))
@@ -312,13 +310,13 @@ class ReferenceTable:
         return entry
 
     def register(self, object_id: bytes) -> None:
-        """Register a borrowed reference that nobody is known to cover, such as one that came out of band."""
+        """Registers a borrowed reference without a known cover, such as one received out of band."""
         entry = self.entries.get(object_id)
         if entry is not None and entry.owner is not None and entry.registration == COVERED:
             self._register(object_id, entry)
 
     def registered(self, owner: bytes, object_ids: Iterable[bytes], missing_ids: Iterable[bytes] = ()) -> None:
-        """The owner's answer to `AddBorrower`; it does not have those of `missing_ids`."""
+        """Handles the owner's answer to `AddBorrower`; the owner does not have `missing_ids`."""
         missing = set(missing_ids)
         settled: list[tuple[bytes, Entry]] = []
         for object_id in (*object_ids, *sorted(missing)):
@@ -337,14 +335,14 @@ class ReferenceTable:
             self.release(object_id, entry)
 
     def registering(self, owner: bytes) -> list[bytes]:
-        """Objects of an owner for which its answer to `AddBorrower` is still to come."""
+        """The objects of an owner whose `AddBorrower` is unanswered."""
         entries = self.entries
         return sorted(each for each in self._borrowed_from.get(owner, ()) if entries[each].registration == REGISTERING)
 
     # The owner's side, and deaths
 
     def borrower_added(self, object_id: bytes, borrower: bytes) -> bool:
-        """Another worker registers. False: the object is not there (any more), which the answer has to say."""
+        """Registers a borrower. False if the object is missing, which the answer must report."""
         entry = self.entries.get(object_id)
         if entry is None or entry.owner is not None:
             return False
@@ -356,7 +354,7 @@ class ReferenceTable:
         return True
 
     def borrower_removed(self, object_id: bytes, borrower: bytes) -> None:
-        """A borrower has let go; nothing happens if it never registered."""
+        """Removes a borrower; ignored if it never registered."""
         ids = self._borrowed_by.get(borrower)
         if ids is not None and object_id in ids:
             ids.discard(object_id)
@@ -365,9 +363,9 @@ class ReferenceTable:
             self._drop_borrower(object_id, borrower)
 
     def process_died(self, worker_id: bytes) -> None:
-        """A worker is gone: neither a borrower nor a receiver any more.
+        """Removes a dead worker as a borrower and as a receiver.
 
-        Close its links first: nothing of it may be entered afterwards, it would stay for good.
+        Close its links first: any entry added for it afterwards would leak.
         """
         for object_id in sorted(self._borrowed_by.pop(worker_id, ())):
             self._drop_borrower(object_id, worker_id)
@@ -375,10 +373,9 @@ class ReferenceTable:
             self.handed_off(token)
 
     def owner_died(self, owner: bytes) -> list[bytes]:
-        """An owner is gone. Returns its objects that are held here, or that running tasks may be waiting for; they are
-        `LOST` from now on.
+        """Marks a dead owner's objects `LOST`. Returns those that are held here or that running tasks may wait for.
 
-        Registrations under way count as answered: what they kept waiting goes on.
+        Pending registrations count as answered, which releases their covers.
         """
         lost: list[tuple[bytes, Entry]] = []
         for object_id in sorted(self._borrowed_from.get(owner, ())):
@@ -394,21 +391,21 @@ class ReferenceTable:
             if (is_held(entry) or entry.guards) and self.entries.get(object_id) is entry
         ]  # fmt: skip
 
-    # Looking at it
+    # Queries
 
     def holders(self) -> set[bytes]:
-        """Processes that hold something which this one owns, or has given them and they have not acknowledged."""
+        """Processes that borrow this one's objects or have not acknowledged its replies."""
         return {*self._borrowed_by, *self._handoffs_to}
 
     def check(self) -> None:
-        """Raises AssertionError, with the reason, if the table contradicts itself. Takes time in proportion to it."""
+        """Raises AssertionError, with the reason, if the table is inconsistent. Takes linear time."""
         audit(self.entries, self._tasks, self._handoffs, self._handoffs_to, self._borrowed_by, self._borrowed_from)
 
     def snapshot(self) -> list[Row]:
         """A line for each object, for `ftray memory`."""
         return rows(self.entries)
 
-    # Inside
+    # Internals
 
     def _guard(self, token: Token, object_id: bytes, entry: Entry) -> None:
         notes = self._tasks[token]
@@ -422,7 +419,7 @@ class ReferenceTable:
                 entry.guards.add(token)
 
     def _register(self, object_id: bytes, entry: Entry, cover: Wait | bytes | None = None) -> None:
-        """Start a registration, or join the one under way; `cover` is released when it is answered."""
+        """Starts a registration, or joins the pending one; `cover` is released when it is answered."""
         if entry.registration == COVERED:
             entry.registration = REGISTERING
             self._say(AddBorrower, entry, object_id)
@@ -450,7 +447,7 @@ class ReferenceTable:
                 self.release(cover, outer)
 
     def _say(self, kind: type[AddBorrower | RemoveBorrower | PinAtOwner], entry: Entry, object_id: bytes) -> None:
-        """Queue a message to the owner, within the newest one if that has the same kind and owner."""
+        """Queues a message to the owner, merged into the newest one if that has the same kind and owner."""
         owner = entry.owner
         assert owner is not None
         effects = self.effects
@@ -478,7 +475,7 @@ class ReferenceTable:
             self._release_contained(before)
 
     def release(self, object_id: bytes, entry: Entry) -> None:
-        """A hold went: if it was the last one, let the object go, and what it contains."""
+        """Call after dropping a hold. If it was the last, releases the object and its contents."""
         if self._let_go(object_id, entry) and entry.contains is not None:
             self._release_contained(entry.contains)
 

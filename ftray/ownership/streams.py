@@ -1,18 +1,18 @@
-"""Both ends of a stream of items: what the owner of a generator task knows of it, and how far ahead its worker may go.
+"""Flow control for generator tasks, at both the owner and the worker.
 
-Role: pure. The worker numbers what the generator yields and sends it at once; the owner counts what has arrived and
-what has been read, and tells the worker from time to time (`StreamRead`). A `Window` at the worker decides whether the
-generator may go on, a `Stream` at the owner what becomes of an item and what the worker has to hear.
+Role: pure. The worker numbers each yielded item and sends it at once. The owner counts the items that have arrived and
+been read, and periodically notifies the worker (`StreamRead`). A `Window` at the worker decides whether the generator
+may continue. A `Stream` at the owner handles items and decides on the notifications.
 
 Rules:
-- Items of one attempt arrive in order, without gaps. An attempt that repeats the task begins anew at item 0: what has
-  arrived already is skipped, so that no item is read twice and the values that were read stay true.
-- Unread are the items that the worker has sent and not heard to be read. At most `items_max` of them, and less than
-  `bytes_max` bytes before the last one.
-- Where nobody is going to read (everybody waits for the end, or the list of all items is wanted), arrival counts as
-  reading: the window then only keeps the worker from running away from the socket.
-- Reads are told when they are an eighth of the window, or when the reader has to wait. The worker that repeats a task
-  hears of them at its first item.
+- Items of one attempt arrive in order, without gaps. A retry restarts at item 0. Items that have already arrived are
+  skipped, so that no item is read twice and values already read stay valid.
+- An item is unread until the worker learns that it was read. At most `items_max` are unread, with less than `bytes_max`
+  bytes before the last one.
+- If there will be no reader (all callers wait for the end, or want the list of all items), arrival counts as reading.
+  The window then only keeps the worker from outrunning the socket.
+- Reads are reported when they reach an eighth of the window, or when the reader has to wait. A retry's worker gets the
+  count at its first item.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from ftray.ids import return_id
 from ftray.wire.messages import DYNAMIC
 
 DROPPED: Final = -1
-"""In `StreamRead`: nobody reads it any more."""
+"""In `StreamRead`: the stream has no reader."""
 FREE: Final = -2
-"""In `StreamRead`: items count as read when they arrive; the bound of the settings holds instead of the task's own."""
+"""In `StreamRead`: items count as read on arrival, and the configured limit replaces the task's own."""
 TELL_SHARE: Final = 8
-"""Reads are told when they are this part of the window."""
+"""Reads are reported when they reach 1/TELL_SHARE of the window."""
 
 
 def item_id(task_id: bytes, num_returns: int, index: int) -> bytes:
@@ -43,15 +43,15 @@ def item_index(object_id: bytes, num_returns: int) -> int:
 
 
 class Verdict(Enum):
-    """What becomes of an item."""
+    """How to handle an item."""
 
     TAKE = 0
     SKIP = 1
-    """It is here already, or belongs to an attempt that is over: its value is let go, and nothing else changes."""
+    """A duplicate, or from an ended attempt: release its value and change nothing else."""
     DISCARD = 2
-    """It counts, but nobody will read it."""
+    """It counts, but has no reader."""
     GAP = 3
-    """One before it is missing, which no correct worker lets happen."""
+    """An earlier item is missing, which means a bug in the worker."""
 
 
 TAKE, SKIP, DISCARD, GAP = Verdict.TAKE, Verdict.SKIP, Verdict.DISCARD, Verdict.GAP
@@ -68,7 +68,7 @@ class Window:
         self.bytes_max = bytes_max
         self.sent = 0
         self.closed = False
-        """Nobody reads it: the generator is to be closed."""
+        """There is no reader: close the generator."""
         self._free_max = free_max
         self._told = 0
         self._read = 0
@@ -76,7 +76,7 @@ class Window:
         self._bytes = 0
 
     def told(self, read: int) -> None:
-        """The owner says so many have been read, or DROPPED, or FREE."""
+        """Applies the owner's count of items read, or DROPPED, or FREE."""
         if read >= 0:
             self._told = max(read, self._told)
         elif read == FREE:
@@ -117,13 +117,13 @@ class Stream:
         self.read = 0
         self.over = False
         self.failed = False
-        """The last item is an error that came instead of an item."""
+        """The last item is an error."""
         self.left = False
         """The reader is gone: items are discarded."""
         self.dropped = False
-        """Nobody wants the end of it either: the generator is to be closed."""
+        """Nothing waits for its end either: close the generator."""
         self.attempt = -1
-        """Of the newest item; -1 before the first."""
+        """The attempt of the newest item; -1 before the first."""
         self._items_max = items_max or free_max
         self._free_max = free_max
         self._bytes_max = bytes_max
@@ -136,7 +136,7 @@ class Stream:
     # --- from the worker ---------------------------------------------------------------------------------------------
 
     def item(self, attempt: int, index: int, size: int) -> Verdict:
-        """An item has come."""
+        """Records an arriving item."""
         if attempt != self.attempt:
             if attempt < self.attempt or self.over:
                 return SKIP
@@ -159,12 +159,12 @@ class Stream:
         return TAKE
 
     def end(self, yielded: int) -> bool:
-        """The task has ended after so many items, fewer perhaps than an attempt before. False when some are missing."""
+        """The task ended after this many items, perhaps fewer than an earlier attempt. False if some are missing."""
         self.over = True
         return yielded <= self.arrived
 
     def fail(self) -> None:
-        """The task has failed for good: one more item stands for the error."""
+        """The task has failed permanently: one more item stands for the error."""
         if not self.over:
             self.over = self.failed = True
             self.arrived += 1
@@ -186,14 +186,14 @@ class Stream:
         return index
 
     def lift(self) -> None:
-        """Somebody waits for the end: from now on arrival counts as reading."""
+        """A caller waits for the end: from now on arrival counts as reading."""
         if not self.free:
             self.free = True
             self._untold_bytes += sum(self._sizes)
             self._items_max = max(self._items_max, self._free_max)
 
     def leave(self) -> range:
-        """The reader is gone: returns the items that nobody will read."""
+        """The reader is gone: returns the unread items."""
         self.lift()
         self.left = True
         unread = range(self.read, self.arrived)
@@ -202,14 +202,15 @@ class Stream:
         return unread
 
     def drop(self) -> None:
-        """Nobody waits for the end either."""
+        """Records that nothing waits for the end either."""
         self.dropped = True
 
     # --- to the worker -----------------------------------------------------------------------------------------------
 
     def say(self, hungry: bool, keep_open: bool = False) -> int | None:
-        """What the worker of the present attempt has to hear next; None for nothing. `hungry`: the reader waits.
-        `keep_open`: a dropped generator is not to be closed yet."""
+        """The next `StreamRead` value for the current attempt's worker, or None. `hungry`: the reader is waiting.
+        `keep_open`: do not close a dropped generator yet.
+        """
         if self.over or self.attempt < 0:
             return None
         if self.dropped and not keep_open:

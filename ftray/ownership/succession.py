@@ -1,19 +1,18 @@
-"""What an owner that ends in good order leaves to its heir: a process that goes on under its name.
+"""Ownership transfer: an owner that exits gracefully leaves its reference table to a successor with the same id.
 
-Role: pure. References name their owner, and are in hands and values that nobody can list. So the owner does not change:
-another process takes its name, its place and its table, and to all others it looks as if their connections had broken
-for a moment. What they do then (`outbox.py`: say again what may be lost, ask again what was not answered) is all that
-is needed.
+Role: pure. References name their owner, and their holders cannot be enumerated. So the owner does not change: another
+process takes over its id, endpoint and table. To other processes this looks like a briefly broken connection, and their
+usual recovery is enough (`outbox.py`: resend unacknowledged messages and unanswered requests).
 
-    owner: the program's own references go ──► `estate_of` ──► no word more to anybody, ends
-    heir:  `inherit` ──► answers at the owner's place, until nobody holds anything of it
+    owner:      releases the program's own references ──► `estate_of` ──► sends nothing more, exits
+    successor:  `inherit` ──► answers for the owner until none of its objects are held
 
-Rules: an owner leaves when it runs nothing, has submitted nothing that is unfinished, and all its replies have left.
-From `estate_of` on it hears nobody: what reached it later would be known to neither.
+Rules: an owner leaves when it runs nothing, has no unfinished submissions, and has sent all its replies. From
+`estate_of` on it receives nothing, since neither process would know of a later message.
 
-Rejected: new owners for objects one by one (each holder would have to be found and told, also those of references that
-are on their way or in somebody's value); an heir that has a name of its own and answers for several (each of them is a
-borrower, too, and known as such to other owners).
+Rejected: a new owner per object (every holder would have to be found and notified, including references in flight or
+inside values); one successor with its own id for several owners (each is also a borrower, known by its id to other
+owners).
 """
 
 from __future__ import annotations
@@ -29,18 +28,19 @@ NOTHING: Mapping[bytes, int] = {}
 
 
 class Need(enum.IntEnum):
-    """Whether a process is there to hold something, and so whether somebody needs the heir of another one."""
+    """Whether a process exists to hold objects, and so whether it needs another process's successor."""
 
     NONE = 0
     """It is gone."""
     OPEN = 1
-    """It is about to end, or has ended and may have an heir."""
+    """It is about to exit, or has exited and may get a successor."""
     SURE = 2
 
 
 def is_needed(worker_id: bytes, wills: Mapping[bytes, Collection[bytes]], fate: Callable[[bytes], Need]) -> Need:
-    """Whether anybody needs the heir of a process. `wills` has the holders of each one that has ended and has no heir
-    yet, `fate` tells of all others. Those who hold each other's objects alone are needed by nobody."""
+    """Whether a process needs a successor. `wills` has the holders of each exited process without one; `fate` covers
+    all other processes. Exited processes that hold only each other's objects need none.
+    """
     found, seen, ahead = Need.NONE, {worker_id}, [worker_id]
     while ahead:
         for holder in wills[ahead.pop()]:
@@ -55,24 +55,24 @@ def is_needed(worker_id: bytes, wills: Mapping[bytes, Collection[bytes]], fate: 
 
 
 class Left(NamedTuple):
-    """An entry that others hold, or that is in one."""
+    """An entry that other processes hold, directly or inside another object."""
 
     object_id: bytes
     owner: bytes | None
     owner_endpoint: str
     registration: int
     submitted: int
-    """Constructors of actors that may run again have it as an argument."""
+    """How many restartable actor constructors have it as an argument."""
     borrowers: tuple[bytes, ...]
     contains: tuple[bytes, ...]
     acks: tuple[Any, ...]
-    """While it registers: replies whose senders are to hear of it."""
+    """While registering: the replies to acknowledge afterwards."""
     covers: tuple[bytes, ...]
-    """And outer objects that are held until then."""
+    """While registering: the outer objects held until then."""
 
 
 class Estate(NamedTuple):
-    """What is left of a reference table."""
+    """The transferable part of a reference table."""
 
     entries: tuple[Left, ...]
     handoffs: tuple[tuple[Any, bytes, tuple[bytes, ...]], ...]
@@ -83,8 +83,9 @@ class Estate(NamedTuple):
 
 
 def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -> None:
-    """The program is over: what it alone holds goes, but for arguments of constructors that may run again. What was
-    pickled out of band counts no more: who has read it has registered."""
+    """Releases the finished program's own references, except arguments of restartable constructors. Out-of-band pins
+    are dropped too: any process that has read such a reference has registered.
+    """
     for object_id, entry in list(table.entries.items()):
         if entry.local or entry.submitted or entry.pinned:
             entry.local, entry.submitted, entry.pinned = 0, constructors.get(object_id, 0), False
@@ -93,7 +94,7 @@ def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -
 
 
 def estate_of(table: ReferenceTable) -> Estate:
-    """What others need of it. All effects must have been carried out."""
+    """The state that the successor needs. All effects must have been carried out."""
     left = []
     for object_id, entry in table.entries.items():
         covers = entry.covers or ()
@@ -110,7 +111,7 @@ def estate_of(table: ReferenceTable) -> Estate:
 
 
 def inherit(table: ReferenceTable, estate: Estate) -> None:
-    """Fills the empty table of the heir, who has the owner's id."""
+    """Fills the empty table of the successor, which has the owner's id."""
     entries = table.entries
     for left in estate.entries:
         entry = entries[left.object_id] = Entry(left.owner, left.owner_endpoint)

@@ -1,6 +1,6 @@
-"""What an owner knows of a task it has submitted, and whether it may run again.
+"""An owner's record of a submitted task, with its retry budgets.
 
-Role: pure. A `TaskRecord` lives from submission until its reply is processed. The encoded push frame is kept rather
+Role: pure. A `TaskRecord` lives from submission until its reply is processed. It keeps the encoded push frame rather
 than the arguments: a task without dependencies is encoded once, at submission, and every push is one append to a
 buffer.
 
@@ -15,7 +15,7 @@ import msgspec
 
 
 class FunctionInfo:
-    """A remote function or method as its submissions share it."""
+    """The state that all submissions of a remote function or method share."""
 
     __slots__ = ("function_id", "given", "max_calls", "mean_us", "name", "place", "speculative")
 
@@ -23,13 +23,13 @@ class FunctionInfo:
         self.function_id = function_id
         self.name = given or name
         self.given = given
-        """The name that options have given it, which its workers are told."""
+        """The name from its options, which is sent to workers."""
         self.max_calls = 0
-        """A worker ends after so many runs of it; 0 is no bound."""
+        """A worker exits after this many calls; 0 is no limit."""
         self.place = b""
-        """The placement group in which it runs, as its workers are told."""
+        """Its placement group, as in `PushTask.place`."""
         self.speculative = False
-        """A run that takes far longer than others is begun a second time elsewhere."""
+        """A task that takes far longer than others gets a speculative attempt elsewhere."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
 
@@ -54,7 +54,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     cls: Any = None
     """Its `dispatch.ClassQueue`; None for an actor call."""
     solo: bool = False
-    """Pushed only to a worker with nothing else in flight, so that its fate says nothing of others."""
+    """Pushed only to a worker with nothing else in flight, so that a crash involves no other task."""
     node_retries_left: int | None = None
     """The budget for lost nodes. None if the user has set the retry limit, which then covers these too."""
     deps_left: int = 0
@@ -66,7 +66,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     rerun: bool = False
     """The task had ended, and this record runs it again for its lost results (`rebuilds.py`)."""
     pushed: bool = False
-    """Of a rerun: it has been sent to a worker."""
+    """For a rerun: it has been sent to a worker."""
     full_nodes: tuple[bytes, ...] = ()
     """Nodes that had no space for its arguments or results."""
     expect_us: float = 0.0
@@ -76,11 +76,11 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """The `calls.ActorCalls` of an actor call."""
     method: str = ""
     ahead_max: int = 0
-    """Of a generator task: how many items may wait unread; 0 is no bound of its own."""
+    """For a generator: how many items may wait unread; 0 uses the configured limit."""
     group: str = ""
     """The concurrency group of an actor call."""
     saved_retries: tuple[int, int | None] | None = None
-    """Of a generator that its reader has dropped: its two budgets, which are now only for reconstructing its items."""
+    """For a generator dropped by its reader: its two budgets, now used only to reconstruct its items."""
 
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
@@ -124,7 +124,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             self.node_retries_left += self.node_retries_left >= 0
 
     def forbid_retries(self) -> None:
-        """Nobody reads the generator any more, so this run is not retried."""
+        """The generator has no reader any more, so this run is not retried."""
         self.saved_retries = self.saved_retries or (self.retries_left, self.node_retries_left)
         self.retries_left, self.node_retries_left = 0, None
 
