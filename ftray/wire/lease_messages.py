@@ -56,8 +56,8 @@ class WorkerOwns(Message, tag=39):
 
 
 class WorkerKeeps(Message, tag=51):
-    """The sending worker runs no more tasks and stays alive only as an owner. `spare`: only for objects that may or may
-    not be referenced.
+    """The sending worker runs no more tasks and stays alive only as an owner. `spare`: only for objects that are
+    pinned out of band, whose holders are unknown.
     """
 
     spare: bool = False
