@@ -279,14 +279,15 @@ class Injector:
         answer = _Answer()
         reactor = Reactor(Config(), node.info.token, node.info.cluster_id)
         try:
-            link = reactor.connect(node.info.raylet_endpoint, ROLE_TOOL, answer)
+            link = reactor.connect(node.info.raylet_endpoint, ROLE_TOOL, answer, answer.on_open)
         except OSError:
             return
         link.send(ToolQuery(1, "drain", {"deadline_s": deadline_s}))
         serve(reactor, lambda: answer.done)
         if answer.error:
             self._sim.note(f"{host.name} refused to drain: {answer.error}")
-            self._draining.pop(host, None)
+            if self._draining.get(host) is node:
+                del self._draining[host]
 
     def _sigterm(self, fault: Fault, host: Host, where: Process | None) -> str:
         assert host.process is not None and host.node is not None
@@ -408,15 +409,20 @@ class _Answer:
     """Waits for the reply to one query."""
 
     def __init__(self) -> None:
-        self.done = False
+        self.done = self.asked = False
         self.error = ""
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if isinstance(message, ToolReply):
             self.done, self.error = True, message.error
 
+    def on_open(self, link: Link) -> None:
+        self.asked = True
+
     def on_closed(self, link: Link, reason: str) -> None:
         self.done = True
+        if not self.asked:  # The node was frozen for longer than a handshake may take.
+            self.error = reason
 
 
 def _names(machines: Sequence[Machine]) -> str:
