@@ -51,11 +51,12 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
             return error
     if task.has_node_retry:
         return None
-    if task.last_attempt == 0 and task.node_retries_left is None:
+    runs = task.last_attempt + 1 - task.unstarted
+    if runs == 1 and task.node_retries_left is None:
         option = "max_task_retries" if task.actor is not None else "max_retries"
         text = f"{why}; {what} made it, which may not run twice ({option} is 0)"
         return ObjectReconstructionFailedError(name, text, node_id=node)
-    text = f"{why}; {what} made it, which has run {task.last_attempt + 1} times"
+    text = f"{why}; {what} made it, which has run {runs} times"
     text += "" if task.node_retries_left is None else " (the limit is the setting task_node_retries)"
     return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)
 

@@ -88,6 +88,7 @@ class Retries:
         """Queues the tasks that were behind the one whose worker died. They pay nothing."""
         for task in tasks:
             task.next_attempt()
+            task.unstarted += 1
         self._dispatcher.requeue(tasks)
 
     def _requeue(self, lease: Lease, task: TaskRecord) -> None:

@@ -81,6 +81,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """The concurrency group of an actor call."""
     saved_retries: tuple[int, int | None] | None = None
     """For a generator dropped by its reader: its two budgets, now used only to reconstruct its items."""
+    unstarted: int = 0
+    """Attempts that were sent to a worker which died before it started them."""
 
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
