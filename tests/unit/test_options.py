@@ -28,7 +28,7 @@ def differences(text: str, heading: str, known: AbstractSet[str]) -> set[str]:
     [
         ("tasks.md", "## Options", TASK_OPTIONS),
         ("actors.md", "## Options", ACTOR_OPTIONS),
-        ("actors.md", "### Of methods", METHOD_OPTIONS),
+        ("actors.md", "### Method options", METHOD_OPTIONS),
     ],
 )
 def test_the_tables_of_options_are_complete(page: str, heading: str, known: frozenset[str]) -> None:
