@@ -1,9 +1,9 @@
-"""Command line of ftray: `ftray start`, `stop`, `drain`, `status`, `list`, `memory`, `stack`, `timeline` and so on.
+"""The ftray command line: `ftray start`, `stop`, `drain`, `status`, `list`, `memory`, `stack`, `timeline` and others.
 
-Role: shell. Each command is a module of its own, imported when it is run, so that `ftray --help` costs an interpreter
-and click. What all commands share: `--json` prints one JSON object and nothing else, errors included; the exit codes.
+Role: shell. Each command is a module that is imported on use, so `ftray --help` loads only click. All commands share
+the exit codes and `--json`, which prints exactly one JSON object, also for errors.
 
-Rejected: entry points of commands found at run time (slow, and `--help` would depend on what is installed).
+Rejected: discovering commands through entry points (slow, and `--help` would depend on the installed packages).
 """
 
 from __future__ import annotations
@@ -21,34 +21,34 @@ from ftray import __version__
 
 EXIT_CODES = """\b
 Exit codes:
-  0  done
-  1  it failed; the message says why and what to do
-  2  the command line is wrong
+  0  success
+  1  failure; the message gives the cause and a remedy
+  2  usage error
   3  no cluster was found
 """
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "start": ("ftray.cli.start", "Start a node on this machine: the head of a new cluster, or one that joins."),
     "stop": ("ftray.cli.stop", "Stop the nodes that were started on this machine."),
-    "drain": ("ftray.cli.drain", "Let a node end without a loss: what it has moves to others first."),
+    "drain": ("ftray.cli.drain", "Move a node's work and objects to other nodes, then stop it."),
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
     "heads": ("ftray.cli.heads", "Show, add, remove or replace the heads of a cluster with several."),
     "list": ("ftray.cli.listing", "List pending tasks, workers, actors, nodes or objects."),
-    "memory": ("ftray.cli.memory", "Show what objects hold in memory and on disk, and why."),
-    "stack": ("ftray.cli.stack", "Show where each driver and worker is."),
+    "memory": ("ftray.cli.memory", "Show objects in memory and on disk, and their holders."),
+    "stack": ("ftray.cli.stack", "Show the stack of each driver and worker."),
     "debug": ("ftray.cli.debug", "Attach to a task that waits at a breakpoint."),
-    "timeline": ("ftray.cli.timeline", "Write what ran when as a trace for Perfetto."),
-    "logs": ("ftray.cli.logs", "Show what workers and nodes of this machine have printed."),
-    "sim": ("ftray.cli.sim", "Run heads and clients in virtual time under faults, and check them."),
-    "chaos": ("ftray.cli.chaos", "Break a real cluster while programs run on it, and check what they got."),
-    "check": ("ftray.cli.check", "Check whether a recorded history of a program is possible."),
+    "timeline": ("ftray.cli.timeline", "Write a task timeline for Perfetto."),
+    "logs": ("ftray.cli.logs", "Show the logs of this machine's workers and nodes."),
+    "sim": ("ftray.cli.sim", "Simulate a cluster under faults, and check it."),
+    "chaos": ("ftray.cli.chaos", "Inject faults into a real cluster, and check the programs' results."),
+    "check": ("ftray.cli.check", "Check whether a recorded history is linearizable."),
     "microbenchmark": ("ftray.cli.microbenchmark", "Measure tasks, actors and objects on this machine."),
 }
-"""Name -> (module, one line for the list of commands). The module has the command in `command`."""
+"""Name -> (module, summary for the command list). The module defines `command`."""
 
 
 class _Commands(click.Group):
-    """Loads a command's module when the command is used; the list of commands needs none of them."""
+    """Imports a command's module on use. Listing the commands imports none."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -61,7 +61,7 @@ class _Commands(click.Group):
         return command
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
-        """As click's, but a wrong command line with `--json` in it is answered by one JSON object, too."""
+        """Like click's `main`, but with `--json` a usage error is a JSON object too."""
         words = sys.argv[1:] if args is None else list(args)
         if "--json" not in words or not extra.get("standalone_mode", True):
             return super().main(words, *rest, **extra)
@@ -74,7 +74,7 @@ class _Commands(click.Group):
             sys.exit(error.exit_code)
         except click.Abort:
             sys.exit(130)
-        except BrokenPipeError:  # who has read it has seen enough; what is left is written to nobody
+        except BrokenPipeError:  # the reader closed the pipe; discard the remaining output
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(1)
         sys.exit(answer if isinstance(answer, int) else 0)
@@ -94,8 +94,8 @@ def main() -> None:
     """ftray runs Python functions and classes on many processes and machines, and keeps them running when some die.
 
     \b
-    A program needs none of these commands: ftray.init() starts what it needs on this machine and stops it at
-    the end. They are for clusters that live longer than a program, or span machines:
+    A program needs none of these commands: ftray.init() starts a local node and stops it at exit.
+    The commands are for clusters that outlive a program or span machines:
 
     \b
       ftray start --head                      # on the first machine

@@ -1,6 +1,6 @@
-"""`ftray check`: is a saved history possible? (`ftray/chaos/checkers`)
+"""`ftray check`: checks a saved history for linearizability with `ftray/chaos/checkers`.
 
-Role: shell. Reads files, or standard input, and finds the model.
+Role: shell. Reads files or standard input, and loads the model.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
-    """One of ours by its name, in whichever case; or `module:Class`, also of the working directory."""
+    """Loads a built-in model by case-insensitive name, or `module:Class`, also from the working directory."""
     from ftray.chaos.checkers import models
     from ftray.wire.user_files import known_are
 
@@ -49,7 +49,7 @@ def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
 
 
 def _history(file: IO[bytes], model: Model) -> History:
-    """A history that the model knows. Raises click.UsageError with the place of what is wrong."""
+    """Reads a history and validates it for the model. Raises click.UsageError with the location of an error."""
     from ftray.chaos.checkers.history import History, HistoryError, MalformedLineError
     from ftray.wire.user_files import UserFileError, text_of
 
@@ -69,15 +69,15 @@ def _history(file: IO[bytes], model: Model) -> History:
 
 @click.command("check")
 @click.argument("files", nargs=-1, required=True, type=click.File("rb"), metavar="HISTORY..")
-@click.option("--model", required=True, callback=_model, metavar="MODEL", help="What the clients used, as KeyValue.")
-@click.option("--steps-max", type=click.IntRange(1), help="The budget of the search.  [default: 500,000]")
+@click.option("--model", required=True, callback=_model, metavar="MODEL", help="The model, such as KeyValue.")
+@click.option("--steps-max", type=click.IntRange(1), help="The search budget.  [default: 500,000]")
 @json_option
 def command(files: tuple[IO[bytes], ...], model: Model, steps_max: int | None, as_json: bool) -> None:
-    """Check whether a history is linearizable: whether one correct object would have shown it to its clients.
+    """Check whether a history is linearizable: whether a single correct object could have produced it.
 
-    A history has a JSON object on each line, one for each operation, as ftray.chaos.checkers.history writes it; - is
-    standard input. Several are taken for parts of one, with times of the same clock. Models are Register, CasRegister,
-    KeyValue, NamedActors, ExactlyOnceCounter, FifoQueue, SetOfValues, or your own as module:Class.
+    A history has one JSON object per line and operation, as ftray.chaos.checkers.history writes it; - reads standard
+    input. Several files are merged, and must share a clock. Models are Register, CasRegister, KeyValue, NamedActors,
+    ExactlyOnceCounter, FifoQueue, SetOfValues, or your own as module:Class.
 
     \b
     Examples:
@@ -86,9 +86,9 @@ def command(files: tuple[IO[bytes], ...], model: Model, steps_max: int | None, a
 
     \b
     Exit codes:
-      0  it is linearizable
-      1  it is not, or the budget ran out
-      2  the command line or a history is wrong
+      0  linearizable
+      1  not linearizable, or the budget ran out
+      2  usage error or invalid history
     """
     from ftray.chaos.checkers.history import HistoryError, merged
     from ftray.chaos.checkers.linearizability import STEPS_MAX, check

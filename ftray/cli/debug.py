@@ -1,7 +1,7 @@
 """`ftray debug`: a terminal for tasks and actors that wait at a breakpoint.
 
-Role: shell. `worker/debugging.py` has the other end, and says how they talk. It stays, and takes one breakpoint after
-another as they come, unless its input is no terminal.
+Role: shell. `worker/debugging.py` is the server and defines the protocol. If stdin is a terminal, the command keeps
+running and attaches to each new breakpoint.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ ANSWER_S = 5.0
 @session_root_option
 @json_option
 def command(pid: int | None, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Attach to a task or actor on this machine that waits at a breakpoint, or to that of process PID.
+    """Attach to a task or actor at a breakpoint on this machine, or to process PID.
 
-    breakpoint() and pdb.set_trace() in a task wait for this command; the commands are those of pdb. `c` lets the task
-    go on, `q` ends it with an error. Ctrl-D leaves it where it is, and it can be attached to again. On a terminal the
-    next breakpoint is waited for then, until Ctrl-C.
+    breakpoint() and pdb.set_trace() in a task wait for this command, which takes pdb's commands. `c` continues the task
+    and `q` fails it. Ctrl-D detaches and leaves it paused, so you can attach again. On a terminal the command waits for
+    further breakpoints until Ctrl-C.
 
     \b
     Examples:
       ftray debug
-      ftray debug --json       # what waits, without attaching
+      ftray debug --json       # list breakpoints without attaching
 
     \b
     Exit codes:
-      0  done
-      1  process PID waits at no breakpoint
+      0  success
+      1  process PID is not at a breakpoint
       3  no cluster was found on this machine
     """
     from ftray.cli.find import local_sessions
@@ -71,7 +71,7 @@ def command(pid: int | None, address: str | None, session_root: str | None, as_j
 
 
 def _look(path: str) -> dict[str, Any] | None:
-    """What a breakpoint says of itself; None if it is none any more."""
+    """Reads a breakpoint's description; None if it is gone."""
     try:
         with socket.socket(socket.AF_UNIX) as peer:
             peer.settimeout(ANSWER_S)
@@ -83,7 +83,7 @@ def _look(path: str) -> dict[str, Any] | None:
 
 
 def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
-    """Attaches to what there is, then to what comes. Raises Failure."""
+    """Attaches to current breakpoints, then to new ones. Raises Failure."""
     stays = pid is None and sys.stdin.isatty()
     told = False
     while True:
@@ -92,7 +92,7 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
         except Failure:
             if not stays:
                 raise
-            rows = []  # the program may be yet to begin
+            rows = []  # the program may not have started yet
         if rows:
             told = False
             if len(rows) > 1:
@@ -109,14 +109,14 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
 
 
 def _attach(row: dict[str, Any]) -> bool:
-    """Talks to a debugger until the task goes on. False if the user has left before."""
+    """Relays a debugger session until the task continues. False if the user detaches first."""
     if sys.stdin.isatty():
-        import readline  # noqa: F401  `input` has a history then, and lines can be edited
+        import readline  # noqa: F401  gives `input` history and line editing
     who = f"{visible(row['name']) or 'a worker'}, process {row['pid']}"
     with socket.socket(socket.AF_UNIX) as peer:
         try:
             peer.connect(row["socket"])
-            peer.makefile("rb", buffering=0).readline()  # what it says of itself
+            peer.makefile("rb", buffering=0).readline()  # skip the description
             peer.sendall(ATTACH)
             click.secho(f"{who}, at {visible(row['where'])}", bold=True)
             text = b""
@@ -132,13 +132,13 @@ def _attach(row: dict[str, Any]) -> bool:
                         return False
                     peer.sendall(line.encode("utf-8", "replace") + b"\n")
         except OSError:
-            pass  # its process has ended, or somebody else was faster
+            pass  # the process exited, or another client attached first
     click.echo(f"{who} has left its breakpoint")
     return True
 
 
 def _ask(prompt: str) -> str | None:
-    """A line that the user types; None for the end of the input."""
+    """Reads a line from the user; None at the end of input."""
     while True:
         try:
             return input(prompt)

@@ -1,7 +1,7 @@
-"""`ftray drain`: lets a node end without a loss.
+"""`ftray drain`: moves a node's work and objects to other nodes, then stops it.
 
-Role: shell. The node on this machine says which nodes there are. The one that is meant is asked itself, at the address
-where the others reach it: it conducts its own end (`raylet/draining.py`), and tells how far it is.
+Role: shell. Gets the node list from the local node, then contacts the target at its advertised address. The target runs
+the drain (`raylet/draining.py`) and reports progress.
 """
 
 from __future__ import annotations
@@ -35,35 +35,35 @@ class Deadline(click.FloatRange):
 @click.command("drain")
 @click.argument("node")
 @click.option("--deadline", type=Deadline(min=0), metavar="SECONDS", default=DEADLINE_S, show_default=True,
-              help="How long tasks that run may take; 0 ends them at once.")  # fmt: skip
-@click.option("--reason", default="by ftray drain", help="What others are told.")
-@click.option("--no-wait", is_flag=True, help="Return when it has begun.")
+              help="Time for running tasks to finish; 0 ends them at once.")  # fmt: skip
+@click.option("--reason", default="by ftray drain", help="Text for errors and other nodes' logs.")
+@click.option("--no-wait", is_flag=True, help="Return once the drain has started.")
 @address_option
 @session_root_option
 @json_option
 def command(
     node: str, deadline: float, reason: str, no_wait: bool, address: str | None, session_root: str | None, as_json: bool
 ) -> None:
-    """Let NODE end without a loss, and wait until it has: for work on its machine, or to make the cluster smaller.
+    """Drain NODE and wait until it stops, for maintenance or to shrink the cluster.
 
-    NODE is an id or the beginning of one, a host name or an address, as `ftray status` shows them. It gets nothing new.
-    Tasks that run there may finish until the deadline, then they run again elsewhere, which costs none of their
-    retries. Actors begin again elsewhere, which costs no restart; one that may not be restarted, or that no other node
-    could host, lives until the deadline, and is named. Objects and bundles of placement groups move to other nodes.
-    Then the node ends. A second command for the same node sets the deadline anew.
+    NODE is an id or id prefix, a host name or an address, as in `ftray status`. The node gets no new work. Running
+    tasks may finish until the deadline, then rerun elsewhere without using a retry. Actors restart elsewhere without
+    using a restart. An actor that cannot restart, or fits no other node, is listed and lives until the deadline.
+    Objects and placement group bundles move to other nodes. Then the node stops. Repeating the command resets the
+    deadline.
 
     \b
     Examples:
       ftray drain 3f9a
-      ftray drain 10.0.0.7 --deadline 20      # the machine is taken away in half a minute
+      ftray drain 10.0.0.7 --deadline 20      # the machine shuts down in 30 s
       ftray drain worker-4 --no-wait --json
 
     \b
     Exit codes:
-      0  it has ended, and all has moved that can (with --no-wait: it has begun)
-      1  there is no such node, or no other one that could take over, or
-         something had no time to move; the message says what
-      2  the command line is wrong
+      0  the node stopped and everything movable moved (--no-wait: the drain started)
+      1  the node is unknown, no other node can take over, or
+         something did not move in time; the message says what
+      2  usage error
       3  no cluster was found on this machine
     """
     say: Callable[[str], None] = (lambda text: None) if as_json else click.echo
@@ -71,7 +71,7 @@ def command(
 
 
 def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
-    """The live node that is meant. Raises Failure."""
+    """Returns the live node with this name. Raises Failure."""
     wanted = name.strip().removeprefix("tcp:").lower()
     if not wanted:
         raise Failure("the name of the node is empty", "see `ftray list nodes`", 2)
@@ -133,7 +133,7 @@ def _drain(
     except (OSError, FtrayError) as error:
         why = getattr(error, "strerror", None) or error
         raise Failure(f"{who} does not answer: {why}", "if it died, what it had comes back by itself") from None
-    answer["not_moved"] = state.get("not_moved", [])  # a node that is drained to be upgraded may not say
+    answer["not_moved"] = state.get("not_moved", [])  # an older node may omit this field
     if state["lost"]:
         lost = state["lost"]
         raise Failure(

@@ -1,7 +1,7 @@
-"""Which node a command is about, and talking to it.
+"""Finds the node that a command targets, and queries it.
 
-Role: shell. Without an address it is the newest node of this user on this machine; an address means what it means to
-`init` (`raylet/addresses.py`). Only nodes of this machine are asked, because their token is at hand.
+Role: shell. The default is this user's newest local node. An address has the same meaning as in `init`
+(`raylet/addresses.py`). Only local nodes are queried, because their tokens are readable here.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ def local_session(root: str | None, address: str | None = None) -> dict[str, Any
 
 
 def local_sessions(root: str | None, address: str | None = None) -> list[dict[str, Any]]:
-    """All of them, the newest first; there is one at least. Raises Failure."""
+    """The matching live sessions, newest first; never empty. Raises Failure."""
     where = root or default_root()
-    if address in (None, "", "local"):  # the last from FTRAY_ADDRESS, where it means a new node for each program
+    if address in (None, "", "local"):  # in FTRAY_ADDRESS, "local" means a new node per program
         sessions = find_sessions(where)
     else:
         assert address is not None
@@ -44,7 +44,7 @@ def local_sessions(root: str | None, address: str | None = None) -> list[dict[st
 
 
 def ask(session: dict[str, Any], what: str, timeout_s: float = 10.0, **arguments: Any) -> Any:
-    """Asks the session's node, and returns its answer. Raises Failure."""
+    """Queries the session's node and returns its answer. Raises Failure."""
     pid = session.get("pid")
     try:
         token, cluster = bytes.fromhex(session["token"]), bytes.fromhex(session["cluster_id"])

@@ -1,8 +1,7 @@
-"""`ftray heads`: the heads of a cluster with several: what each of them is doing, and changes to them.
+"""`ftray heads`: shows and changes the heads of a replicated cluster.
 
-Role: shell. Every head is asked itself, through a given address that leads to it, or else at the endpoint that it
-advertises. What changes the cluster is asked of the leader, and again of the next one if that hands over meanwhile.
-A command returns when what it asked for is done.
+Role: shell. Queries each head directly, through a given address that reaches it or else its advertised endpoint.
+Changes go to the leader, and are retried if leadership moves. A command returns when its change is complete.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ DONE_TIMEOUT_S = 60.0
 ALIAS_TRIES = 12
 """How often an address that may be a load balancer is dialled to reach a particular head."""
 GUEST_TIMEOUT_S = 5.0
-"""So long a new head may take, once it is ready, to find the leader."""
+"""Time allowed for a new, ready head to find the leader."""
 POLL_S = 0.05
 _SHOWN = ("role", "term", "last_index", "commit_index", "applied_index", "pid")
 
@@ -37,26 +36,26 @@ address_option = click.option("--address", metavar="HOST:PORT[,..]", help="Heads
 
 @click.group("heads")
 def command() -> None:
-    """Show the heads of a cluster that has several, and add, remove or replace some.
+    """Show, add, remove or replace the heads of a cluster that has several.
 
-    A cluster goes on for as long as a majority of its heads runs. A head is its disk: one that has lost it is replaced,
-    and must not come back as if it had not.
+    The cluster works while a majority of its heads runs. A head's identity is on its disk: a head that lost its disk
+    must be replaced, and must not rejoin as the same member.
 
     \b
     Examples:
       ftray heads list
       ftray start --head --address a:6380,b:6380 --host d --gcs-dir /var/lib/ftray  # on machine d, then
       ftray heads add d:6380
-      ftray heads replace c:6380 d:6380   # d takes the place of c, whose disk is lost
+      ftray heads replace c:6380 d:6380   # d replaces c, which lost its disk
       ftray heads remove c:6380
-      ftray heads transfer                # another head leads, before work on the machine of the one that does
-      ftray heads transfer b:6380         # the head at b leads
+      ftray heads transfer                # move leadership before maintenance on the leader
+      ftray heads transfer b:6380         # make b the leader
 
     \b
     Exit codes:
-      0  done
-      1  it failed; the message says why and what to do
-      2  the command line is wrong
+      0  success
+      1  failure; the message gives the cause and a remedy
+      2  usage error
       3  no head answers
     """
 
@@ -68,7 +67,7 @@ def _common(function: Callable[..., None]) -> Callable[..., None]:
 @command.command("list")
 @_common
 def list_command(address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Show each head with its role, term, position in the log, and how far it is behind."""
+    """Show each head's role, term, log position and lag."""
     finish(as_json, lambda: _report(_Heads(address, session_root)), _show)
 
 
@@ -76,7 +75,7 @@ def list_command(address: str | None, session_root: str | None, as_json: bool) -
 @click.argument("head")
 @_common
 def add_command(head: str, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Add the head at HEAD (HOST:PORT), which runs and waits for it: `ftray start --head --address ...`."""
+    """Add the waiting head at HEAD (HOST:PORT). Start it first: `ftray start --head --address ...`."""
     endpoint = _endpoint(head)
     finish(as_json, lambda: _add(_Heads(address, session_root), endpoint, ""), _show)
 
@@ -86,10 +85,10 @@ def add_command(head: str, address: str | None, session_root: str | None, as_jso
 @click.argument("new")
 @_common
 def replace_command(old: str, new: str, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Let the head at NEW take the place of OLD (HOST:PORT, or the beginning of the replica's id).
+    """Replace OLD (HOST:PORT or a replica id prefix) with the head at NEW.
 
-    NEW runs and waits for it (`ftray start --head --address ...`). It may have the address of OLD. It is given the
-    state first, then votes, then OLD goes: the cluster is never weaker than before.
+    Start NEW first (`ftray start --head --address ...`). It may have OLD's address. It catches up and becomes a voter
+    before OLD is removed, so fault tolerance never drops.
     """
     endpoint, former = _endpoint(new), _name(old)
     finish(as_json, lambda: _add(_Heads(address, session_root), endpoint, former), _show)
@@ -99,7 +98,7 @@ def replace_command(old: str, new: str, address: str | None, session_root: str |
 @click.argument("head")
 @_common
 def remove_command(head: str, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Remove HEAD (HOST:PORT, or the beginning of its replica's id). If it runs, its node goes on as a plain node."""
+    """Remove HEAD (HOST:PORT or a replica id prefix). If it is running, it continues as a plain node."""
     name = _name(head)
     finish(as_json, lambda: _remove(_Heads(address, session_root), name), _show)
 
@@ -108,9 +107,9 @@ def remove_command(head: str, address: str | None, session_root: str | None, as_
 @click.argument("head", required=False, default="")
 @_common
 def transfer_command(head: str, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Let HEAD lead (HOST:PORT, or the beginning of its replica's id), or any other one if none is named.
+    """Transfer leadership to HEAD (HOST:PORT or a replica id prefix), or to any other head.
 
-    It must be connected, vote, and be up to date. The command returns when it leads. Requests wait meanwhile.
+    HEAD must be a connected, up-to-date voter. The command returns when it leads. Requests wait meanwhile.
     """
     name = _name(head) if head else ""
     finish(as_json, lambda: _transfer(_Heads(address, session_root), name), _show_transfer)
@@ -125,14 +124,14 @@ def _endpoint(text: str) -> str:
 
 
 def _name(text: str) -> str:
-    """An endpoint, or the beginning of a replica's id as it is."""
+    """Parses an endpoint; a replica id prefix is returned unchanged."""
     if not text.strip():
         raise click.BadParameter("the name of a head is empty")
     return _endpoint(text) if ":" in text else text
 
 
 class _Heads:
-    """The heads of one cluster, to be asked. Raises Failure."""
+    """A client for the heads of one cluster. Raises Failure."""
 
     def __init__(self, address: str | None, root: str | None) -> None:
         token = os.environ.get("FTRAY_TOKEN", "").strip()
@@ -157,12 +156,12 @@ class _Heads:
             raise Failure("FTRAY_TOKEN is not a token: it must be the hexadecimal text of a token file") from None
         self.failures: dict[str, str] = {}
         self.silent: set[str] = set()
-        """Those of them at which nobody answers at all."""
+        """The failed endpoints that did not answer at all."""
         self._routes: dict[str, str] = {}
         """For each head's advertised endpoint, the address through which it last answered."""
 
     def ask(self, head: str, what: str, **arguments: Any) -> Any:
-        """Asks for the status at an address, or a particular head for a change, which takes longer."""
+        """Queries the status at an address, or requests a change from a specific head, with a longer timeout."""
         route, wait_s = (head, ASK_TIMEOUT_S) if what == "heads" else (self._routes.get(head, head), CHANGE_TIMEOUT_S)
         for _ in range(ALIAS_TRIES):
             with ToolClient(route, self.token, timeout_s=wait_s) as client:
@@ -178,7 +177,7 @@ class _Heads:
         tried_at: set[str] = set()
         for _ in range(ALIAS_TRIES):
             tried_at.update(todo)
-            with ThreadPoolExecutor(len(todo)) as pool:  # all at once: one that is frozen takes its time
+            with ThreadPoolExecutor(len(todo)) as pool:  # in parallel: a frozen head is slow to time out
                 answers = [(at, status) for at, status in zip(todo, pool.map(self._status, todo)) if status is not None]
             for at, status in answers:
                 found[status["endpoint"]], self._routes[status["endpoint"]] = status, at
@@ -221,7 +220,7 @@ class _Heads:
     def leader(self) -> str:
         found = self.statuses()
         leaders = [endpoint for endpoint, status in found.items() if status["role"] == "leader"]
-        if leaders:  # one that was cut off may believe in itself for a moment
+        if leaders:  # a partitioned leader may briefly still claim leadership
             return max(leaders, key=lambda endpoint: int(found[endpoint]["term"]))
         why = next((status["why_no_leader"] for status in found.values() if status["why_no_leader"]), "")
         raise Failure(
@@ -230,7 +229,7 @@ class _Heads:
         )
 
     def ask_leader(self, what: str, **arguments: Any) -> Any:
-        """Asks the leader, and the next one if it hands over. Raises Failure."""
+        """Queries the leader, and retries if leadership moves. Raises Failure."""
         began = time.monotonic()
         deadline = began + DONE_TIMEOUT_S
         while True:
@@ -240,7 +239,7 @@ class _Heads:
                 text = str(error)
                 wait = "(not_leader)" in text or "does not lead" in text or "under way" in text
                 if "waits to be added" in text and self._status(arguments["endpoint"]) is not None:
-                    wait = time.monotonic() < began + GUEST_TIMEOUT_S  # it runs, and looks for the leader
+                    wait = time.monotonic() < began + GUEST_TIMEOUT_S  # it is still finding the leader
             except (OSError, FtrayError) as error:
                 text, wait = str(error), True
             except Failure as failure:
@@ -252,7 +251,7 @@ class _Heads:
             time.sleep(POLL_S)
 
     def until(self, done: Callable[[dict[str, dict[str, Any]]], bool], what: str) -> None:
-        """Waits until that holds of what the heads say. Raises Failure."""
+        """Polls until `done` holds for the heads' statuses. Raises Failure."""
         deadline = time.monotonic() + DONE_TIMEOUT_S
         while not done(self.statuses()):
             if time.monotonic() > deadline:
@@ -263,14 +262,14 @@ class _Heads:
 
 
 def _members(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The members, as the head knows them that has committed most."""
+    """The members according to the leader, or else the head with the highest commit index."""
     best = max(statuses.values(), key=lambda status: (status["role"] == "leader", status["commit_index"]))
     members: list[dict[str, Any]] = best["members"]
     return members
 
 
 def _rows(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The members. While the cluster is formed there are none: the heads of the list that they were started with."""
+    """The members or, while the cluster is forming and has none, the heads in the startup list."""
     members = _members(statuses)
     if members:
         return members
@@ -371,7 +370,7 @@ def _show(answer: dict[str, Any]) -> None:
     members = {row["endpoint"] for row in answer["heads"]}
     for guest in answer["waiting"]:
         at = _short(guest["endpoint"])
-        if guest["endpoint"] in members:  # the head there has lost its disk: it can't be added beside itself
+        if guest["endpoint"] in members:  # it lost its disk, so it must replace its old replica
             click.echo(f"{at} waits to replace the former head there: ftray heads replace {at} {at}")
         else:
             click.echo(f"{at} waits to be added: ftray heads add {at}, or ftray heads replace OLD {at}")

@@ -1,6 +1,6 @@
-"""What `ftray start` checks before it starts a node, and what it says if that does not start.
+"""The checks that `ftray start` runs before it starts a node, and its startup errors.
 
-Role: shell. `raylet/starting.py` starts the process. Here are the failures that users can mend, each with its remedy.
+Role: shell. `raylet/starting.py` starts the process. This module gives each failure that users can fix a remedy.
 """
 
 from __future__ import annotations
@@ -120,14 +120,14 @@ def check_port_free(host: str, port: int) -> None:
             if error.errno == errno.EADDRINUSE:
                 raise port_in_use(host, port) from None
             where = tcp_endpoint(host, port).removeprefix("tcp:") + (f" ({address})" if is_name(host) else "")
-            raise (NotYet if is_name(host) else Failure)(  # A name may still lead to the machine that this replaces.
+            raise (NotYet if is_name(host) else Failure)(  # A name may still resolve to the replaced machine.
                 f"cannot listen on {where}: {error.strerror}",
                 "give --host an address of this machine (0.0.0.0 for all of them)",
             ) from None
 
 
 def check_name(host: str) -> None:
-    """Raises Failure if what others are to use for this machine is no name or address."""
+    """Raises Failure if the advertised host does not resolve."""
     try:
         look_up(host)
     except OSError as error:
@@ -135,7 +135,7 @@ def check_name(host: str) -> None:
 
 
 def port_in_use(host: str, port: int) -> Failure:
-    """The failure to report when somebody else listens there."""
+    """The failure to report when another process listens on the port."""
     holder, pid = _holder(port)
     if "(ftray" in holder:
         remedy = "a head runs already: join it with `ftray start --address`, stop it with `ftray stop`, or take --port"
@@ -153,7 +153,7 @@ def _holder(port: int) -> tuple[str, int | None]:
                 if connection.pid is None:
                     return "another user's process", None
                 process = psutil.Process(connection.pid)
-                name = process.name()  # a node says what it is by its name
+                name = process.name()  # a node's process name identifies it
                 command = name if name.startswith("ftray") else " ".join(process.cmdline())[:80]
                 return f"process {connection.pid} ({command})", connection.pid
     except (psutil.Error, OSError):
@@ -164,8 +164,10 @@ def _holder(port: int) -> tuple[str, int | None]:
 def check_heads(
     endpoints: list[str], token: bytes, wait_s: float = 0.0, tell: Callable[[str], object] = lambda text: None
 ) -> None:
-    """Waits until one of the heads answers, and says once that it does. Raises Failure if none has after `wait_s`, or
-    if one refuses us for good."""
+    """Waits until a head answers, and reports once that it waits.
+
+    Raises Failure after `wait_s`, or if a head refuses permanently.
+    """
     retry(lambda: _ask_heads(endpoints, token), wait_s, tell)
 
 

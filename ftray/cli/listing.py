@@ -1,6 +1,6 @@
-"""`ftray list`: the things of one kind, a line for each.
+"""`ftray list`: one line per item of a kind.
 
-Role: shell. What is asked of the node's processes (pending) or of the node itself, shown as a table.
+Role: shell. Queries the node, or its processes for pending work, and shows a table.
 """
 
 from __future__ import annotations
@@ -20,35 +20,35 @@ KINDS = (
     "pending", "tasks", "actors", "jobs", "workers", "nodes", "placement-groups", "drivers", "leases", "objects",
 )  # fmt: skip
 _OF_CLUSTER = {"nodes": "nodes", "placement-groups": "placement_groups"}
-"""What the GCS knows, and under which name it is in the answer to `status`."""
+"""Kinds that come from the GCS, and their keys in the `status` answer."""
 _ENDED_TASKS_MAX = 10_000
 
 
 @click.command("list")
 @click.argument("kind", type=click.Choice(KINDS))
-@click.option("-n", "--limit", type=click.IntRange(min=1), default=100, show_default=True, help="How many to show.")
-@click.option("--all", "ended", is_flag=True, help="Of actors, those that have ended too.")
+@click.option("-n", "--limit", type=click.IntRange(min=1), default=100, show_default=True, help="Maximum rows.")
+@click.option("--all", "ended", is_flag=True, help="Include dead actors.")
 @address_option
 @session_root_option
 @json_option
 def command(
     kind: str, limit: int, ended: bool, address: str | None, session_root: str | None, as_json: bool
 ) -> None:
-    """List what there is of one KIND.
+    """List the items of one KIND.
 
     \b
-    pending   tasks and actor calls that have not ended, and what each
-              waits for; calls of get and wait, and what they wait for
-    tasks     the same with what has ended lately, and how
+    pending   unfinished tasks and actor calls, and blocked calls of get
+              and wait, with the reason each is waiting
+    tasks     the same, plus recently ended tasks and their outcomes
     actors    the actors of the cluster
     jobs      the programs that the cluster has run
-    workers   the worker processes of this node, and what they run
+    workers   the worker processes of this node, and their tasks
     nodes     the nodes of the cluster
     placement-groups
-              the placement groups of the cluster, and what they wait for
+              the placement groups of the cluster, and why any are pending
     drivers   the programs connected to this node
-    leases    which worker is leased to whom
-    objects   the objects in this node's store (`ftray memory` says why)
+    leases    leased workers and their lease holders
+    objects   the objects in this node's store (`ftray memory` shows holders)
 
     \b
     Examples:
@@ -59,7 +59,7 @@ def command(
     Exit codes:
       0  shown
       1  the node does not answer
-      2  the command line is wrong
+      2  usage error
       3  no cluster was found on this machine
     """
 
@@ -91,7 +91,7 @@ def command(
 
 
 def task_rows(pending: dict[str, Any], timeline: dict[str, Any]) -> dict[str, Any]:
-    """Tasks and actor calls that have not ended, then those that the workers remember, the newest first."""
+    """Unfinished tasks and actor calls, then the ended ones that workers remember, newest first."""
     ended = [{**row, "pid": process["pid"]} for process in timeline["processes"] for row in _events(process)]
     ended += timeline["left"]
     ended.sort(key=lambda row: -(row["start_us"] + row["duration_us"]))
@@ -114,7 +114,7 @@ def _events(process: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def object_rows(memory: dict[str, Any]) -> list[dict[str, Any]]:
-    """The store's objects, with who holds each and why."""
+    """The store's objects, with their holders."""
     from ftray.cli.memory_report import build
 
     holders = {each["object_id"]: each["holders"] for each in build(memory)["objects"]}
@@ -179,7 +179,7 @@ _HEADINGS = {"duration_us": "took"}
 
 
 def _cell(column: str, value: Any) -> str:
-    """A value as people read it; ids are shortened (`--json` has them whole)."""
+    """Formats a value for a table. Ids are shortened; `--json` has them in full."""
     from ftray.ids import short_object
 
     if isinstance(value, bool):
@@ -195,7 +195,7 @@ def _cell(column: str, value: Any) -> str:
     if column == "duration_us":
         return f"{value / 1000:,.1f} ms" if value != "" else ""
     if column == "namespace" and _DRAWN.fullmatch(value):
-        return ""  # a program that names none has one of its own
+        return ""  # an anonymous namespace
     if column in ("state", "stage"):
         return str(value).lower()
     if isinstance(value, dict):

@@ -1,6 +1,6 @@
-"""`ftray logs`: the files that nodes and workers of this machine have written.
+"""`ftray logs`: shows the log files of this machine's nodes and workers.
 
-Role: shell. Reads the session's folder, so it works when the node is dead, too: then the newest session that is left.
+Role: shell. Reads the session folder directly. If no node is alive, it uses the newest remaining session.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ FOLLOW_S = 0.2
 @click.command("logs")
 @click.argument("file", required=False)
 @click.option("-n", "--lines", type=click.IntRange(min=0), default=100, show_default=True, help="Lines from the end.")
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is written, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--worker", type=int, metavar="PID", help="The files of the worker process PID.")
 @session_root_option
 @json_option
 def command(
     file: str | None, lines: int, follow: bool, worker: int | None, session_root: str | None, as_json: bool
 ) -> None:
-    """Show what workers and nodes of this machine have printed.
+    """Show the logs of this machine's workers and nodes.
 
-    Without FILE, lists the log files of the newest session, running or not. raylet.log is the node's own;
-    worker-PID.out and worker-PID.err are what the worker PID printed; older parts end in .1, .2, ...
+    Without FILE, lists the log files of the newest session, running or not. raylet.log is the node's log.
+    worker-PID.out and worker-PID.err hold a worker's output. Rotated files end in .1, .2, ...
 
     \b
     Examples:
@@ -46,7 +46,7 @@ def command(
     Exit codes:
       0  shown
       1  there is no such file
-      2  the command line is wrong
+      2  usage error
       3  no session was found on this machine
     """
     if follow and as_json:
@@ -124,7 +124,7 @@ def _show(answer: dict[str, Any], follow: bool) -> None:
 
 
 def _grown(paths: list[Path], ends: list[int]) -> Iterator[tuple[Path, str]]:
-    """Lines that are added to the files from now on. A file that was rotated is read from its beginning."""
+    """Yields lines as they are appended to the files. A rotated file is read from its start."""
     rests = [b""] * len(paths)
     while True:
         for number, path in enumerate(paths):

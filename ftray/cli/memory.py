@@ -1,4 +1,4 @@
-"""`ftray memory`: every byte that is held, by whom, and why.
+"""`ftray memory`: shows objects, their sizes and their holders.
 
 Role: shell around `memory_report.py`.
 """
@@ -16,22 +16,22 @@ from ftray.cli.tables import Rows, console, size
 
 LOOK_AGAIN_S = 0.3
 LOOKS_AGAIN = 3
-"""A problem is one that is there each time."""
+"""A problem is reported only if every poll finds it."""
 
 
 @click.command("memory")
 @address_option
 @click.option("-n", "--objects", "shown", type=click.IntRange(min=0), default=20, show_default=True,
               help="How many objects to show, largest first.")  # fmt: skip
-@click.option("--check", is_flag=True, help="Exit with 1 if something is held that nobody needs, or missing.")
+@click.option("--check", is_flag=True, help="Exit with 1 if an object is leaked or missing.")
 @session_root_option
 @json_option
 def command(address: str | None, shown: int, check: bool, session_root: str | None, as_json: bool) -> None:
-    """Show what the objects of this node's programs hold in memory and on disk, and why.
+    """Show the objects that this node's programs hold in memory and on disk, and why.
 
-    Every object has its holders: local references, unfinished tasks that have it as an argument, objects that contain
-    it, processes that borrow or look into it. FTRAY_RECORD_CALL_SITES=1, set where the program starts, adds the
-    line of code that made each. Bytes that nobody can reach are named as problems.
+    Each object is listed with its holders: local references, unfinished tasks that take it as an argument, objects that
+    contain it, and processes that borrow or map it. Start the program with FTRAY_RECORD_CALL_SITES=1 to add the line
+    that created each. Unreachable objects are reported as problems.
 
     \b
     Examples:
@@ -57,7 +57,7 @@ def command(address: str | None, shown: int, check: bool, session_root: str | No
         report = build(ask(session, "memory", limit=max(shown, 1_000)))
         for _ in range(LOOKS_AGAIN):
             if report["problems"]:
-                time.sleep(LOOK_AGAIN_S)  # what was on its way between two processes has arrived by then
+                time.sleep(LOOK_AGAIN_S)  # lets messages in flight arrive
                 report = confirmed(report, build(ask(session, "memory", limit=max(shown, 1_000))))
         report["objects"] = report["objects"][:shown]
         problems.extend(report["problems"])

@@ -1,13 +1,13 @@
-"""From what a node and its processes say of memory to who holds each byte, and why; and to what nobody should hold.
+"""Builds the memory report: the holders of each object, and inconsistencies.
 
-Role: pure. The store says which objects it has and who pins them; each process says which objects it refers to. Put
-together, every object in memory or on disk has its holders, and what has none is named:
+Role: pure. The store reports its objects and their pins; each process reports its references. Joining them gives the
+holders of every object in memory or on disk, and finds these problems:
 
 - *unreachable*: the store keeps a primary copy that its owner does not know, or whose owner is gone;
-- *lost*: an owner counts on an object of this node's store that is not there;
+- *lost*: an owner expects an object in this node's store that is not there;
 - *stray pin*: a process pins an object that it does not know of.
 
-The parts do not speak at the same moment: what looks wrong is wrong only if a second look finds it again (`confirmed`).
+The inputs are not one snapshot, so a problem counts only if a second poll finds it too (`confirmed`).
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from collections.abc import Mapping
 from typing import Any
 
 SHOWN_STATES = ("creating",)
-"""States of an object in the store that are on the way, and so may be known to one side only."""
+"""Transient store states, in which only one side may know the object."""
 
 
 def build(answer: Mapping[str, Any]) -> dict[str, Any]:
     """The report: `store`, `processes`, `objects` (largest first), `problems`, and the two sums that must agree.
 
-    `objects_total` counts those too that no process has listed, for each lists its largest ones only.
+    `objects_total` includes unlisted objects: each process lists only its largest.
     """
     processes = {row["worker_id"]: row for row in answer["processes"]}
     known = {worker_id: row["answer"] for worker_id, row in processes.items() if row["answer"] is not None}
@@ -66,7 +66,7 @@ def build(answer: Mapping[str, Any]) -> dict[str, Any]:
         if owner not in processes:
             problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is gone"))
         elif owner not in stored:
-            reachable_bytes += row["size"]  # the owner has not answered: it may well know it
+            reachable_bytes += row["size"]  # the owner did not answer; assume that it knows the object
         elif object_id in stored[owner] or object_id in expected[owner]:
             reachable_bytes += row["size"]
         else:
@@ -109,7 +109,7 @@ def confirmed(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, 
 
 
 def name_of(row: Mapping[str, Any]) -> str:
-    """A process as people know it."""
+    """A process's display name."""
     runs = f" ({row['running']})" if row["kind"] == "actor" and row["running"] else ""
     return f"{row['kind']} {row['pid']}{runs}"
 

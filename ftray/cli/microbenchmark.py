@@ -1,4 +1,4 @@
-"""`ftray microbenchmark`: how fast tasks, actors and objects are here.
+"""`ftray microbenchmark`: measures tasks, actors and objects on this machine.
 
 Role: shell around `ftray/perf`.
 """
@@ -15,15 +15,15 @@ from ftray.cli.options import json_option
 
 @click.command("microbenchmark")
 @click.argument("names", nargs=-1)
-@click.option("--against", metavar="SYSTEM", help="Run the same on another system too ('ray'), and show the ratios.")
-@click.option("--rounds", type=click.IntRange(min=1), help="Measure each benchmark so often; the median is shown.")
-@click.option("--quick", is_flag=True, help="Measure each twice, and leave the largest numbers of things out.")
+@click.option("--against", metavar="SYSTEM", help="Also measure another system ('ray'), and show the ratios.")
+@click.option("--rounds", type=click.IntRange(min=1), help="Measurements per benchmark; the median is shown.")
+@click.option("--quick", is_flag=True, help="Measure each twice, and skip the largest sizes.")
 @click.option(
     "--write",
     "page",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the results to a Markdown page too, with a plot beside it, and with profiles of what fell short.",
+    help="Also write a Markdown page, a plot, and profiles of benchmarks that missed their target.",
 )
 @click.option("--update", is_flag=True, help="With --write: replace only the named benchmarks in an existing page.")
 @click.option("--list", "list_only", is_flag=True, help="List the benchmarks, and run none.")
@@ -40,13 +40,13 @@ def command(
 ) -> None:
     """Measure tasks, actors and objects on this machine.
 
-    NAMES are benchmarks, or beginnings of their names; all are run by default. Each is warmed up, then measured
-    several times; the median is shown with the smallest and largest figure. Let the machine be idle.
+    NAMES are benchmark names or prefixes; by default all run. Each is warmed up, then measured several times. The
+    median, minimum and maximum are shown. The machine should be idle.
 
-    Ray is installed into an environment of its own in the user's cache when it is first asked for, unless
-    FTRAY_RAY_PYTHON names an interpreter that has it. It runs with a private home and without usage statistics.
+    On first use, Ray is installed into its own environment in the user's cache, unless FTRAY_RAY_PYTHON names an
+    interpreter that has it. It runs with a private home and without usage statistics.
 
-    The benchmarks machines-* use network namespaces, and are left out without root.
+    The machines-* benchmarks use network namespaces, and are skipped without root.
 
     \b
     Examples:
@@ -59,8 +59,8 @@ def command(
     \b
     Exit codes:
       0  measured
-      1  a benchmark failed, or the other system cannot be had
-      2  the command line is wrong
+      1  a benchmark failed, or the other system is unavailable
+      2  usage error
     """
     from ftray.perf.microbenchmark import main as run
 

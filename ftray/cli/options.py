@@ -28,7 +28,7 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([kmgt]i?)?b?", re.IGNORECASE)
 
 
 class ByteSize(_ParamType):
-    """`1048576`, `512MB`, `2GiB`, `1.5g`: decimal suffixes count in thousands, those with an i in 1024."""
+    """`1048576`, `512MB`, `2GiB`, `1.5g`: suffixes are powers of 1000, or of 1024 with an i."""
 
     name = "bytes"
 
@@ -93,7 +93,7 @@ def json_option(function: F) -> F:
 
 
 class Folder(click.Path):
-    """A folder that may have to be made, as an absolute path."""
+    """A folder that may not exist yet, as an absolute path."""
 
     def __init__(self) -> None:
         super().__init__(file_okay=False)
@@ -101,7 +101,7 @@ class Folder(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         path = str(super().convert(value, param, ctx))
         if not path.strip():
-            return path  # what an empty one means is for each command to say
+            return path  # each command interprets an empty path itself
         try:
             return os.path.abspath(path)
         except FileNotFoundError:
@@ -127,7 +127,7 @@ def address_option(function: F) -> F:
 
 
 def addresses(text: str) -> list[str]:
-    """`HOST:PORT[,HOST:PORT..]` as endpoints. Raises ValueError with what is wrong."""
+    """`HOST:PORT[,HOST:PORT..]` as endpoints. Raises ValueError for invalid text."""
     from ftray.wire.endpoints import is_name
 
     endpoints = []

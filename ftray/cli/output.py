@@ -1,9 +1,9 @@
-"""How commands answer: text for people, or one JSON object, and the exit code that goes with it.
+"""Command output: text or one JSON object, and the exit code.
 
 Role: shell. A command's body returns its answer as a dictionary, or raises `Failure`; `finish` prints either.
 
 Rules: with `--json` exactly one object is printed to stdout, `{"ok": true, ...}` or `{"ok": false, "error": ...,
-"remedy": ...}`. Without, errors go to stderr, with what to do about them.
+"remedy": ...}`. Otherwise errors and their remedies go to stderr.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ OK, FAILED, USAGE, NOT_FOUND = 0, 1, 2, 3
 
 
 class Failure(Exception):
-    """The command could not do what it was asked to. `remedy` says what the user can do."""
+    """A command failed. `remedy` says what the user can do."""
 
     def __init__(self, message: str, remedy: str = "", exit_code: int = FAILED, **details: Any) -> None:
         super().__init__(message)
@@ -33,7 +33,7 @@ class Failure(Exception):
 
 
 def no_cluster(root: str, others: bool) -> Failure:
-    """`others`: there are nodes of other containers or machines that share the folder."""
+    """The no-cluster failure. `others`: nodes of other containers or machines share the folder."""
     return Failure(
         f"no ftray node runs on this machine (looked in {root})",
         ("what runs there belongs to another container or machine; " if others else "")
@@ -43,7 +43,7 @@ def no_cluster(root: str, others: bool) -> Failure:
 
 
 def attempt(body: Callable[[], dict[str, Any]]) -> dict[str, Any] | Failure:
-    """What a command's body answers, or why it fails."""
+    """Runs a command's body and returns its answer or failure."""
     try:
         return body()
     except Failure as failure:

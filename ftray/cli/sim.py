@@ -38,7 +38,7 @@ def _numbers(ctx: click.Context, param: click.Parameter, value: str | None) -> t
 
 
 class _Finite(click.FloatRange):
-    """A number in a range, and not what is no number: every comparison with that is false."""
+    """A finite number in a range. NaN needs its own check, because every comparison with it is false."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = super().convert(value, param, ctx)
@@ -61,9 +61,9 @@ def command() -> None:
 
     \b
     Exit codes:
-      0  all is well
+      0  all runs passed
       1  a run has failed
-      2  the command line is wrong
+      2  usage error
     """
 
 
@@ -76,9 +76,9 @@ command.add_command(week)
 @click.option("--faults", callback=_kinds, metavar="KINDS", help="Any of crash,freeze,cut,disk,clock,lag,outage. [all]")
 @click.option(
     "--schedule", "schedule_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="These faults, in place of what the seed would draw.",
+    help="Read the faults from a file instead of drawing them.",
 )  # fmt: skip
-@click.option("--only", callback=_numbers, metavar="NUMBERS", help="Of the schedule, only these faults; or none.")
+@click.option("--only", callback=_numbers, metavar="NUMBERS", help="Keep only the faults with these numbers, or none.")
 @click.option("--heads", type=click.IntRange(1, 9), default=3, show_default=True, help="How many heads.")
 @click.option("--clients", type=click.IntRange(0, 100), default=12, show_default=True, help="How many clients.")
 @click.option(
@@ -86,13 +86,13 @@ command.add_command(week)
     help="How many nodes register and send heartbeats.",
 )  # fmt: skip
 @click.option(
-    "--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="How long faults happen."
+    "--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="Duration of faults."
 )
 @click.option(
     "--pause-ms", type=_Finite(1.0, 1_000_000.0), default=180.0, show_default=True,
-    help="How long clients think between operations, on average.",
+    help="Mean pause between a client's operations.",
 )  # fmt: skip
-@click.option("--small", is_flag=True, help="Small limits, so that there are many snapshots and messages.")
+@click.option("--small", is_flag=True, help="Small limits, to force many snapshots and messages.")
 @batch_options
 def run(
     seeds: range | None,
@@ -108,30 +108,30 @@ def run(
     small: bool,
     **batch: Any,
 ) -> None:
-    """Run seeds and check what must hold: Raft's invariants after each step, histories of clients at the end, and that
-    the cluster recovers when the faults end. This tests the heads; `ftray sim programs` tests whole clusters.
+    """Test the heads: check Raft's invariants after each step, then client histories and recovery after the faults end.
+    `ftray sim programs` tests whole clusters.
 
-    A seed and the options decide all of a run: who fails when, how long each message takes, what clients ask. So a
-    seed that fails will fail again, here and on any other machine with this version. It takes about 0.1 s.
+    The seed and options determine the whole run: faults, message delays and client requests. A failing seed fails again
+    on any machine with this version. A seed takes about 0.1 s.
 
-    What fails is shown at once, then made smaller: faults are left out, and hypothesis (pip install 'ftray[sim]') makes
-    those that are left earlier, shorter and rounder, as long as the run fails alike. The report has the command that
-    replays it: with --only, or with --schedule and a file in --out. Ctrl-C stops, and says what was found until then.
+    A failure is shown at once, then shrunk while it still fails the same way: faults are removed, and hypothesis (pip
+    install 'ftray[sim]') makes the rest earlier, shorter and rounder. The report has the replay command, with --only,
+    or with --schedule and a file in --out. Ctrl-C stops and reports the results so far.
 
     \b
     Examples:
       ftray sim run --seeds 0..999                               a search, on all processors
       ftray sim run --seeds 0..99 --faults crash,disk --heads 5
-      ftray sim run --seeds 0..99 --twice                        is all of it deterministic?
+      ftray sim run --seeds 0..99 --twice                        check determinism
       ftray sim run --seed 17                                    one seed, with its event log
-      ftray sim run --seed 17 --only 3,7                         without all faults but two
+      ftray sim run --seed 17 --only 3,7                         keep only two faults
       ftray sim run --seed 17 --schedule ftray-sim-17-0a1b2c3d.json
 
     \b
     Exit codes:
-      0    all is well
+      0    all runs passed
       1    a run has failed
-      2    the command line, or the file of a schedule, is wrong
+      2    usage error or invalid schedule file
       130  interrupted before a run had failed
     """
     from ftray.cli.sim_batch import run_search
@@ -151,7 +151,7 @@ def run(
 
 
 def _read(path: Path | None, heads: int, clients: int, seconds: float) -> tuple[Fault, ...] | None:
-    """The schedule of a file, if one is named."""
+    """Reads the schedule file, if one is given."""
     from ftray.sim import schedules
 
     if path is None:
@@ -163,7 +163,7 @@ def _read(path: Path | None, heads: int, clients: int, seconds: float) -> tuple[
 
 
 def _check_numbers(options: Options, seeds: range) -> None:
-    """A number that no fault has is a mistake; of several seeds, one that none of them has."""
+    """Rejects an `--only` number that matches no fault of any seed."""
     from ftray.sim.runner import faults_of
 
     if not options.only:

@@ -1,9 +1,9 @@
-"""What `ftray sim run` and `ftray sim programs` show while they run, and what they say at the end.
+"""Progress and result output of `ftray sim run` and `ftray sim programs`.
 
-Role: shell (the terminal, files of failures).
+Role: shell (the terminal, failure files).
 
-Rules: failures are shown at once, to standard output; progress goes to standard error, on one line of a terminal, or
-now and then on a line of its own elsewhere. With `--json` only the object at the end is printed to standard output.
+Rules: failures go to stdout at once. Progress goes to stderr: in place on a terminal, periodically on a new line
+elsewhere. With `--json`, stdout gets only the final object.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ftray.sim import batch
 from ftray.sim.search import Result, Search
 
 ELSEWHERE_EVERY_S = 30.0
-"""How often progress is told where there is no terminal."""
+"""The progress interval without a terminal."""
 REDRAW_EVERY_S = 0.1
 
 
@@ -50,7 +50,7 @@ class Show:
         self, asked: int, search: Search[Result], out: Path, *, as_json: bool, fail_fast: bool, show_log: bool
     ) -> None:
         self.failed: dict[int, Result] = {}
-        """By seed; as first seen, until a smaller one is known."""
+        """Failures by seed; each is replaced once it has been shrunk."""
         self.seeds = 0
         self.interrupted = False
         self._asked = asked
@@ -183,7 +183,7 @@ class Show:
             click.echo(text, err=True)
 
     def _clear(self) -> None:
-        """Takes the line of progress away."""
+        """Erases the progress line."""
         if self._line:
             click.echo("\r\x1b[K", nl=False, err=True)
             self._line = False

@@ -31,7 +31,7 @@ def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> ran
 def seed_options(command: F) -> F:
     """Adds `seeds` and `seed`, for `chosen_seeds`."""
     many = "Which seeds to run, both ends included. [0..19]"
-    one = "One seed: what failed, once more. Shows the event log."
+    one = "Run one seed and show its event log."
     command = click.option("--seed", type=click.IntRange(min=0), help=one)(command)
     return click.option("--seeds", callback=_seeds, metavar="A..B", help=many)(command)
 
@@ -45,14 +45,14 @@ def chosen_seeds(seeds: range | None, seed: int | None, default: range = DEFAULT
 def batch_options(command: F) -> F:
     """Adds the keyword arguments of `sim_batch.run_search`."""
     options: list[Callable[[F], F]] = [
-        click.option("--twice", is_flag=True, help="Run each seed twice, with other hashes, and compare the traces."),
+        click.option("--twice", is_flag=True, help="Run each seed twice, with other hash seeds; compare traces."),
         click.option(
-            "--jobs", type=click.IntRange(1, 256), help="How many seeds at a time. [as there are processors]"
+            "--jobs", type=click.IntRange(1, 256), help="Seeds run in parallel. [one per CPU]"
         ),
-        click.option("--no-shrink", is_flag=True, help="Don't look for a smaller run that fails."),
+        click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs."),
         click.option(
             "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
-            help="Where the files of failures are written.",
+            help="Folder for failure files.",
         ),
         click.option("--fail-fast", is_flag=True, help="Stop at the first failure."),
         json_option,

@@ -63,7 +63,7 @@ def programs(
     Examples:
       ftray sim programs --seeds 0..999                          a search, on all processors
       ftray sim programs --seeds 0..99 --faults crash --heads 3
-      ftray sim programs --seeds 0..99 --twice                   is all of it deterministic?
+      ftray sim programs --seeds 0..99 --twice                   check determinism
       ftray sim programs --seed 17 --log-level debug             one seed, with its program and event log
       ftray sim programs --scenario ftray-program-17-0a1b2c3d.json
 

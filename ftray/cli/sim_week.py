@@ -1,4 +1,4 @@
-"""`ftray sim week`: does anything in the heads grow for ever?
+"""`ftray sim week`: checks the heads for unbounded growth.
 
 Role: shell around `ftray/sim/week.py`.
 
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 @click.option("--days", type=click.IntRange(3, 1000), default=7, show_default=True, help="How many days.")
 @click.option(
     "--writes-per-second", type=click.FloatRange(0.01, 1000.0), default=1.0, show_default=True,
-    help="Entries that are committed, on average, in a second of virtual time.",
+    help="Mean committed entries per virtual second.",
 )  # fmt: skip
 @click.option("--heads", type=click.IntRange(1, 9), default=3, show_default=True, help="How many heads.")
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="What chance is drawn from.")
+@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed.")
 @click.option(
     "--day-seconds", type=click.FloatRange(60.0, 86_400.0), default=86_400.0, show_default=True,
-    help="How long a day is; shorter ones are for a first look.",
+    help="Length of a day; shorten it for a quick check.",
 )  # fmt: skip
 @click.option("--small", is_flag=True, help="Small limits, which a short day reaches.")
 @json_option
 def week(
     days: int, writes_per_second: float, heads: int, seed: int, day_seconds: float, small: bool, as_json: bool
 ) -> None:
-    """Run a cluster for a week in virtual time, and check that nothing in its heads grows for ever.
+    """Run a cluster for a week in virtual time, and check that nothing in its heads grows without bound.
 
     A day of 86,400 writes takes about one and a half minutes. The second day is compared with the later ones.
 
@@ -51,7 +51,7 @@ def week(
     Exit codes:
       0  nothing grows
       1  something does, or something else went wrong
-      2  the command line is wrong
+      2  usage error
     """
     from ftray.sim.week import Limits, Options, Week
 
@@ -90,7 +90,7 @@ def week(
 
 
 def table(report: Report) -> str:
-    """The largest value of each day, a row for each thing that is measured."""
+    """The daily maxima, with a row per metric."""
     days = [f"day {number}" for number in range(1, len(report.days) + 1)]
     lines = [f"{'largest value of the day':<28}" + "".join(f"{day:>12}" for day in days) + f"{'at most':>12}"]
     lines.append(f"{'writes':<28}" + "".join(f"{day.get('writes', 0):>12,.0f}" for day in report.days))

@@ -1,4 +1,4 @@
-"""`ftray stack`: where each driver and worker of this node is.
+"""`ftray stack`: shows the stacks of this node's drivers and workers.
 
 Role: shell.
 """
@@ -15,10 +15,10 @@ from ftray.cli.output import finish
 from ftray.wire.text import visible
 
 _FILE = re.compile(r'(?: *File ")?(.*?)[:"]')
-"""Where a frame has its file, as processes tell of it and as a dump has it."""
+"""Matches the file name of a frame, in a process's answer or a signal dump."""
 _OURS = re.compile(r".*/ftray/(api|raylet|util|wire|worker)/[a-z_/]+\.py")
 _CALLERS = re.compile(r".*/((asyncio|trio|concurrent/futures)/[a-z_/]+|threading|selectors|socket|cmd|bdb|pdb)\.py")
-"""What calls a program's code in threads and event loops, and what it waits in."""
+"""Library modules that call user code in threads and event loops, or in which it blocks."""
 _START = "<string>"
 """The outermost frame of a worker."""
 
@@ -27,7 +27,7 @@ _START = "<string>"
 @click.argument("pid", type=int, required=False)
 @address_option
 @click.option("-a", "--all", "everything", is_flag=True,
-              help="Idle workers, and the runtime's own threads and frames, too.")  # fmt: skip
+              help="Include idle workers and the runtime's threads and frames.")  # fmt: skip
 @session_root_option
 @json_option
 def command(pid: int | None, address: str | None, everything: bool, session_root: str | None, as_json: bool) -> None:
@@ -60,10 +60,10 @@ def command(pid: int | None, address: str | None, everything: bool, session_root
 
 
 def of_user(frames: list[str], worker: bool) -> list[str]:
-    """What of a stack is the program's own, the innermost first; empty if nothing is.
+    """The user's frames of a stack, innermost first; empty if there are none.
 
-    In a worker the runtime has called it: those frames are left out, with the event loops and threads around them. Of
-    what the program waits in, the call that it has made stays.
+    In a worker, drops the calling frames of the runtime, event loops and threads. Of the frames in which user code
+    blocks, keeps only the call that it made.
     """
     files = [match[1] if (match := _FILE.match(frame)) else "" for frame in frames]
     end = len(frames)
@@ -82,7 +82,7 @@ def of_user(frames: list[str], worker: bool) -> list[str]:
 
 
 def _dump_of_user(dump: str) -> list[str]:
-    """The same for a dump by signal: blocks of a heading and frames."""
+    """`of_user` for a signal dump, whose blocks each have a heading and frames."""
     lines: list[str] = []
     for block in filter(None, dump.strip().split("\n\n")):
         heading, *frames = block.splitlines()

@@ -1,7 +1,7 @@
-"""`ftray start`: a head node, or a node that joins.
+"""`ftray start`: starts a head node, or a node that joins.
 
-Role: shell. Turns options into the node's spec, checks beforehand what can be checked (so that the error is a good
-one), starts the node, and says how to use and stop it.
+Role: shell. Builds the node's spec from the options, checks it first for clearer errors, starts the node, and prints
+how to use and stop it.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ HEADS_JOURNAL = "heads.journal"
 @click.option(
     "--heads",
     metavar="HOST:PORT[,..]",
-    help="With --head: all heads of the cluster, the same list for each; --host and --port say which one this is.",
+    help="With --head: all heads of the cluster, the same list for each; --host and --port select this one.",
 )
 @click.option(
     "--gcs-dir",
     type=Folder(),
-    help="With --head: where the cluster's state is kept. A head that starts there again goes on where it was.",
+    help="With --head: the folder for cluster state, from which a restarted head resumes.",
 )
 @click.option(
     "--port",
@@ -50,13 +50,13 @@ HEADS_JOURNAL = "heads.journal"
 )
 @click.option(
     "--host",
-    help="Address this node listens on. That of a head is reachable from this machine alone by default; 0.0.0.0 from "
-    f"everywhere.  [default: {DEFAULT_HOST}, or what --heads says; of a node that joins, where the head reaches it]",
+    help="Listen address. By default a head is reachable only from this machine; 0.0.0.0 opens it to all.  "
+    f"[default: {DEFAULT_HOST}, or its entry in --heads; for a joining node, its address on the route to the head]",
 )
 @click.option(
     "--advertise",
     metavar="HOST[:PORT]",
-    help="Address under which other machines reach this node, if it is not the one it listens on (containers).",
+    help="Address that other machines use for this node, if not the listen address (containers).",
 )
 @click.option(
     "--wait",
@@ -67,7 +67,7 @@ HEADS_JOURNAL = "heads.journal"
 )
 @click.option("--num-cpus", type=Amount(), help="CPUs to offer.  [default: those it may use]")
 @click.option("--num-gpus", type=Amount(), help="GPUs to offer.  [default: those found]")
-@click.option("--memory", type=ByteSize(), help="Memory to offer to tasks that ask for some, such as 8GB.")
+@click.option("--memory", type=ByteSize(), help="Memory to offer to tasks that request it, such as 8GB.")
 @click.option("--resources", type=JsonObject(numbers=True), metavar="JSON", help="More resources: '{\"disk\": 2}'.")
 @click.option("--labels", type=JsonObject(numbers=False), metavar="JSON", help="Labels: '{\"zone\": \"b\"}'.")
 @click.option("--object-store-memory", type=ByteSize(), help="Size of the object store, such as 2GB or 512MiB.")
@@ -77,13 +77,13 @@ HEADS_JOURNAL = "heads.journal"
 def command(**options: Any) -> None:
     """Start a node on this machine: the head of a new cluster, or one that joins a cluster.
 
-    Returns when the node is ready, and leaves it running in the background until `ftray stop`. A cluster is guarded by
-    a token. The head makes one, unless FTRAY_TOKEN is set, and writes it to a file that is yours alone; every other
-    machine gets it in FTRAY_TOKEN. On the head's own machine it is found without.
+    Returns when the node is ready, and leaves it running in the background until `ftray stop`. A token protects the
+    cluster. The head generates it, unless FTRAY_TOKEN is set, and writes it to a file that only you can read. Set
+    FTRAY_TOKEN on every other machine; the head's own machine finds the token automatically.
 
-    A cluster with several heads (three, or five) outlives the loss of one (two). Each is started with the same list
-    and the same FTRAY_TOKEN, and is ready when a majority runs. A head for a cluster that runs already is started with
-    --head --address, and then added with `ftray heads add`.
+    A cluster with three heads survives the loss of one, and with five the loss of two. Start each with the same list
+    and FTRAY_TOKEN; it is ready when a majority runs. To add a head to a running cluster, start it with --head
+    --address, then run `ftray heads add`.
 
     \b
     Examples:
@@ -96,8 +96,8 @@ def command(**options: Any) -> None:
     \b
     Exit codes:
       0  the node is ready (with --block: it was stopped)
-      1  it did not start; the message says why and what to do
-      2  the command line is wrong
+      1  it did not start; the message gives the cause and a remedy
+      2  usage error
       3  no head answers at --address
     """
     spec = _spec(options)
@@ -109,7 +109,7 @@ def command(**options: Any) -> None:
 
 def _spec(options: dict[str, Any]) -> dict[str, Any]:
     head, address, heads = options["head"], options["address"], options["heads"]
-    for name in ("address", "heads", "gcs_dir", "host", "advertise"):  # as from a variable of the shell that is not set
+    for name in ("address", "heads", "gcs_dir", "host", "advertise"):  # empty if a shell variable is unset
         if options[name] is not None and not options[name].strip():
             raise click.BadParameter("it is empty", param_hint=f"--{name.replace('_', '-')}")
     if not head and not address:
@@ -154,13 +154,13 @@ def _addresses(text: str | None, option: str) -> list[str]:
 
 
 def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) -> dict[str, Any]:
-    """Where this node listens, and which of several heads it is."""
+    """This node's listen address, and its identity among several heads."""
     host, port = options["host"], options["port"]
     public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
         return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
     directory = options["gcs_dir"] or None
-    # A head that goes on with its directory needs no list.
+    # A head that resumes from its directory needs no list.
     again = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
     if not heads and not address and not again:
         return {
@@ -188,7 +188,7 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
 
 
 def _which_one(heads: list[str], host: str | None, port: int | None, subject: str) -> str:
-    """The one of the heads that is started here."""
+    """Selects this node's entry in the list of heads."""
     if len(set(map(split_address, heads))) != len(heads):
         raise click.BadParameter("the same head is named twice", param_hint="--heads")
     found = [
@@ -252,7 +252,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
             spec["token"] = _token_for(spec).hex()
         new = bool(spec.get("join")) and not os.path.exists(os.path.join(spec["gcs_dir"], HEADS_JOURNAL))
         if new:
-            # One that has been a member goes on with what it knows, whoever answers at this moment.
+            # Only a new head needs an answer; an existing member resumes from its journal.
             launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, tell)
         if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
             _name_unlisted_head(spec)
@@ -287,7 +287,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
 
 
 def _token_for(spec: dict[str, Any]) -> bytes:
-    """The token of the cluster to join: FTRAY_TOKEN, or that of a node of it that runs here."""
+    """The cluster's token: FTRAY_TOKEN, or the token of one of its local nodes."""
     text = os.environ.get("FTRAY_TOKEN", "").strip()
     if not text:
         address = spec["address"] or ",".join(spec.get("heads", ()))
@@ -332,10 +332,10 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
 
 
 def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
-    """Stays until the node ends, or the user ends it: by Ctrl-C, or as services and containers are stopped."""
+    """Runs in the foreground until the node exits, or Ctrl-C or SIGTERM stops it."""
     import json
 
-    # The first process of a container gets no signal that it has no handler for.
+    # PID 1 in a container receives only signals that it handles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         node, answer = _start(spec, as_json, wait_s)
@@ -344,7 +344,7 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
         sys.exit(failure.exit_code)
     process = node.process
     assert process.stdin is not None
-    # Who runs it in a container, or as a service, ends it so: the node hands on what others need.
+    # Containers and services stop with SIGTERM. Forward it, so that the node drains.
     signal.signal(signal.SIGTERM, lambda signum, frame: process.send_signal(signum))
     try:
         if as_json:

@@ -1,7 +1,6 @@
-"""`ftray status`: what the cluster is doing, as one of its nodes sees it.
+"""`ftray status`: the cluster's state, as one node sees it.
 
-Role: shell. Asks the node and shows its answer in tables; `--json` passes it on as it is. `status_watch.py` does so
-again and again.
+Role: shell. Queries the node and shows tables; `--json` prints the answer unchanged. `status_watch.py` repeats this.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ INTERVAL_S = 2.0
 
 @click.command("status")
 @address_option
-@click.option("-w", "--watch", is_flag=True, help="Go on showing it until Ctrl-C; with --json one object a line.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C; with --json, one object per line.")
 @click.option("--interval", type=click.FloatRange(min=0.1), metavar="SECONDS",
-              help=f"With --watch: how often.  [default: {INTERVAL_S:g}]")  # fmt: skip
+              help=f"With --watch: the refresh interval.  [default: {INTERVAL_S:g}]")  # fmt: skip
 @session_root_option
 @json_option
 def command(address: str | None, watch: bool, interval: float | None, session_root: str | None, as_json: bool) -> None:
     """Show the nodes, resources, workers, jobs and actors of the cluster.
 
-    It asks a node of the cluster on this machine, the one that was started last unless --address names a head.
+    Queries the newest node on this machine, or a local node of the cluster at --address.
 
     \b
     Examples:
@@ -47,7 +46,7 @@ def command(address: str | None, watch: bool, interval: float | None, session_ro
     Exit codes:
       0  shown
       1  the node does not answer
-      2  the command line is wrong
+      2  usage error
       3  no cluster was found on this machine
     """
 
@@ -74,7 +73,7 @@ def _show(status: dict[str, Any]) -> None:
 
 
 def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
-    """What is shown of an answer: lines and tables."""
+    """Renders a status as lines and tables."""
     from rich.text import Text
 
     node = status["node"]

@@ -1,8 +1,8 @@
-"""`ftray status --watch`: the same again and again, until Ctrl-C.
+"""`ftray status --watch`: refreshes the status until Ctrl-C.
 
-Role: shell. On a terminal each state takes the place of the one before; elsewhere they follow one another. A cluster
-that stops answering is shown as that, and looked for anew: it may be restarting. If there is none at the beginning the
-command fails as it does without `--watch`.
+Role: shell. A terminal is updated in place; other outputs are appended to. If the cluster stops answering, the command
+shows the error and keeps looking, since it may be restarting. With no cluster at the start, it fails as without
+`--watch`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ Answer = dict[str, Any] | Failure
 
 
 def watch(as_json: bool, body: Callable[[], dict[str, Any]], interval_s: float) -> NoReturn:
-    """Shows what `body` answers every `interval_s`. Ends with exit code 0 when the user wants it to."""
-    # On a terminal the cursor is hidden meanwhile.
+    """Shows the result of `body` every `interval_s`. Ctrl-C exits with code 0."""
+    # Unwind on SIGTERM, to restore the terminal's hidden cursor.
     before = signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))
     try:
         answer = attempt(body)
@@ -49,7 +49,7 @@ def watch(as_json: bool, body: Callable[[], dict[str, Any]], interval_s: float) 
 
 @contextmanager
 def _showing(as_json: bool) -> Iterator[Callable[[Answer], None]]:
-    """What shows an answer, as the output wants it."""
+    """Yields a function that prints an answer in the output's format."""
     if as_json:
         yield lambda answer: click.echo(json.dumps(said(answer)))
         return

@@ -1,13 +1,13 @@
-"""`ftray stop`: ends the nodes that `ftray start` has left running on this machine.
+"""`ftray stop`: stops this machine's nodes from `ftray start`.
 
-Role: shell. A node is asked by SIGTERM and given time to stop its workers; `--force` kills it. Nodes that
-`ftray.init()` started for a program are that program's, and are left alone.
+Role: shell. A node gets a signal and time to stop its workers; `--force` kills it. Nodes from `ftray.init()` belong to
+their program and are skipped.
 
-A cluster that goes on without these nodes gets what they have before they end (SIGTERM); one that ends with them, since
-most of its heads are here, is stopped at once (SIGINT).
+If the cluster survives without these nodes, they drain first (SIGTERM). If most of its heads are here, it ends with
+them, and they stop at once (SIGINT).
 
-Rules: only nodes of live sessions under the root are touched, and none of another container or machine that shares it.
-Nodes that joined go before heads, so that they can say goodbye.
+Rules: only nodes of live sessions under the root are signalled, never those of another container or machine that shares
+it. Other nodes stop before heads, so that they can deregister.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ POLL_S = 0.01
 
 
 @click.command("stop")
-@click.option("--force", is_flag=True, help="Kill the nodes (SIGKILL) instead of asking them to stop.")
+@click.option("--force", is_flag=True, help="Kill the nodes (SIGKILL) instead of stopping them gracefully.")
 @session_root_option
 @json_option
 def command(force: bool, session_root: str | None, as_json: bool) -> None:
     """Stop the nodes that `ftray start` left running on this machine, with all their workers.
 
-    A node is asked to stop, and ends its workers first. If programs on other machines need something that it has, it
-    may take some seconds (stop_drain_ms) to hand that on; `ftray drain` gives it all the time it needs. Nodes that
-    ftray.init() started for a program are not touched: they end with their program.
+    A node stops gracefully, workers first. It may take a few seconds (stop_drain_ms) to transfer anything that programs
+    on other machines need; `ftray drain` allows more time. Nodes from ftray.init() are skipped: they end with their
+    program.
 
     \b
     Examples:
       ftray stop
-      ftray stop --force          # when one does not react
+      ftray stop --force          # for an unresponsive node
       ftray stop --json           # {"ok": true, "stopped": [{"pid": 4711, ...}]}
 
     \b
@@ -86,14 +86,14 @@ def _stop(root: str | None, force: bool) -> dict[str, Any]:
 
 
 def _how(session: dict[str, Any], stopped: list[dict[str, Any]]) -> signal.Signals:
-    """The signal for a node, one of all that are to be stopped."""
+    """Chooses the signal for a node, given all nodes being stopped."""
     heads = sum(bool(each.get("head")) and each.get("cluster_id") == session.get("cluster_id") for each in stopped)
     addresses = sum(endpoint.startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
     return signal.SIGINT if 2 * heads >= min(addresses, session.get("head_count", addresses)) else signal.SIGTERM
 
 
 def _signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
-    """Sends the signal to the session's node; returns what tells whether that has ended."""
+    """Signals the session's node. Returns a function that checks whether it has exited."""
     try:
         return send_signal(session, signum)
     except ProcessLookupError:

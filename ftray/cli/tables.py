@@ -1,7 +1,7 @@
-"""What commands show people: tables, amounts, and lines in which users' names stay text.
+"""Formatting for commands: tables, amounts and sizes.
 
-Role: shell. `rich` is imported when something is shown. It takes brackets and colons in text for markup, which is off
-here, so whatever users have named things stands there as it is.
+Role: shell. `rich` is imported on first use. Its markup and emoji codes are disabled, so brackets and colons in users'
+names print unchanged.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 FILE_COLUMNS = 160
-"""The width of tables when the output is no terminal."""
+"""The width of tables when the output is not a terminal."""
 
 
 def console() -> Console:
-    """Where commands print tables: as wide as the terminal (or COLUMNS says), and wide for a file or pipe."""
+    """The console for tables: as wide as the terminal or COLUMNS, and FILE_COLUMNS for a file or pipe."""
     from rich.console import Console as RichConsole
 
     width = None if sys.stdout.isatty() or "COLUMNS" in os.environ else FILE_COLUMNS
@@ -29,7 +29,7 @@ def console() -> Console:
 
 
 class Rows:
-    """A table as all commands show them."""
+    """A table in the style of all commands."""
 
     def __init__(self, *columns: str) -> None:
         self._columns = columns
@@ -52,12 +52,12 @@ class Rows:
 
 
 def amount(name: str, value: float) -> str:
-    """A resource amount for people: bytes for memory, a plain number otherwise."""
+    """Formats a resource amount: bytes for memory, a plain number otherwise."""
     return size(int(value)) if "memory" in name else f"{value:g}"
 
 
 def size(size_bytes: int) -> str:
-    """A number of bytes for people: `1.5 GiB`."""
+    """Formats a number of bytes: `1.5 GiB`."""
     value, units = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]
     while abs(value) >= 1024 and len(units) > 1:
         value /= 1024

@@ -1,4 +1,4 @@
-"""`ftray timeline`: what ran when, as a trace for chrome://tracing or https://ui.perfetto.dev.
+"""`ftray timeline`: writes a task timeline for chrome://tracing or https://ui.perfetto.dev.
 
 Role: shell around `api/timeline.py`.
 """
@@ -22,10 +22,10 @@ from ftray.cli.output import Failure, finish
 @session_root_option
 @json_option
 def command(output: Path, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Write what the workers of this node have run lately as a trace.
+    """Write the recent activity of this node's workers as a trace.
 
-    Open the file at https://ui.perfetto.dev or chrome://tracing: a row for each worker, a bar for each task, actor
-    call and wait. Each worker remembers its last 10,000 (FTRAY_TASK_EVENTS_MAX); one that is killed takes them along.
+    Open the file at https://ui.perfetto.dev or chrome://tracing: a row per worker, a bar per task, actor call and wait.
+    Each worker keeps its last 10,000 events (FTRAY_TASK_EVENTS_MAX). A killed worker's events are lost.
 
     \b
     Examples:

@@ -1,6 +1,6 @@
-"""A small blocking client for tools: connect, shake hands, ask, read the answer.
+"""A small blocking client for the CLI: connects, authenticates and sends queries.
 
-Role: shell, on one blocking socket. The same handshake, frames and messages as everybody else; no reactor, no threads.
+Role: shell, on one blocking socket. Uses the standard handshake, frames and messages, without a reactor or threads.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
 
 
 class ToolError(FtrayError):
-    """The node answered that it could not do what it was asked."""
+    """The node answered a query with an error."""
 
 
 class ToolClient:
-    """A connection to a node, authenticated.
+    """An authenticated connection to a node.
 
-    The constructor raises OSError when nobody can be reached, AuthenticationError for the wrong token or cluster,
-    ProtocolVersionError, ProtocolError when what answers is not ftray, TimeoutError, ValueError for a bad endpoint.
+    The constructor raises OSError if the node is unreachable, AuthenticationError for the wrong token or cluster,
+    ProtocolVersionError, ProtocolError if the peer is not ftray, TimeoutError, or ValueError for a bad endpoint.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class ToolClient:
         self._frames: Iterator[tuple[bytes, bytes | bytearray]] = self._decoder.feed(handshake.rest)
 
     def query(self, what: str, **arguments: Any) -> Any:
-        """Asks, and returns what the answer's JSON means. Raises ToolError, and what the constructor raises."""
+        """Sends a query and returns the decoded JSON answer. Raises ToolError, or the constructor's errors."""
         self._request += 1
         self._deadline = time.monotonic() + self._timeout_s
         self.send(ToolQuery(self._request, what, arguments))
