@@ -1,4 +1,4 @@
-"""A tree of actors: each has children that it makes itself, gives them their share of the work, and sums up."""
+"""A tree of actors: each creates its children, splits the work among them, and sums their results."""
 
 import ftray as ray
 
@@ -7,7 +7,7 @@ FANOUT = 3
 
 @ray.remote(num_cpus=0)
 class Office:
-    """Counts votes. An office with a level below it leaves that to its branches."""
+    """Counts votes, or delegates the count to its branches if it has any."""
 
     def __init__(self, name, levels):
         self.name = name

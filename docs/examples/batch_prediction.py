@@ -1,4 +1,4 @@
-"""Predictions for many batches: a pool of actors, each of which loads the model once."""
+"""Batch prediction with a pool of actors, each of which loads the model once."""
 
 import numpy as np
 
@@ -31,7 +31,7 @@ class Predictor:
         return distances.argmin(axis=1)
 
 
-model = ray.put(train(*make_batch(seed=0)))  # stored once, however many actors there are
+model = ray.put(train(*make_batch(seed=0)))  # stored once, shared by all actors
 pool = ray.util.ActorPool([Predictor.remote(model) for _ in range(2)])
 
 batches = [make_batch(seed) for seed in range(1, BATCHES + 1)]

@@ -1,4 +1,4 @@
-"""pandas on parts of a table: each part is grouped in a task of its own, and what is left is small."""
+"""pandas on a partitioned table: a task aggregates each partition, and the driver combines the small results."""
 
 import numpy as np
 import pandas as pd
@@ -26,7 +26,7 @@ def summarise(sales):
     return sales.groupby(["shop", "month"], as_index=False)["total"].sum()
 
 
-months = [load.remote(month) for month in range(1, 7)]  # they stay where they are made
+months = [load.remote(month) for month in range(1, 7)]  # not fetched by the driver
 sums = pd.concat(ray.get([summarise.remote(month) for month in months]), ignore_index=True)
 
 table = sums.pivot_table(index="shop", columns="month", values="total", aggfunc="sum")

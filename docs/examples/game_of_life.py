@@ -1,4 +1,4 @@
-"""The game of life on several actors: each has a strip of the board, and asks its neighbours for the rows beside it."""
+"""The game of life on several actors: each holds a strip of the board and gets its neighbours' edge rows."""
 
 import numpy as np
 
@@ -19,7 +19,7 @@ class Strip:
         return self.rows[0], self.rows[-1]
 
     def step(self, above, below):
-        """A generation. `above` and `below` are the edges of the neighbours: of each only one row is needed."""
+        """Advances one generation. `above` and `below` are the neighbours' edges; one row of each is used."""
         board = np.vstack([above[1], self.rows, below[0]])
         around = sum(
             np.roll(board, (down, right), axis=(0, 1)) for down in (-1, 0, 1) for right in (-1, 0, 1) if down or right
@@ -40,7 +40,7 @@ show(board[:5, :5])
 
 strips = [Strip.remote(rows) for rows in np.split(board, STRIPS)]
 for _ in range(STEPS):
-    # Calls of an actor run in order: all edges are those of before the step.
+    # Actor calls run in order, so all edges are read before the step.
     edges = [strip.edges.remote() for strip in strips]
     for number, strip in enumerate(strips):
         strip.step.remote(edges[number - 1], edges[(number + 1) % STRIPS])

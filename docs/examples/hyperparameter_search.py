@@ -1,4 +1,4 @@
-"""A search for the best settings: a few trials run at any time, and the next begins when one of them is done."""
+"""A hyperparameter search with a few concurrent trials: the next starts when one finishes."""
 
 import random
 
@@ -23,7 +23,7 @@ def powers(x, degree):
 
 @ray.remote
 def trial(settings, training, test):
-    """Fits a polynomial; returns the settings and the error on data that it has not seen."""
+    """Fits a polynomial; returns the settings and the error on the test data."""
     x, y = training
     inputs = powers(x, settings["degree"])
     penalty = settings["penalty"] * np.eye(settings["degree"] + 1)

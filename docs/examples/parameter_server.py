@@ -29,14 +29,14 @@ class Worker:
         self.y = self.x @ TRUE_WEIGHTS + numbers.normal(scale=0.1, size=rows)
 
     def gradient(self, weights):
-        """Of the mean squared error."""
+        """The gradient of the mean squared error."""
         return 2 * self.x.T @ (self.x @ weights - self.y) / len(self.y)
 
 
 server = ParameterServer.remote(len(TRUE_WEIGHTS), rate=0.1)
 workers = [Worker.remote(seed) for seed in range(WORKERS)]
 
-# Only references go round here: weights and gradients travel between the actors.
+# The driver passes only references. Weights and gradients move between the actors.
 weights = server.apply.remote(np.zeros(len(TRUE_WEIGHTS)))
 for _ in range(ROUNDS):
     weights = server.apply.remote(*(worker.gradient.remote(weights) for worker in workers))

@@ -1,4 +1,4 @@
-"""Pi from random points: tasks that throw them, and an actor that knows how far all of them are."""
+"""Estimates pi from random points: tasks sample them, and an actor tracks their progress."""
 
 import random
 
@@ -23,7 +23,7 @@ class Progress:
 
 @ray.remote
 def throw(task, progress):
-    """How many of this task's points fall into the quarter of a circle."""
+    """Counts this task's points that fall inside the quarter circle."""
     numbers = random.Random(task)
     inside = 0
     for thrown in range(1, POINTS + 1):

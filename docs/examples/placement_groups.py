@@ -1,4 +1,4 @@
-"""A film is cut on reserved machines: groups of resources, what runs in them, and how they end."""
+"""Placement groups in a film studio: reserving resources, scheduling work on them, and removing them."""
 
 import ftray as ray
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
@@ -21,7 +21,7 @@ class Renderer:
 
 @ray.remote(num_cpus=1)
 def group_of_mixer():
-    """In which placement group this runs, if in any."""
+    """Returns the id of this task's placement group, if any."""
     group = ray.util.get_current_placement_group()
     return group and group.id
 
@@ -31,7 +31,7 @@ def mix(**options):
     return ray.get(group_of_mixer.options(**options).remote())
 
 
-# One bundle of a CPU and a GPU. It is reserved in the background; `ready` is there when it is.
+# One bundle of a CPU and a GPU. It is reserved in the background; `ready()` resolves when that is done.
 desk = placement_group([{"CPU": 1, "GPU": 1}])
 ray.get(desk.ready(), timeout=20)
 ready, waiting = ray.wait([desk.ready()], timeout=20)
@@ -42,13 +42,13 @@ studio = placement_group([{"CPU": 1}, {"GPU": 2}])
 print("studio is ready:", studio.wait(timeout_seconds=0.1))
 remove_placement_group(studio)
 
-# Several actors share a bundle, as far as it goes. The second one names it.
+# Several actors share a bundle, up to its capacity. The second selects it by index.
 editor = Editor.options(scheduling_strategy=PlacementGroupSchedulingStrategy(placement_group=desk)).remote()
 at_desk = PlacementGroupSchedulingStrategy(placement_group=desk, placement_group_bundle_index=0)
 renderer = Renderer.options(scheduling_strategy=at_desk).remote()
 print(ray.get(renderer.render.remote(editor.cut.remote(["harbour", "blooper", "storm"]))))
 
-# The tasks of a task run in its group too if that is asked for, unless they are sent elsewhere.
+# Captured child tasks run in their parent's group, unless they set their own strategy.
 room = placement_group([{"CPU": 1}, {"CPU": 1}], strategy="PACK")
 in_room = PlacementGroupSchedulingStrategy(placement_group=room, placement_group_capture_child_tasks=True)
 print("captured:", ray.get(mix.options(scheduling_strategy=in_room).remote()) == room.id)

@@ -1,4 +1,4 @@
-"""scikit-learn on the cluster: whatever takes n_jobs runs there, once joblib knows the backend."""
+"""scikit-learn on the cluster: with the joblib backend, anything that takes n_jobs runs there."""
 
 import joblib
 from sklearn.datasets import make_moons
@@ -26,7 +26,7 @@ for name, value in sorted(search.best_params_.items()):
     print(f"{name.rpartition('__')[2]} = {value}")
 print(f"right in {scores.mean():.0%} of the cases")
 
-# Anything else that joblib runs goes there too.
+# Other joblib work runs on the cluster too.
 with joblib.parallel_config(backend="ray"):
     squares = joblib.Parallel()(joblib.delayed(pow)(number, 2) for number in range(5))
 print(squares)

@@ -1,4 +1,4 @@
-"""A weather service on four machines: where tasks, actors and reserved bundles run, by strategy and by label."""
+"""A weather service on four nodes: scheduling tasks, actors and bundles by strategy and by label."""
 
 import ftray as ray
 from ftray.cluster_utils import Cluster
@@ -19,7 +19,7 @@ def measure():
 
 @ray.remote
 def forecast(*measured):
-    """Only says on which node it was made."""
+    """Returns the id of the node that it ran on."""
     return ray.get_runtime_context().get_node_id()
 
 
@@ -29,16 +29,16 @@ class Archive:
         return nodes[ray.get_runtime_context().get_node_id()]
 
 
-# Without a word it runs near its large arguments, if there is room, else where there is; "DEFAULT" says the same.
+# By default ("DEFAULT") a task runs near its large arguments if that node has capacity, else on one that does.
 measured = measure.options(label_selector={"region": "north"}).remote()
 assert ray.get(forecast.remote(measured)) in nodes
 assert ray.get(forecast.options(scheduling_strategy="DEFAULT").remote(measured)) in nodes
 
-# "SPREAD" goes round the nodes instead.
+# "SPREAD" rotates over the nodes instead.
 made = ray.get([forecast.options(scheduling_strategy="SPREAD").remote(measured) for _ in range(100)])
 print(len(made), "forecasts")
 
-# On one certain node. If that is gone, it fails, or with `soft` runs on another one.
+# Node affinity. If the node is gone, the task fails, or with `soft` runs on another node.
 for node_id, soft in ((ray.get_runtime_context().get_node_id(), False), (made[-1], True)):
     strategy = NodeAffinitySchedulingStrategy(node_id=node_id, soft=soft)
     assert ray.get(forecast.options(scheduling_strategy=strategy).remote()) == node_id

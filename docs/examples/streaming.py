@@ -1,4 +1,4 @@
-"""Results while a task still runs: a generator reads batches, and each is worked on as soon as it is there."""
+"""Streaming results: a generator task reads batches, and each is processed as soon as it is yielded."""
 
 import random
 
@@ -10,7 +10,7 @@ LINES = 2_000
 
 @ray.remote
 def read_log(seed):
-    """A log file that is too long to be read at once: yields it in batches."""
+    """Yields a log file in batches, since it is too long to read at once."""
     chance = random.Random(seed)
     for batch in range(BATCHES):
         first = batch * LINES
@@ -23,10 +23,10 @@ def slowest(lines):
     return max(((int(line.split()[2]), line) for line in lines), key=lambda entry: entry[0])
 
 
-# Each item is a reference: it goes to the next task without coming here.
+# Each item is a reference: the next task gets the value, and the driver never fetches it.
 found = [slowest.remote(batch) for log in range(2) for batch in read_log.remote(log)]
 print(f"{len(found)} batches")
 
-# What is done first comes first, whichever log it is from.
+# Results arrive in completion order, from either log.
 worst = max(ray.util.as_completed(found))
 print(f"slowest: {worst[1]}")

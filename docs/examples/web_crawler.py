@@ -1,4 +1,4 @@
-"""A web crawler: tasks fetch pages, and each page that is done leads to new tasks. The web is a small server here."""
+"""A web crawler: tasks fetch pages from a small local server, and each page's links become new tasks."""
 
 import re
 import threading
@@ -28,7 +28,7 @@ class Site(BaseHTTPRequestHandler):
 
 @ray.remote
 def fetch(port, path):
-    """Where a page is, its status, and its links."""
+    """Returns a page's path, status and links."""
     connection = HTTPConnection("127.0.0.1", port, timeout=10)
     connection.request("GET", path)
     answer = connection.getresponse()

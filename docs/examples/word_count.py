@@ -1,4 +1,4 @@
-"""Words counted by map and reduce: what maps sends each reducer its part of the words, from worker to worker."""
+"""Word count with map and reduce: each mapper sends each reducer its partition, from worker to worker."""
 
 import random
 from collections import Counter
