@@ -1,12 +1,12 @@
-"""The errors a program can meet, each with when it is raised and what to do.
+"""ftray's exceptions, each with its cause and remedy.
 
-Role: leaf. One hierarchy under `FtrayError`; where the language has a type for the same thing (`TimeoutError`,
-`ConnectionError`, `RuntimeError`, `TypeError`) the error is an instance of that too. Errors that stem from a death
-carry a `DeathCause`, so that nobody has to search logs for who died where of what. Ray's names are aliases at the end.
+Role: leaf. One hierarchy under `FtrayError`. An error also derives from the matching built-in type, if there is one
+(`TimeoutError`, `ConnectionError`, `RuntimeError`, `TypeError`). Errors from a process death carry a `DeathCause`, so
+users need not search logs. Ray's names are aliases at the end.
 
-Rules: every class can be made without arguments and survives pickling with all its attributes, because rebuilding does
-not run `__init__` (`_rebuild`). The docstring of a class is its message, so that the two can't differ. Identifiers in
-errors are hex strings: errors are for people.
+Rules: every class can be constructed without arguments, and keeps its attributes when pickled, because `_rebuild` does
+not run `__init__`. The first paragraph of a class's docstring is its run-time message, so the two cannot differ.
+Identifiers in errors are hex strings, for readability.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class FtrayError(Exception):
     """Base of all errors of ftray. Catch it to tell the runtime's failures from your own code's."""
 
     says: ClassVar[str] = "ftray failed"
-    """When it is raised and what to do: the first paragraph of the class's docstring, shown in the message."""
+    """The cause and remedy: the first paragraph of the class's docstring, shown in the message."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -60,7 +60,7 @@ class FtrayError(Exception):
         return _rebuild, (type(self), self.args, self.__dict__)
 
 
-# --- how something died ---------------------------------------------------------------------------------------------
+# --- process deaths -------------------------------------------------------------------------------------------------
 
 @dataclass(frozen=True, slots=True)
 class DeathCause:
@@ -75,9 +75,9 @@ class DeathCause:
     signal: int | None = None
     what: str = ""
     stderr_tail: Sequence[str] = ()
-    """The last lines it wrote to stderr, oldest first; kept as a tuple."""
+    """The last lines of its stderr, oldest first; kept as a tuple."""
     reason: str = ""
-    """What the runtime knows beyond the process's status, such as "killed by the memory monitor"."""
+    """The cause beyond the exit status, such as "killed by the memory monitor"."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "stderr_tail", tuple(self.stderr_tail))
@@ -92,7 +92,7 @@ class DeathCause:
             return f"signal {self.signal}"
 
     def describe(self, who: str = "worker") -> str:
-        """Who, where, how, doing what, and its last words; one sentence, then the lines of stderr."""
+        """One sentence with the process, node, cause and task, followed by the last lines of stderr."""
         who += f" {_short(self.worker_id)}" if self.worker_id else ""
         who += f" (pid {self.pid})" if self.pid else ""
         who += f" on node {_short(self.node_id)}" if self.node_id else ""
@@ -109,7 +109,7 @@ class DeathCause:
         return text
 
     def advice(self) -> str:
-        """What to do about such a death; empty when its kind says nothing."""
+        """The remedy for this kind of death; empty if there is none."""
         name = self.signal_name()
         if name == "SIGKILL" and not self.reason:
             return "SIGKILL comes from outside, often from the kernel's out-of-memory killer: see `dmesg`."
@@ -137,7 +137,7 @@ class _DeathError(FtrayError):
 class WorkerCrashedError(_DeathError):
     """The worker died while it ran the task. If the cause may pass, allow the task more `max_retries`.
 
-    Attributes, as of all errors of death: `death` is the cause when known, `reason` a text when it is not.
+    Attributes of all process-death errors: `death` is the cause if known; otherwise `reason` is a text.
     """
 
 
@@ -165,8 +165,8 @@ class TaskError(FtrayError):
     """A task or actor method raised. Fix what the remote traceback shows, or allow retries with `retry_exceptions=`.
 
     Attributes: `function_name`; `traceback_str`, the traceback in the worker; `cause`, the exception that was raised
-    (chained as `__cause__` too), None when unknown; `pid`; `node_id` (hex). What `get` raises is an instance of the
-    user's exception type too, see `as_instance_of_cause`.
+    (chained as `__cause__` too), None when unknown; `pid`; `node_id` (hex). The error from `get` is also an instance of
+    the user's exception type: see `as_instance_of_cause`.
     """
 
     def __init__(
@@ -188,15 +188,15 @@ class TaskError(FtrayError):
 
     @staticmethod
     def _fields(error: BaseException) -> dict[str, Any]:
-        # Read past whatever attribute access the user's type, mixed into a subclass, has defined.
+        # Bypass any custom attribute access in the user's type, which a subclass may mix in.
         fields: dict[str, Any] = BaseException.__getattribute__(error, "__dict__")
         return fields
 
     def as_instance_of_cause(self) -> TaskError:
         """The same error as an instance of the cause's type too, so that `except ValueError` catches it; or `self`.
 
-        It is `self` when there is no cause, or its type can't be mixed in: types that can't be subclassed, and those
-        whose raising steers the interpreter (`SystemExit`, `KeyboardInterrupt`, `StopIteration`, cancellation), which
+        It is `self` when there is no cause, or its type can't be mixed in: types that can't be subclassed, and
+        control-flow exceptions (`SystemExit`, `KeyboardInterrupt`, `StopIteration`, cancellation), which
         would end the caller silently. It has the cause's `args`, and its other attributes are read from the cause.
         """
         cause = self.cause
@@ -204,14 +204,14 @@ class TaskError(FtrayError):
             return self
         try:
             return _make_dual(self, cause)
-        except Exception:  # whatever the user's class does at subclassing: the plain error is always right
+        except Exception:  # subclassing the user's type failed; the plain error is always valid
             return self
 
     as_instanceof_cause = as_instance_of_cause
     """Ray's name for it."""
 
     def _ftray_parts(self, cause: Any) -> tuple[Any, ...]:
-        """What makes the same error anew, with this in the place of its cause."""
+        """The function and arguments that rebuild this error with the given cause."""
         state = {**TaskError._fields(self), "cause": cause}
         if _DUAL_MARK in type(self).__dict__:
             return _rebuild_dual, (self.args, state)
@@ -226,13 +226,13 @@ class TaskError(FtrayError):
         return cast(BaseException, make(*args))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> BaseException:
-        """With the same cause, since not every exception can be copied."""
+        """Shares the cause, since not every exception can be copied."""
         return self.__copy__()
 
 
 _DUAL_MARK = "_ftray_dual"
 _duals: WeakValueDictionary[type, type[TaskError]] = WeakValueDictionary()
-"""Cause type -> class of both. Weak, since a by-value class of a user's `__main__` must be able to go."""
+"""Cause type -> combined class. Weak, so that a class pickled by value from `__main__` can be collected."""
 
 
 def _rebuild_dual(args: tuple[Any, ...], state: dict[str, Any]) -> BaseException:
@@ -241,13 +241,13 @@ def _rebuild_dual(args: tuple[Any, ...], state: dict[str, Any]) -> BaseException
 
 
 def solid_base(cls: type) -> type:
-    """The nearest base of `cls` that is written in C: it decides the memory layout, and how an instance is made."""
+    """The nearest base of `cls` written in C, which determines the memory layout and construction."""
     return next(base for base in cls.__mro__ if not base.__flags__ & _HEAP_TYPE)
 
 
 def solid_args(error: BaseException) -> tuple[Any, ...]:
-    """With what the solid base makes such an exception, whatever the constructors of the classes above it take."""
-    if isinstance(error, BaseExceptionGroup):  # its `args` are those of the class above it
+    """The arguments that construct this exception's solid base, regardless of its subclasses' constructors."""
+    if isinstance(error, BaseExceptionGroup):  # its `args` are those of the subclass
         return BaseExceptionGroup.message.__get__(error), BaseExceptionGroup.exceptions.__get__(error)
     base: Any = solid_base(type(error))
     args: tuple[Any, ...] = base.__reduce__(error)[1]
@@ -273,10 +273,10 @@ def fields_of(error: BaseException) -> dict[str, Any]:
 
 
 class _Carried:
-    """An exception inside the pickle of another one: it comes back as it was, though its constructor is not called.
+    """Pickles an exception inside another one, and restores it without calling its constructor.
 
-    Pickle would call that with `args`, which fails in whoever reads it when the constructor takes something else. A
-    class that says itself how it is pickled is left to it.
+    Pickle would call the constructor with `args`, which fails in the reader if the signature differs. A class that
+    customises its pickling keeps that behaviour.
     """
 
     __slots__ = ("error",)
@@ -307,7 +307,7 @@ def _remake(kind: type[BaseException], args: tuple[Any, ...]) -> BaseException:
 
 def _set_fields(error: BaseException, fields: dict[str, Any]) -> None:
     for name, value in fields.items():
-        BaseException.__setattr__(error, name, value)  # past a frozen dataclass's own
+        BaseException.__setattr__(error, name, value)  # bypasses a frozen dataclass's `__setattr__`
 
 
 def _read_from_cause(self: TaskError, name: str) -> Any:
@@ -353,7 +353,7 @@ def _make_dual(error: TaskError, cause: BaseException) -> TaskError:
 class UnserializableException(FtrayError):
     """Stands in for an exception that could not be carried between processes. Make its type importable and picklable.
 
-    Attributes: `type_name`, `message` (its `str`), `traceback_str`, `why` it could not be carried.
+    Attributes: `type_name`, `message` (its `str`), `traceback_str`, `why` it could not be serialized.
     """
 
     def __init__(self, type_name: str = "Exception", message: str = "", traceback_str: str = "", why: str = "") -> None:
@@ -400,7 +400,7 @@ class PendingCallsLimitExceeded(FtrayError):
 class ActorError(FtrayError):
     """The actor failed. Read the reason in the message.
 
-    Attributes, as of all actor errors: `actor_id` (hex), `class_name`, `reason`.
+    Attributes of all actor errors: `actor_id` (hex), `class_name`, `reason`.
     """
 
     error_msg = property(str)
@@ -467,7 +467,7 @@ class ActorExistsError(FtrayError, ValueError):
 
 
 class ActorExit(BaseException):
-    """Raised by `exit_actor` to leave the method and end the actor. No error: let it pass.
+    """Raised by `exit_actor` to leave the method and end the actor. It is not an error: let it propagate.
 
     Not an Exception, so that `except Exception` in a method does not keep the actor alive by accident.
     """
@@ -479,7 +479,7 @@ class ActorExit(BaseException):
 class ObjectLostError(FtrayError):
     """All copies of the object are gone. Results are made again while `max_retries` allow it; `put` other objects anew.
 
-    Attributes, as of all object errors: `object_id`, `owner` (a worker id), `node_id` (all hex), `reason`, and `death`
+    Attributes of all object errors: `object_id`, `owner` (a worker id), `node_id` (all hex), `reason`, and `death`
     (DeathCause) of the process that held or owned it, when known.
     """
 
@@ -609,7 +609,7 @@ class GcsUnavailableError(FtrayError, ConnectionError):
     """No head of the cluster answered in time; tasks that run go on. Check `ftray status`, then try again."""
 
 
-# --- the names Ray's users know -------------------------------------------------------------------------------------
+# --- Ray aliases ----------------------------------------------------------------------------------------------------
 
 RayError = FtrayError
 RayTaskError = TaskError
