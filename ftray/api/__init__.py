@@ -1,1 +1,1 @@
-"""The public interface: what `import ftray` hands out, room by room."""
+"""The public API: the implementation of the names that `ftray` exports."""

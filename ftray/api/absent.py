@@ -1,7 +1,7 @@
-"""Modules of Ray's that ftray does not have: an import of one says so, and what to use meanwhile.
+"""Ray modules that ftray lacks. Importing one raises an error that suggests an alternative.
 
-Role: `find` is asked by the import system when no module of the name was found, so an entry below is without effect as
-soon as there is one. Nothing here is loaded before that.
+Role: the import system calls `find` only when it found no module of that name, so an entry below has no effect once the
+module exists. This module is not loaded before that call.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ ABSENT = {
     "ftray.air": _LIBRARY,
     "ftray.llm": _LIBRARY,
 }
-"""Name -> what to do without it."""
+"""Module name -> suggested alternative."""
 
 
 def find(name: str) -> None:
-    """For the import of a module that there is not. Raises ModuleNotFoundError for those above, if it is an import."""
+    """Handles a failed module lookup. Raises ModuleNotFoundError if an import names a module in `ABSENT`."""
     advice = ABSENT.get(name)
-    # importlib.util.find_spec() only asks, and has None for an answer.
+    # importlib.util.find_spec() only probes, and must return None.
     asked = sys._getframe(3).f_code.co_name == "find_spec"
     if advice is not None and not asked:
-        # Without its `name`: `from ftray import data` would put a message of its own in the place of this one.
+        # `name` is not set: otherwise `from ftray import data` would replace this message with its own.
         raise ModuleNotFoundError(f"ftray has no {name.removeprefix('ftray.')!r}: {advice}")
 
 
 def attribute(package: str, name: str) -> Any:
-    """For an attribute that a package has not: a module that is there after all. Raises AttributeError."""
+    """Resolves a missing package attribute to a module, if that module does exist. Raises AttributeError."""
     if f"{package}.{name}" in ABSENT:
         try:
             return importlib.import_module(f"{package}.{name}")

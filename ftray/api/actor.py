@@ -1,9 +1,9 @@
-"""Actors: the classes of which they are made, and how they are found and ended.
+"""Actor classes, and functions that look up and kill actors.
 
-Role: shell. What calls their methods is in `actor_handles.py`.
+Role: shell. Method calls are in `actor_handles.py`.
 
-Rejected: a remote class that is a type, made from the plain one (metaclasses and `__init_subclass__` would run twice,
-and the instance in the worker would be of another class than the program's).
+Rejected: a remote class that is a type derived from the plain class. Metaclasses and `__init_subclass__` would run
+twice, and the instance in the worker would not have the driver's class.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ftray.api.actor_facts import (
 )
 from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
-from ftray.api.actor_handles import _load_handle as _load_handle  # pickles of handles name it here
+from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.arguments import pack
 from ftray.api.entry import get_core, running_core
 from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, missing, resource_needs
@@ -61,7 +61,7 @@ def method(*, num_returns: None = None, **options: Any) -> Callable[[F], F]: ...
 @overload
 def method(*, num_returns: int | str, **options: Any) -> Callable[[Callable[P, Any]], Callable[P, Any]]: ...
 def method(*functions: Any, **options: Any) -> Any:
-    """Options of an actor's method: `@ftray.method(num_returns=2)`. Raises TypeError or ValueError."""
+    """Sets options of an actor method: `@ftray.method(num_returns=2)`. Raises TypeError or ValueError."""
     if len(functions) == 1 and callable(functions[0]) and not options:
         return functions[0]
     if functions:
@@ -76,40 +76,40 @@ def method(*functions: Any, **options: Any) -> Any:
 
 
 class _Definition:
-    """A plain class, and what was made of it here: the same for all option sets of one remote class."""
+    """A plain class and its cached data, shared by all option sets of one remote class."""
 
     __slots__ = ("cls", "exported", "facts", "statics")
 
     def __init__(self, cls: type) -> None:
         self.cls = cls
         self.exported: dict[bytes, FunctionInfo] = {}
-        """Session -> what it is there."""
+        """Session -> the exported class."""
         self.facts: ClassFacts | None = None
         self.statics: set[str] = set()
         """Names of static methods that were replaced."""
 
     def changed(self) -> None:
-        """The class has another attribute: actors made from now on shall have it."""
+        """Clears the caches after a class attribute changed, so that new actors see the change."""
         self.facts = None
         self.exported.clear()
 
 
 class ActorClass(Makes[T, P]):
-    """A class whose instances live in workers of their own: `Class.remote(...)` makes one and returns its handle.
+    """An actor class. `Class.remote(...)` creates an actor in a dedicated worker and returns its handle.
 
-    In all else it stands for the plain class, which is its `__wrapped__`: attributes, static and class methods and
-    nested classes are read and set through it, and `isinstance` takes it. The names below win over the class's.
+    Otherwise it is a proxy for the plain class, `__wrapped__`: attributes, static and class methods and nested classes
+    are read and set through it, and `isinstance` accepts it. The names defined below take precedence.
     """
 
-    # A remote class that is used in its own methods is part of its class's pickle, and is rebuilt while that class is
-    # still empty. So nothing that is learnt of the class in the constructor may be kept; `remote` looks again.
+    # A remote class used in its own methods is part of the plain class's pickle, and is rebuilt while that class is
+    # still empty. So the constructor must cache nothing about the class; `remote` inspects it again.
 
     def __init__(self, cls: type, options: dict[str, Any], definition: _Definition | None = None) -> None:
         vars(self).update(
             __wrapped__=cls,
             __doc__=cls.__doc__,
             __module__=cls.__module__,
-            # Where a method calls the constructor by the class's name: `Class.__init__(self)`.
+            # For methods that call the constructor by class name: `Class.__init__(self)`.
             __init__=functools.partial(_initialise, cls),
             _ftray_options=options,
             _ftray_definition=_Definition(cls) if definition is None else definition,
@@ -127,7 +127,7 @@ class ActorClass(Makes[T, P]):
         name = self.__wrapped__.__name__
         raise TypeError(f"{name} is a remote class: inherit from the plain class, and decorate the subclass")
 
-    if not TYPE_CHECKING:  # type checkers say so too, then
+    if not TYPE_CHECKING:  # so that type checkers reject the call too
 
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             name = self.__wrapped__.__name__
@@ -139,19 +139,19 @@ class ActorClass(Makes[T, P]):
     # --- making actors ------------------------------------------------------------------------------------------------
 
     def options(self, **options: Any) -> ActorClass[T, P]:
-        """The same class with other options for actors made through what is returned."""
+        """Returns a copy of this class that creates actors with the given options."""
         return ActorClass(self.__wrapped__, {**self._ftray_options, **options}, self._ftray_definition)
 
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
-        """An older way of Ray's to make an actor with options."""
+        """Ray's legacy way to create an actor with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
 
     @remote_attribute
     def remote(self, *args: Any, **kwargs: Any) -> ActorHandle:
-        """Makes an actor; returns at once. A constructor that raises shows at the first `get` on a call.
+        """Creates an actor and returns immediately. A constructor error is raised by the first `get` on a call.
 
-        Raises ActorExistsError when the name is taken, ValueError when a method names a concurrency group that there is
-        not, SerializationError naming the argument, NotInitializedError, TypeError when the arguments do not fit.
+        Raises ActorExistsError if the name is taken, ValueError if a method names an unknown concurrency group,
+        SerializationError naming the argument, NotInitializedError, TypeError if the arguments do not match.
         """
         core = get_core()
         options = self._ftray_options
@@ -187,7 +187,7 @@ class ActorClass(Makes[T, P]):
             found = _find(core, name, namespace)
             if found is not None:
                 return found
-            # The actor that had the name has ended in between: once more, and this time it may be made here.
+            # The actor with that name has died in the meantime. Retry: creation may now succeed.
         if kept:
             kept.clear()
         return ActorHandle(handle_ref, facts)
@@ -269,10 +269,10 @@ class ActorClass(Makes[T, P]):
     # --- standing for the plain class ---------------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Any:
-        # Methods of the class read its attributes here, perhaps in their inner loops.
+        # Methods read class attributes through here, possibly in inner loops.
         cls = self.__dict__.get("__wrapped__")
         if cls is None:
-            raise AttributeError(name)  # made without `__init__`, by hand
+            raise AttributeError(name)  # created without `__init__`
         if name == "__mro__":
             raise AttributeError(f"{cls.__name__} is a remote class: put other decorators of it below @ftray.remote")
         try:
@@ -284,7 +284,7 @@ class ActorClass(Makes[T, P]):
         return _of_instances(cls, member)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """As on any class: what is made of it later has the attribute too, actors as well."""
+        """Sets the attribute on the plain class. Instances and actors created later have it too."""
         if name in vars(ActorClass):
             object.__setattr__(self, name, value)
             return
@@ -294,7 +294,7 @@ class ActorClass(Makes[T, P]):
         if isinstance(value, FunctionType):
             value = getattr(value, "__ftray_method__", value)
         if name in definition.statics and callable(value) and not isinstance(value, staticmethod):
-            value = staticmethod(value)  # what is read from a class does not say that it was one
+            value = staticmethod(value)  # reading a static method from a class returns a plain function
         setattr(definition.cls, name, value)
         definition.changed()
 
@@ -316,12 +316,12 @@ class ActorClass(Makes[T, P]):
         return issubclass(subclass.__wrapped__ if isinstance(subclass, ActorClass) else subclass, self.__wrapped__)
 
     def __getitem__(self, parameters: Any) -> ActorClass:
-        """`Class[int]` for a generic class, in annotations and before `.remote`."""
+        """Supports `Class[int]` for a generic class, in annotations and before `.remote`."""
         self.__wrapped__[parameters]
         return self
 
     def __or__(self, other: Any) -> Any:
-        """`Class | None` in annotations."""
+        """Supports `Class | None` in annotations."""
         return Union[self, other]  # noqa: UP007
 
     def __ror__(self, other: Any) -> Any:
@@ -353,7 +353,7 @@ def _initialise(cls: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def _of_instances(cls: type, function: Callable[..., Any]) -> Callable[..., Any]:
-    """A method that is read on the class: it runs here for an instance that is here, which only actors have."""
+    """Wraps a method accessed on the class, so that it runs only on a local instance, as inside an actor."""
 
     @functools.wraps(function)
     def method(*args: Any, **kwargs: Any) -> Any:
@@ -370,7 +370,7 @@ def _of_instances(cls: type, function: Callable[..., Any]) -> Callable[..., Any]
 
 
 def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
-    """The handle of a named actor. Raises ValueError when no live actor has the name."""
+    """Returns the handle of a named actor. Raises ValueError if no live actor has that name."""
     core = get_core()
     if not isinstance(name, str) or not name:
         raise ValueError("get_actor takes the name of an actor")
@@ -384,7 +384,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
 
 
 def _find(core: Core, name: str, namespace: str) -> ActorHandle | None:
-    """The live actor of that name; None also when it has just ended, or is about to for want of handles."""
+    """Returns the live actor with that name. None also if it has just died, or is dying because it has no handles."""
     answer = Answer()
     with core.lock:
         core.gcs.named_actor(namespace, name, answer.give)
@@ -409,8 +409,8 @@ def _handle_of(core: Core, record: ActorRecord) -> ActorHandle | None:
 
 
 def _is_held(core: Core, ref: ObjectRef[Any]) -> bool:
-    """Whether a new handle keeps its actor alive: the owner has counted it before the last other one went. Where the
-    owner is too busy to say so soon, the GCS's word is enough."""
+    """Whether a new handle keeps its actor alive, that is, the owner counted it before the last other handle was
+    released. If the owner is too busy to reply soon, the GCS record is trusted."""
     try:
         core.objects.wait_ready((ref,), HELD_WAIT_S)
     except GetTimeoutError:
@@ -434,7 +434,7 @@ def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: Han
 
 
 def current_actor(core: Core) -> ActorHandle:
-    """A handle of the actor that runs in this process. Raises RuntimeError when there is none."""
+    """Returns a handle to the actor in this process. Raises RuntimeError if there is none."""
     executor = core.executor
     creation = executor.creation if executor is not None else None
     if executor is None or creation is None:
@@ -455,7 +455,7 @@ def current_actor(core: Core) -> ActorHandle:
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[Any]:
-    """Names of live named actors in this namespace; dicts with `name` and `namespace` for all namespaces."""
+    """Lists the names of live actors in this namespace; with `all_namespaces`, dicts of `name` and `namespace`."""
     core = running_core()
     live = [r for r in _actor_records(core) if r.name and r.state != ActorState.DEAD]
     if all_namespaces:
@@ -476,9 +476,9 @@ def _actor_records(core: Core) -> list[ActorRecord]:
 
 
 def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
-    """Ends an actor at once, without letting it finish its calls; with `no_restart=False` it restarts if it may.
+    """Kills an actor immediately, without finishing its calls. With `no_restart=False` it restarts if it may.
 
-    Raises TypeError for what is no handle.
+    Raises TypeError if `actor` is not a handle.
     """
     if not isinstance(actor, ActorHandle):
         raise TypeError(f"ftray.kill takes an actor handle, not {type(actor).__name__}")
@@ -487,9 +487,9 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
 
 
 def exit_actor() -> None:
-    """Ends the actor that calls this, now: what it has not answered fails with ActorDiedError. It is not restarted.
+    """Exits the calling actor immediately, without a restart. Its pending calls fail with ActorDiedError.
 
-    In an async actor any coroutine may call it, also one that no call waits for. Raises RuntimeError outside of actors.
+    In an async actor any coroutine may call this, including a background task. Raises RuntimeError outside an actor.
     """
     executor = running_core().executor
     if executor is None or executor.actor is None:

@@ -1,7 +1,7 @@
-"""What a handle has to know of its actor: the methods with their options, and how calls are made.
+"""The metadata in an actor handle: the methods, their options, and how calls are submitted.
 
-Role: pure. Facts are made from the class and the options with which an actor is made, travel inside handles, and are
-kept in the GCS for handles made from an actor's name.
+Role: pure. The metadata is derived from the actor's class and options. It is serialized with handles, and stored in the
+GCS for lookups by name.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ from ftray.api.options import exception_names, items_ahead, return_count
 from ftray.api.signatures import Arity, signature_of, text_of
 
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
-"""Special methods that others look for on a handle, or that mean nothing when they are called from outside. (The first
-one makes the class's annotations, since Python 3.14.)"""
+"""Special methods that other code probes for on a handle, or that make no sense as remote calls. (The first one
+computes the class's annotations since Python 3.14.)"""
 
 
 class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
-    """One method: what `@ftray.method` says of it."""
+    """The `@ftray.method` options of one method."""
 
     num_returns: int = 1
     group: str = ""
-    """Its concurrency group; empty is the default one."""
+    """The concurrency group; empty for the default group."""
     max_task_retries: int | None = None
-    """None is the actor's."""
+    """None uses the actor's value."""
     retry_exceptions: bool | frozenset[str] = False
     name: str = ""
-    """By which errors call it, if not by `Class.method`."""
+    """The name used in errors instead of `Class.method`."""
     ahead_max: int | None = None
-    """For a generator: how many items may wait unread (0: no bound); None is the cluster's setting."""
+    """For a generator: the maximum number of unread items (0: no limit). None uses the cluster's setting."""
     takes: str = ""
-    """Its arguments without the instance, as text (`signatures.py`); empty when that is not known."""
+    """The signature without `self`, as text (`signatures.py`); empty if unknown."""
 
 
 class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
-    """What all handles of one actor share."""
+    """The metadata shared by all handles of one actor."""
 
     class_name: str
     methods: dict[str, MethodFacts]
@@ -50,14 +50,14 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
-    """What a handle made from an actor's name needs."""
+    """The data needed to build a handle from an actor's name."""
 
     owner_endpoint: str
     facts: HandleFacts
 
 
 class ClassFacts:
-    """What is found out by looking at a class, once for all actors that are made of it here."""
+    """The result of inspecting a class, cached for all actors that this process creates from it."""
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
@@ -65,21 +65,21 @@ class ClassFacts:
         self.asynchronous = any(
             inspect.iscoroutinefunction(member) or inspect.isasyncgenfunction(member) for _, member in self._members
         )
-        """Whether any method is a coroutine function or an asynchronous generator: then the actor is an async one."""
+        """Whether this is an async actor: some method is a coroutine function or an async generator."""
 
     @functools.cached_property
     def methods(self) -> dict[str, MethodFacts]:
-        """Those that can be called."""
+        """The remotely callable methods."""
         return _method_table(self._cls, self._members)
 
     @functools.cached_property
     def arity(self) -> Arity:
-        """What the constructor takes."""
+        """The constructor's arity."""
         return Arity(signature_of(self._cls))
 
 
 def _method_table(cls: type, members: list[tuple[str, Any]]) -> dict[str, MethodFacts]:
-    """The methods of a class that can be called, inherited ones included, and special ones that it defines."""
+    """Returns the callable methods of a class, including inherited ones and special methods that it defines."""
     table = {}
     for name, member in members:
         if name.startswith("__") and name.endswith("__") and name != "__call__":
@@ -91,7 +91,7 @@ def _method_table(cls: type, members: list[tuple[str, Any]]) -> dict[str, Method
 
 
 def defined_as(cls: type, name: str) -> Any:
-    """What stands in a class, or in the first of its bases that has it, before it is bound to anything."""
+    """Returns the raw, unbound attribute from the class or the first base that defines it."""
     for base in cls.__mro__:
         if name in base.__dict__:
             return base.__dict__[name]
@@ -99,20 +99,20 @@ def defined_as(cls: type, name: str) -> Any:
 
 
 def needs_instance(defined: Any, member: Any) -> bool:
-    """Whether what a class gives for a name (`member`) is a method that still lacks its instance.
+    """Whether `member`, as read from a class, is an instance method that is still unbound.
 
-    `defined` is what stands in the class for that name (`defined_as`): a static method, say, is another object there.
+    `defined` is the raw attribute (`defined_as`). For a static method, for example, it is a different object.
     """
     return defined is member and callable(member) and hasattr(type(member), "__get__")
 
 
 def _taken(defined: Any, member: Any) -> str:
-    """What a caller of the method passes, as text."""
+    """Returns the method's signature as a caller sees it, as text."""
     if needs_instance(defined, member):
         return text_of(signature_of(member), bound=True)
     if defined is member or isinstance(defined, staticmethod | classmethod):
         return text_of(signature_of(member))
-    return ""  # another kind of descriptor: only an instance could tell what it gives
+    return ""  # another kind of descriptor: its value depends on the instance
 
 
 def _method_facts(method: Any, options: Mapping[str, Any], takes: str) -> MethodFacts:
@@ -129,22 +129,22 @@ def _method_facts(method: Any, options: Mapping[str, Any], takes: str) -> Method
 
 
 def check_groups(facts: HandleFacts) -> None:
-    """Raises ValueError for a method whose group the class does not have."""
+    """Raises ValueError if a method names a concurrency group that the class lacks."""
     for name, method in facts.methods.items():
         if method.group and method.group not in facts.groups:
             raise unknown_group(method.group, f"{facts.class_name}.{name}", facts.groups)
 
 
 def unknown_group(group: str, what: str, groups: tuple[str, ...]) -> ValueError:
-    """The error for a concurrency group that an actor does not have."""
+    """Returns the error for an unknown concurrency group."""
     known = f"it has {', '.join(map(repr, groups))}" if groups else "it has none (option concurrency_groups)"
     return ValueError(f"the actor of {what} has no concurrency group {group!r}: {known}")
 
 
 def out_of_order(options: Mapping[str, Any], asynchronous: bool, class_name: str) -> bool:
-    """Whether calls may overtake one another, from the options of an actor.
+    """Whether the actor's options allow calls to run out of order.
 
-    Raises ValueError when order is asked for where several calls run at the same time.
+    Raises ValueError if the options require ordering but calls run concurrently.
     """
     several = asynchronous or (options.get("max_concurrency") or 1) > 1 or bool(options.get("concurrency_groups"))
     said: bool | None = options.get("allow_out_of_order_execution")

@@ -1,7 +1,7 @@
-"""Handles of actors: what calls their methods.
+"""Actor handles and actor method calls.
 
-Role: shell. A handle is a counted reference to the actor's handle object (return 0 of its creation) with what has to be
-known of the actor (`actor_facts.py`); pickling it pickles that reference, so that handles are counted wherever they go.
+Role: shell. A handle is a counted reference to the actor's handle object (return 0 of its creation task) plus the
+actor's metadata (`actor_facts.py`). Pickling a handle pickles that reference, so handles are counted in any process.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class _Method:
-    """One method of one actor with the options of its calls: what `ActorMethod` objects share."""
+    """One method of one actor with its call options, shared by `ActorMethod` objects."""
 
     __slots__ = ("ahead_max", "arity", "group", "info", "name", "num_returns", "retries", "retry_exceptions")
 
@@ -52,7 +52,7 @@ class _Method:
         self.ahead_max = ahead_max if facts.ahead_max is None else facts.ahead_max
 
     def with_options(self, options: dict[str, Any]) -> _Method:
-        """The same with some options replaced."""
+        """Returns a copy with some options replaced."""
         new = _Method.__new__(_Method)
         new.name = self.name
         new.arity = self.arity
@@ -68,7 +68,7 @@ class _Method:
         return new
 
     def facts(self) -> MethodFacts:
-        """What makes the same for another handle of the actor."""
+        """Returns the metadata that rebuilds this method for another handle."""
         return MethodFacts(
             num_returns=self.num_returns,
             group=self.group,
@@ -85,12 +85,12 @@ EVERY_ACTORS = {
     "__ftray_call__": MethodFacts(takes="(function, /, *args, **kwargs)"),
     "__ftray_terminate__": MethodFacts(takes="()", max_task_retries=0),
 }
-"""What can be called of every actor, whatever its class: whether it is alive, a function that gets the instance, and
-its end in good order. Ray's names for them (`__ray_ready__`, ...) do as well."""
+"""Methods that every actor has: a liveness check, a call of a function on the instance, and graceful termination. Ray's
+names for them (`__ray_ready__`, ...) also work."""
 
 
 def _facts_of(name: str, of: HandleFacts) -> tuple[str, MethodFacts | None]:
-    """The name by which a method is called in the worker, and its facts; None if there is no such method."""
+    """Returns the method's name in the worker and its metadata, which is None if there is no such method."""
     if name.startswith(("__ray_", "__ftray_")):
         own = name.replace("__ray_", "__ftray_")
         if own in EVERY_ACTORS:
@@ -99,13 +99,13 @@ def _facts_of(name: str, of: HandleFacts) -> tuple[str, MethodFacts | None]:
 
 
 class ActorHandle(Of[T_co]):
-    """A way to an actor: `handle.method.remote(...)`. May be passed to tasks and other actors.
+    """A handle to an actor: `handle.method.remote(...)`. It can be passed to tasks and other actors.
 
-    In annotations `ActorHandle[Class]` says whose it is.
+    Annotate it as `ActorHandle[Class]`.
     """
 
     _ftray_methods: dict[str, _Method] = {}
-    """Methods that have been called; of the class only for a handle that was made without `__init__`."""
+    """Cache of the methods called. The class-level value serves only handles created without `__init__`."""
 
     def __init__(self, ref: ObjectRef[Any], facts: HandleFacts) -> None:
         self._ftray_ref = ref
@@ -170,7 +170,7 @@ def _load_method(handle: ActorHandle, name: str, facts: bytes) -> ActorMethod:
 
 
 class ActorMethod(Method[P, R]):
-    """One method of one actor. May be passed to tasks and other actors, as its handle may."""
+    """A method of an actor. Like a handle, it can be passed to tasks and other actors."""
 
     __slots__ = ("_handle", "_method")
 
@@ -180,7 +180,7 @@ class ActorMethod(Method[P, R]):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._method.name == "__ftray_ready__":
-            return self.remote(*args, **kwargs)  # handle.__ftray_ready__() does too
+            return self.remote(*args, **kwargs)  # handle.__ftray_ready__() also works
         raise TypeError(f"actor methods are not called directly: use {self._method.name}.remote(...)")
 
     @overload
@@ -190,7 +190,7 @@ class ActorMethod(Method[P, R]):
     @overload
     def options(self, *, num_returns: int | str, **options: Any) -> ActorMethod[P, Any]: ...
     def options(self, **options: Any) -> Any:
-        """The same method with other options. Raises TypeError, or ValueError (also for an unknown group)."""
+        """Returns the method with other options. Raises TypeError, or ValueError (also for an unknown group)."""
         check_options(options, METHOD_OPTIONS, f"the method {self._method.name}")
         facts = self._handle._ftray_facts
         group = options.get("concurrency_group")
@@ -203,7 +203,7 @@ class ActorMethod(Method[P, R]):
 
     def __getattr__(self, name: str) -> NoReturn:
         if name in ActorMethod.__slots__:
-            raise AttributeError(name)  # made without `__init__`, by hand
+            raise AttributeError(name)  # created without `__init__`
         raise missing(name, f"{self._method.name}.remote(...)") or AttributeError(
             f"{self!r} is a method of an actor, and has no attribute {name!r}"
         )
@@ -212,16 +212,16 @@ class ActorMethod(Method[P, R]):
         return f"{self._handle!r}.{self._method.name}"
 
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
-        """An older way of Ray's to call with options."""
+        """Ray's legacy way to call with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
 
     @remote_attribute
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Calls the method; returns its ObjectRef (a list for `num_returns` over 1, an ObjectRefGenerator for a
-        generator).
+        """Calls the method. Returns an ObjectRef, a list if `num_returns` > 1, or an ObjectRefGenerator for a
+        generator.
 
         Raises NotInitializedError, ForeignRefError, PendingCallsLimitExceeded, SerializationError naming the argument,
-        and TypeError when the arguments do not fit the method.
+        and TypeError if the arguments do not match the signature.
         """
         handle = self._handle
         core: Core = handle._ftray_core

@@ -1,7 +1,7 @@
-"""From the arguments of a call to what travels: shared by tasks, actor calls and constructors.
+"""Serializes the arguments of tasks, actor calls and constructors.
 
-Role: shell. Top-level references become dependencies; a single argument over the inline limit is put into the store
-first, so that it is written once and not once for each attempt or worker. Each argument is pickled once.
+Role: shell. Top-level references become dependencies. An argument over the inline limit is first put into the store, so
+it is written once, not once per attempt or worker. Each argument is pickled once.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ NOTHING: Packed = (b"", (), (), [])
 
 
 def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
-    """(packed arguments, dependencies as (position, object id), ids of all references held by the call, references that
-    the caller keeps alive until the call is submitted).
+    """Returns (packed arguments, dependencies as (position, object id), ids of all references that the call holds,
+    references that the caller must keep alive until it has submitted the call).
 
-    Raises SerializationError naming the argument, ForeignRefError, ObjectStoreFullError, ValueError if the small ones
-    are too many for one message.
+    Raises SerializationError naming the argument, ForeignRefError, ObjectStoreFullError, or ValueError if the inline
+    arguments together exceed the message size limit.
     """
     packed = serialize_args(args, kwargs, ObjectRef, core.config.inline_bytes_max)
     if packed is EMPTY_ARGS:

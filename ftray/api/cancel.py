@@ -18,19 +18,19 @@ Cancellable = ObjectRef[Any] | ObjectRefGenerator[Any]
 
 
 def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, recursive: bool = True) -> None:
-    """Cancels the task or actor call that makes the object, or yields to the generator. Returns at once.
+    """Cancels the task or actor call behind a reference or generator. Returns immediately.
 
-    One that has ended keeps its value. Any other ends in TaskCancelledError for whoever waits for it or gets it, and is
-    not retried, whatever its options say. One that has not begun never does. A running task gets KeyboardInterrupt
-    (asyncio and trio runs in it are cancelled), with `force` its process is killed. A running call of an async actor is
-    cancelled as a coroutine; one of another actor goes on, and may ask `get_runtime_context().is_canceled()`. What the
-    task has submitted is cancelled too, unless `recursive` is False.
+    A finished task keeps its value. Any other task fails with TaskCancelledError and is not retried, regardless of its
+    options. A pending task never starts. A running task receives KeyboardInterrupt (asyncio and trio runs inside it are
+    cancelled); with `force` its process is killed. A running call of an async actor is cancelled as a coroutine. A call
+    of any other actor continues, and can poll `get_runtime_context().is_canceled()`. Child tasks are cancelled too,
+    unless `recursive` is False.
 
-    Of a list, or another collection of references, all are cancelled. If one can't be, the others are all the same, and
-    then the error is raised.
+    Given a list or another collection, cancels every reference in it. If one cannot be cancelled, the error is raised
+    after the others have been cancelled.
 
-    Raises TypeError for what is no reference and for an actor's handle, ValueError for an object made by `put` and for
-    `force` on an actor call (of another process's call it is ignored), ForeignRefError, NotInitializedError.
+    Raises TypeError for a non-reference or an actor handle, ValueError for an object from `put` and for `force` on an
+    actor call (ignored if another process made the call), ForeignRefError, NotInitializedError.
     """
     refs: list[Any] = [ref] if isinstance(ref, ObjectRef | ObjectRefGenerator) or not _is_many(ref) else list(ref)
     core = get_core(refs)
@@ -62,11 +62,11 @@ def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, rec
 
 
 def cancel_all(*, force: bool = False) -> None:
-    """Cancels all that this program has submitted and that has not ended, tasks and calls of actors, as `cancel` does.
-    Returns at once. Does nothing without a session.
+    """Cancels all unfinished tasks and actor calls that this driver has submitted, as `cancel` does. Returns
+    immediately. Does nothing without a session.
 
-    It is for an interactive session after Ctrl-C, which ends the waiting but not what is waited for. Actors live on;
-    with `force` the processes of running tasks are killed. In a task or actor call it is for what that has submitted.
+    Use it in an interactive session after Ctrl-C, which interrupts the wait but not the tasks. Actors stay alive;
+    `force` kills the processes of running tasks. In a task or actor call it cancels that call's children.
     """
     _check_flags(force=force)
     core = core_or_none()

@@ -1,6 +1,6 @@
-"""What a node of a test cluster may be given: in our words, or in those of Ray's test clusters.
+"""The arguments of a test cluster node, under ftray's names or those of Ray's test clusters.
 
-Role: checks. Both become fields of the node's specification (`raylet/spec.py`).
+Role: checks. Both kinds become fields of the node specification (`raylet/spec.py`).
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from ftray.raylet.spec import NodeSpec
 log = logging.getLogger("ftray")
 
 OF_INIT = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object_store_memory")
-"""They mean what they mean to `init`."""
+"""These have the same meaning as in `init`."""
 _OF_RAYS_MACHINERY = (
     "dashboard", "include_", "metrics_", "min_worker_port", "max_worker_port", "node_ip_address", "node_manager_port",
     "node_name", "object_manager_port", "plasma_", "ray_client_server_port", "raylet_ip_address", "redis_",
     "runtime_env_agent_port", "temp_dir", "worker_port_list",
 )  # fmt: skip
-"""Beginnings of names: ports, folders and processes that nodes here do not have, or choose for themselves."""
+"""Prefixes of ignored arguments: ports, directories and processes that ftray nodes lack or choose themselves."""
 
 
 def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of a node's specification that `given` stands for. `config`: the settings of the cluster's nodes.
+    """Converts `given` to fields of a node specification. `config` holds the cluster's node settings.
 
-    Raises TypeError for a name that nobody knows, TypeError or ValueError for what a node can't offer.
+    Raises TypeError for an unknown name, TypeError or ValueError for invalid resources or labels.
     """
     check_new_node({name: given.get(name) for name in OF_INIT})
     known = {field.name for field in msgspec.structs.fields(NodeSpec)}
@@ -53,7 +53,7 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
 
 
 def _settings(given: Any) -> dict[str, Any]:
-    """Those that are ours. Tests written for Ray set the periods of its own processes, which say nothing of these."""
+    """Keeps only ftray's settings. Tests written for Ray set periods of Ray's processes, which do not apply here."""
     if given is None:
         return {}
     if not isinstance(given, Mapping):

@@ -1,6 +1,6 @@
-"""Where am I, and what is there: the runtime context, nodes and resources.
+"""The runtime context, and queries for nodes and resources.
 
-Role: shell around the core's context and the raylet's answers.
+Role: shell around the core's context and raylet queries.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ class Id(str):
 
 
 class RuntimeContext:
-    """What is known of the program, task or actor that asks.
+    """Information about the calling driver, task or actor.
 
-    Ids come by methods, as strings; the attributes of the same names (`node_id`, `task_id`, ...) have `hex()` besides.
+    The `get_*` methods return ids as strings. The matching attributes (`node_id`, `task_id`, ...) also have `hex()`.
     """
 
     def __init__(self, core: Core) -> None:
@@ -69,16 +69,16 @@ class RuntimeContext:
         return self._context.task_id.hex() or None
 
     def get_task_name(self) -> str | None:
-        """What `options(name=...)` has named the task or actor call, or else its function's name; None in a driver."""
+        """The name from `options(name=...)` of the task or actor call, or else the function name; None in a driver."""
         return self._context.function_name or None
 
     def get_task_function_name(self) -> str | None:
-        """The name of its function, whatever the call was named."""
+        """The function name, regardless of `options(name=...)`."""
         return getattr(self._context, "own_name", None) or self.get_task_name()
 
     def is_canceled(self) -> bool:
-        """Whether `ftray.cancel` was called for the task or actor call that asks. Calls of actors without coroutines
-        are not interrupted: a long one asks from time to time, cleans up and returns.
+        """Whether `ftray.cancel` was called for the current task or actor call. Calls of non-async actors are not
+        interrupted: a long call should poll this, clean up and return.
 
         Raises RuntimeError in a driver, where there is nothing to cancel.
         """
@@ -94,35 +94,35 @@ class RuntimeContext:
         return executor.actor_id.hex() if executor is not None and executor.actor_id else None
 
     def get_actor_name(self) -> str | None:
-        """The name of this actor, empty if it has none; None outside of actors."""
+        """The name of this actor, empty if it has none; None outside an actor."""
         executor = self._core.executor
         return executor.creation.name if executor is not None and executor.creation is not None else None
 
     @property
     def current_actor(self) -> ActorHandle:
-        """A handle of this actor, to hand to others. Raises RuntimeError outside of actors.
+        """A handle to this actor, which can be passed to others. Raises RuntimeError outside an actor.
 
-        An actor that keeps it keeps itself alive.
+        An actor that stores this handle stays alive.
         """
         return current_actor_of(self._core)
 
     def get_placement_group_id(self) -> str | None:
-        """That of the placement group in which the task or actor runs; None outside of any."""
+        """The id of the placement group that the task or actor runs in, or None."""
         return self._place[:GROUP_ID_BYTES].hex() or None
 
     @property
     def current_placement_group_id(self) -> Id:
-        """Nil outside of any."""
+        """The placement group id; nil outside a group."""
         return Id(self.get_placement_group_id() or "")
 
     @property
     def should_capture_child_tasks_in_placement_group(self) -> bool:
-        """Whether what it submits runs in its placement group too."""
+        """Whether child tasks and actors run in the same placement group."""
         return len(self._place) > GROUP_ID_BYTES
 
     def get_assigned_resources(self) -> dict[str, float]:
-        """What this worker has of its node for the task or actor that it runs; the CPUs of a task also while it waits
-        in `get` and has lent them. Raises RuntimeError in a driver, FtrayError when the node does not answer."""
+        """The resources assigned to the current task or actor, including CPUs that a task releases while blocked in
+        `get`. Raises RuntimeError in a driver, FtrayError if the node does not respond."""
         core = self._core
         if core.executor is None:
             raise RuntimeError("get_assigned_resources is for tasks and actors: a program has no resources of its own")
@@ -134,21 +134,21 @@ class RuntimeContext:
         return {}
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
-        """The devices of the task or actor that asks, by resource."""
+        """The device ids of the current task or actor, by resource."""
         return {"GPU": list(map(str, get_gpu_ids()))}
 
     def get_node_labels(self) -> dict[str, str]:
-        """The labels of this node. Raises FtrayError when the node does not answer."""
+        """The labels of this node. Raises FtrayError if the node does not respond."""
         labels: dict[str, str] = ask_raylet("node")["node"]["labels"]
         return labels
 
     def get_attempt_number(self) -> int:
-        """0 for the first run of the task, counted up with each retry."""
+        """0 for the task's first attempt, incremented on each retry."""
         return self._context.attempt
 
     @property
     def was_current_actor_reconstructed(self) -> bool:
-        """Whether this actor was restarted after a death."""
+        """Whether this actor has been restarted."""
         executor = self._core.executor
         return executor is not None and bool(executor.actor_id) and executor.incarnation > 0
 
@@ -172,12 +172,12 @@ class RuntimeContext:
 
     @property
     def actor_id(self) -> Id | None:
-        """None outside of actors."""
+        """None outside an actor."""
         actor_id = self.get_actor_id()
         return None if actor_id is None else Id(actor_id)
 
     def get(self) -> dict[str, Any]:
-        """`job_id`, `node_id`, `namespace`, and where there are any `task_id` and `actor_id`."""
+        """Returns `job_id`, `node_id`, `namespace` and, if set, `task_id` and `actor_id`."""
         found = {name: getattr(self, name) for name in ("job_id", "node_id", "namespace", "task_id", "actor_id")}
         return {name: value for name, value in found.items() if value is not None}
 
@@ -187,26 +187,26 @@ class RuntimeContext:
 
     @property
     def runtime_env(self) -> RuntimeEnv:
-        """The runtime environment of this task, actor or driver as its children inherit it: local paths have become
-        packages of the cluster. Of a driver it is the job's, which the driver itself does not run in."""
+        """The runtime environment that children of this task, actor or driver inherit, with local paths replaced by
+        cluster packages. In a driver it is the job's environment, which does not apply to the driver itself."""
         return decode(self._core.environment)
 
     def get_runtime_env_string(self) -> str:
-        """The same as JSON."""
+        """`runtime_env` as JSON."""
         return self._core.environment or "{}"
 
     def get_session_name(self) -> str:
-        """The name of the session's folder."""
+        """The name of the session directory."""
         return os.path.basename(os.path.dirname(os.path.dirname(place_of(self._core.endpoint).socket)))
 
     @property
     def gcs_address(self) -> str:
-        """Where the heads are; an address that `init` takes."""
+        """The address of the head nodes, in a form that `init` accepts."""
         return ",".join(self._core.gcs.client.endpoints)
 
 
 def get_runtime_context() -> RuntimeContext:
-    """The context of the caller. Raises NotInitializedError."""
+    """Returns the caller's runtime context. Raises NotInitializedError."""
     return RuntimeContext(get_core())
 
 
@@ -224,9 +224,9 @@ class _ToolLink:
 
 
 def ask_raylet(what: str, **arguments: Any) -> Any:
-    """Asks this node's raylet a question of the command-line tools; returns the decoded answer. Raises FtrayError."""
+    """Sends a CLI query to the local raylet and returns the decoded reply. Raises FtrayError."""
     core = running_core()
-    if not core.raylet_endpoint:  # a session in this process alone
+    if not core.raylet_endpoint:  # local mode
         return core.ask_node(what, arguments)
     answer = Answer()
     with core.lock:
@@ -277,8 +277,8 @@ def cluster_resources() -> dict[str, float]:
 
 
 def available_resources() -> dict[str, float]:
-    """What is not in use in the cluster at the moment: what a task had is free as soon as `get` has returned its
-    result, what an actor had as soon as it was killed or its last handle has gone."""
+    """The cluster's currently free resources. A task's resources are free once `get` has returned its result; an
+    actor's once it is killed or its last handle is released."""
     core = running_core()
     _tell_ends(core)
     answer = ask_raylet("resources", asker=core.worker_id.hex())
@@ -286,7 +286,7 @@ def available_resources() -> dict[str, float]:
 
 
 def _tell_ends(core: Core) -> None:
-    """Waits until the GCS knows of the actors that nobody here has a handle of any more."""
+    """Waits until the GCS knows of the actors whose last handle this process has released."""
     core.check_entry()
     answer = Answer()
     with core.lock:
@@ -294,7 +294,7 @@ def _tell_ends(core: Core) -> None:
         core.settle()
         if not core.gcs.client.waits():
             return
-        # Commands are carried out in their order: this one, which changes nothing, after all that wait.
+        # Commands are applied in order, so this no-op completes after all pending ones.
         core.gcs.command(KvDelete(HANDLES, b""), answer.give)
         core.settle()
     block(core.reactor, answer.waiter, ENDS_TOLD_S)

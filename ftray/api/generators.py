@@ -1,7 +1,7 @@
-"""`ObjectRefGenerator`: what the caller of a generator task iterates over.
+"""`ObjectRefGenerator`: the iterator that a generator task returns to its caller.
 
-Role: shell around `worker/streams.py`. Each step waits for the next item, as `get` would for an object, and gives a
-reference to it; the values stay where they are until they are asked for.
+Role: shell around `worker/streams.py`. Each step waits for the next item, as `get` does for an object, and returns a
+reference to it. Values are not fetched until they are requested.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ R = TypeVar("R")
 
 
 def returned(core: Core, task_id: bytes, num_returns: int) -> Any:
-    """What the call of a generator task returns."""
+    """Builds the return value of a generator task call."""
     if num_returns == DYNAMIC:
         return ObjectRef(return_id(task_id, 0), core)
     return ObjectRefGenerator(core, task_id)
 
 
 class ObjectRefGenerator(Generic[R]):
-    """The references to what a generator task yields, in order, each as soon as its item is there.
+    """Iterates over references to a generator task's items, in order, each as soon as it is available.
 
-    Iterate with `for` or, under asyncio and trio, with `async for`; `ftray.wait` takes it among references, where it is
-    ready when the next step need not wait. If the task fails, the last reference raises why at `get`.
+    Use `for`, or `async for` under asyncio and trio. `ftray.wait` accepts a generator among references; it is ready
+    when the next step would not block. If the task fails, `get` on the last reference raises the error.
 
-    Dropping it ends the task, unless `completed()` is held. It stays in the process that called the task.
+    Dropping it stops the task, unless `completed()` is held. It cannot leave the calling process.
     """
 
     __slots__ = ("__weakref__", "_core", "_generator_ref", "_handle_id", "_record")
@@ -56,7 +56,7 @@ class ObjectRefGenerator(Generic[R]):
         try:
             self._core.released.append(self._handle_id)
         except AttributeError:
-            pass  # made without __init__, by hand
+            pass  # created without __init__
 
     @property
     def _task_id(self) -> bytes:
@@ -71,7 +71,7 @@ class ObjectRefGenerator(Generic[R]):
         return self
 
     def __next__(self) -> ObjectRef[R]:
-        """The next reference; waits until its item is there. Raises StopIteration at the end, ForeignRefError."""
+        """Waits for the next item and returns its reference. Raises StopIteration at the end, ForeignRefError."""
         core = self._core
         while True:
             ref, head_id, waiter = core.streams.step(self._record, _new_waiter)
@@ -99,7 +99,7 @@ class ObjectRefGenerator(Generic[R]):
         return self
 
     async def __anext__(self) -> ObjectRef[R]:
-        """The same without blocking the event loop. Raises StopAsyncIteration at the end, ForeignRefError."""
+        """Like `__next__`, without blocking the event loop. Raises StopAsyncIteration at the end, ForeignRefError."""
         core = self._core
         while True:
             ref, head_id, waiter = core.streams.step(self._record, AsyncWaiter)
@@ -119,24 +119,24 @@ class ObjectRefGenerator(Generic[R]):
     # --- looking -----------------------------------------------------------------------------------------------------
 
     def completed(self) -> ObjectRef[None]:
-        """A reference that is ready (its value is None) when the task has ended, and raises its error at `get`.
+        """Returns a reference that resolves to None when the task ends. If the task failed, `get` raises its error.
 
-        Whoever waits for it lifts the bound of unread items, since the task may have to yield more of them to end.
+        Waiting for it lifts the limit on unread items, because the task may have to yield more before it ends.
         """
         return self._generator_ref
 
     def next_ready(self) -> bool:
-        """Whether `next` would give a reference at once. False at the end."""
+        """Whether `next` would return a reference immediately. False at the end."""
         state = self._record.state
         return state.read < state.arrived
 
     def is_finished(self) -> bool:
-        """Whether the task has ended and all references have been taken: `next` would raise StopIteration."""
+        """Whether the task has ended and all references are consumed, so that `next` would raise StopIteration."""
         state = self._record.state
         return state.over and state.read == state.arrived
 
     def _peek(self) -> NextItem:
-        """What `wait` looks at in place of the generator."""
+        """Returns the item that `wait` watches for this generator."""
         core = self._core
         record = self._record
         with core.lock:
@@ -160,14 +160,14 @@ def _new_waiter() -> Waiter:
 
 
 class AsyncWaiter:
-    """What a coroutine hangs on an object, under asyncio or trio, whichever runs."""
+    """Lets a coroutine wait for an object, under either asyncio or trio."""
 
     __slots__ = ("ready", "wait")
 
     def __init__(self) -> None:
         self.ready: Callable[[bytes, Any], None]
         self.wait: Callable[[], Awaitable[None]]
-        import asyncio  # not before: it is a good part of what `import ftray` would take
+        import asyncio  # imported late: it would be a large part of the cost of `import ftray`
 
         try:
             loop = asyncio.get_running_loop()
@@ -191,7 +191,7 @@ class AsyncWaiter:
                 try:
                     loop.call_soon_threadsafe(_wake_future, future)
                 except RuntimeError:
-                    pass  # that loop has been closed
+                    pass  # the loop is closed
 
             self.ready, self.wait = set_future, lambda: future
 

@@ -1,12 +1,12 @@
-"""Patterns of `.gitignore`: which files of a folder are left out of its package.
+"""`.gitignore` patterns, which decide the files that are excluded from a package.
 
-Role: pure. A `Rules` is a list of patterns that belong to one folder; a path is asked of all rules that lie above it,
-and the last pattern that matches decides. Whoever walks the tree does not go into a folder that is left out, which is
-why nothing in such a folder can be taken back by a later pattern, as in git.
+Role: pure. `Rules` holds the patterns of one directory. A path is checked against the rules of all its ancestors, and
+the last matching pattern wins. The caller does not descend into an excluded directory, so, as in git, a later pattern
+cannot re-include anything inside it.
 
-What a pattern means is pathspec's business. It is asked pattern by pattern, about the path itself, since its own
-verdict is about files alone: of a folder it does not tell `build/` from `build/**`. Where it reads a pattern otherwise
-than git, the pattern is written for it in another way (`_for_pathspec`).
+pathspec interprets the patterns. Each pattern is matched separately against the path itself, because pathspec's own
+result covers only files: for a directory it does not distinguish `build/` from `build/**`. Patterns that pathspec reads
+differently from git are rewritten (`_for_pathspec`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ftray.wire.user_files import UserFileError, text_of
 
 
 class Rules:
-    """Patterns, in order, relative to the folder `base` (its path with `/` at the end, or "" for the root)."""
+    """Ordered patterns, relative to the directory `base` (a path that ends in `/`, or "" for the root)."""
 
     __slots__ = ("_of_files", "_of_folders", "base")
 
@@ -31,7 +31,7 @@ class Rules:
         self._of_files = [each for each in self._of_folders if not each.folders_only]
 
     def decide(self, path: str, is_dir: bool) -> bool | None:
-        """Whether the path (with `/`, relative to the root) is left out; None if no pattern says anything of it."""
+        """Whether the path (`/`-separated, relative to the root) is excluded; None if no pattern matches."""
         if not path.startswith(self.base):
             return None
         inside = path[len(self.base) :]
@@ -44,20 +44,20 @@ class Rules:
 
 
 _NAME, _PATH, _INSIDE = 0, 1, 2
-"""What a pattern is asked about: the name, in whichever folder; the path; the path of what lies in a folder. Folders
-have a `/` at the end, but for the last, which says nothing of the folder itself."""
+"""The string that a pattern is matched against: the base name, the path, or the path of a directory's content.
+Directories get a trailing `/`, except in the last case, which must not match the directory itself."""
 
 
 class _Pattern(NamedTuple):
     matches: Callable[[str], object]
     subject: int
     taken: bool
-    """It takes back."""
+    """A negated pattern, which re-includes."""
     folders_only: bool
 
 
 def left_out(rules: Iterable[Rules], path: str, is_dir: bool) -> bool:
-    """Whether the rules, the most important last, leave this path out."""
+    """Whether the rules exclude this path. Later rules take precedence."""
     verdict = False
     for each in rules:
         said = each.decide(path, is_dir)
@@ -67,30 +67,30 @@ def left_out(rules: Iterable[Rules], path: str, is_dir: bool) -> bool:
 
 
 def lines_of(data: bytes) -> list[str]:
-    """The patterns in a file, however it was saved."""
+    """Returns the patterns in a file of any encoding."""
     try:
         lines = text_of(data).split("\n")
     except UserFileError:
         lines = []
-    # Git compares bytes, and the names of files need not be UTF-8 either.
+    # Git compares bytes, and file names need not be UTF-8 either.
     as_git = data.decode("utf-8", "surrogateescape")
     return [*as_git.split("\n"), *lines] if _SURROGATE.search(as_git) and b"\0" not in data else lines
 
 
 def _parse(line: str) -> _Pattern | None:
-    """None for an empty line, a comment, and a pattern that can match nothing."""
+    """Parses a pattern. Returns None for an empty line, a comment, or a pattern that can never match."""
     from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
     try:
         line = _for_pathspec(line)
         pattern = GitIgnoreSpecPattern(line)
     except ValueError:
-        return None  # an escape at the end, a class that does not exist: git takes them for invalid
+        return None  # a trailing escape or an unknown class, which git treats as invalid
     if pattern.regex is None or pattern.include is None:
         return None
     body = line.removesuffix("/")
     subject = _NAME if "/" not in body else _INSIDE if body.endswith("/**") else _PATH
-    # The expressions match what lies in a folder, too, of which `folder` itself says nothing.
+    # The regexes also match a directory's contents, which the pattern `folder` alone must not match.
     matches = pattern.regex.fullmatch if subject == _PATH else pattern.regex.search
     return _Pattern(matches, subject, not pattern.include, line != body)
 
@@ -98,11 +98,11 @@ def _parse(line: str) -> _Pattern | None:
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _SPACES = re.compile(r"(?<!\\) +$")
 _STARS = re.compile(r"\*{3,}")
-"""As many as one likes mean the same, and each would cost as much again."""
+"""Extra stars do not change the meaning, but each multiplies the matching cost."""
 _ANYWHERE = re.compile(r"^(!?)/?(?:\*\*/)+(?=[^/!#][^/]*/?$)")
-"""What a name alone means anyway."""
+"""A prefix that a bare name already implies."""
 _BRACKETS = re.compile(r"(\\.)|\[([!^]?)(\]?+(?:\[:\w*:\]|\\.|[^\\\]])*)\]", re.DOTALL)
-"""An escaped character, to step over it; or a bracket expression."""
+"""Matches an escaped character (to skip it) or a bracket expression."""
 _BRACKET_ITEM = re.compile(r"\[:(\w*):\]|\\?(.)(?:-\\?(.))?", re.DOTALL)
 _CLASSES = {
     "alpha": "AZaz", "digit": "09", "alnum": "09AZaz", "upper": "AZ", "lower": "az", "space": "\t\r  ",
@@ -113,24 +113,24 @@ _CLASSES = {
 
 
 def _for_pathspec(line: str) -> str:
-    """The same pattern, as pathspec reads it like git. Raises ValueError for one that is invalid."""
+    """Rewrites a pattern so that pathspec reads it as git does. Raises ValueError if it is invalid."""
     line = _STARS.sub("**", _SPACES.sub("", line))
     if line.endswith("/**/"):
-        line += "*/"  # the folders in it, and not itself
+        line += "*/"  # matches the subdirectories, not the directory itself
     line = _ANYWHERE.sub(r"\1", line)
     return _BRACKETS.sub(_bracket, line) if "[" in line else line
 
 
 def _bracket(match: re.Match[str]) -> str:
-    """A bracket expression with nothing in it but characters and ranges: pathspec knows neither classes nor escapes
-    there, and lets what is negated match a slash."""
+    """Expands a bracket expression to plain characters and ranges. pathspec supports neither classes nor escapes there,
+    and lets a negated expression match a slash."""
     escaped, negated, body = match.groups()
     if escaped:
         return str(escaped)
     ranges: list[tuple[int, int]] = []
     for name, low, high in _BRACKET_ITEM.findall(body):
         if low:
-            ranges.append((ord(low), max(ord(low), ord(high or low))))  # the first one counts, come what may
+            ranges.append((ord(low), max(ord(low), ord(high or low))))  # the first character always matches
         elif name not in _CLASSES:
             raise ValueError(f"there is no class of characters {name!r}")
         else:
@@ -145,6 +145,6 @@ def _bracket(match: re.Match[str]) -> str:
             gaps.append((at, low - 1))
             at = max(at, high + 1)
         beyond = [(low, high) for low, high in (*gaps, (at, sys.maxunicode)) if low <= high]
-    # No name has a NUL. It stands in front, where some of the others have a meaning of their own.
+    # No name contains NUL. It goes first, where some other characters have a special meaning.
     inner = "".join(sorted(plain - set("\0/]-"))) + "".join(f"{chr(low)}-{chr(high)}" for low, high in beyond)
     return f"[{']' * (']' in plain)}\0{inner}{'-' * ('-' in plain)}]"

@@ -1,6 +1,6 @@
-"""Imports in less time: the garbage collector rests meanwhile.
+"""Speeds up imports by pausing the garbage collector.
 
-Nothing dies while modules are imported, and looking for it costs an eighth of that.
+Imports produce no garbage, and collections take an eighth of the import time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What `init` may be given: checked before the node begins, so that a wrong argument costs nothing but its error.
+"""Validates the arguments of `init` before the node starts, so that a bad argument fails cheaply.
 
 Role: checks; it reads the environment variables that hold settings.
 """
@@ -13,7 +13,7 @@ from ftray.wire.text import is_text
 
 
 def check_environment(runtime_env: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A checked copy of the environment of the job. Raises TypeError, ValueError, RuntimeEnvSetupError."""
+    """Returns a validated copy of the job's environment. Raises TypeError, ValueError, RuntimeEnvSetupError."""
     from ftray.api.packaging import check_paths
     from ftray.runtime_env import RuntimeEnv
 
@@ -23,7 +23,7 @@ def check_environment(runtime_env: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def check_new_node(new_node: Mapping[str, Any]) -> None:
-    """Raises TypeError or ValueError for what a node can't offer."""
+    """Raises TypeError or ValueError for invalid resources or labels."""
     from ftray.scheduling.resources import parse_resources
 
     parse_resources(new_node["num_cpus"], new_node["num_gpus"], new_node["memory"], new_node["resources"])
@@ -43,7 +43,7 @@ def check_new_node(new_node: Mapping[str, Any]) -> None:
 
 
 def node_spec(new_node: Mapping[str, Any], system_config: Mapping[str, Any] | None) -> dict[str, Any]:
-    """What a new node is told. Raises ValueError for a setting that is none."""
+    """Returns the specification of a new node. Raises ValueError for an invalid setting."""
     from ftray.config import config_from
 
     config_from(os.environ, system_config)  # raises here rather than in the node

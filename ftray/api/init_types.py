@@ -1,6 +1,6 @@
-"""The first look at what `init` was given: names and types, before anything starts.
+"""Checks the names and types of the arguments of `init` before anything starts.
 
-Role: checks, and imports next to nothing, since the node's start waits for it. `init_arguments.py` looks at the values.
+Role: checks. It imports almost nothing, because node startup waits for it. `init_arguments.py` checks the values.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 WITHOUT_EFFECT = frozenset(
     ("include_dashboard", "dashboard_host", "dashboard_port", "configure_logging", "logging_format", "logging_config")
 )
-"""Options of Ray's `init` that a program may go on passing."""
+"""Options of Ray's `init` that are accepted and ignored."""
 
 
 def check_names(others: Mapping[str, Any], init: Callable[..., Any]) -> None:
@@ -35,7 +35,7 @@ def check_names(others: Mapping[str, Any], init: Callable[..., Any]) -> None:
 def check_types(
     address: object, namespace: object, logging_level: object, system_config: object, flags: Mapping[str, object]
 ) -> None:
-    """Raises TypeError, or ValueError for the name of a level that logging does not know."""
+    """Raises TypeError, or ValueError for an unknown logging level name."""
     if address is not None and not isinstance(address, str):
         raise TypeError(f"address must be a string, not {address!r}")
     if namespace is not None and not isinstance(namespace, str):
@@ -56,14 +56,14 @@ def check_types(
 
 
 def set_level(logging_level: int | str) -> None:
-    """Of the logger "ftray" in this process."""
+    """Sets the level of this process's "ftray" logger."""
     import logging
 
     logging.getLogger("ftray").setLevel(logging_level)
 
 
 def check_trace(trace: object, local_mode: object) -> None:
-    """Raises TypeError, or ValueError for what can't be traced."""
+    """Raises TypeError, or ValueError if tracing is combined with local mode."""
     if not isinstance(trace, bool | str):
         raise TypeError(f"trace must be True, or the name of a folder, not {trace!r}")
     if trace and local_mode:

@@ -1,7 +1,6 @@
-"""A driver joins a node, and leaves it.
+"""Connects a driver to a node, and disconnects it.
 
-Role: shell, apart from `lifecycle` because importing it takes a tenth of a second, which `init` spends while the node
-starts.
+Role: shell. It is separate from `lifecycle` because importing it takes 0.1 s, which `init` overlaps with node startup.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from ftray.worker.serialization import set_default_ref_loader
 from ftray.worker.waiting import block
 
 LAST_OUTPUT_TIMEOUT_S = 3.0
-"""How long `shutdown` waits for what workers have printed; the node itself waits a part of that for other nodes."""
+"""How long `shutdown` waits for remaining worker output. The node spends part of this time waiting for other nodes."""
 
 
 def join(
@@ -50,11 +49,11 @@ def join(
     own_node: bool = True,
     trace: TraceFiles | None = None,
 ) -> tuple[Core, OutputPrinter | None]:
-    """Connects to the node that `info` describes; this process is its driver from then on.
+    """Connects this process as a driver to the node that `info` describes.
 
-    `own_node` says that this process has started the node, which has inherited its environment variables. Raises
-    AuthenticationError, ClusterNotFoundError, GcsUnavailableError, FtrayError, and for `runtime_env` as
-    `packaging.pack_environment` does.
+    `own_node` means that this process started the node, which inherited its environment variables. Raises
+    AuthenticationError, ClusterNotFoundError, GcsUnavailableError, FtrayError, and for `runtime_env` the errors of
+    `packaging.pack_environment`.
     """
     if mismatch := python_mismatch("this program", "its node", info.get("python_minor", 0)):
         raise FtrayError(mismatch)
@@ -139,7 +138,7 @@ def join(
 
 
 def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
-    """The node's shared memory."""
+    """Maps the node's shared memory."""
     fd = fetch_memory(core.raylet_endpoint, core.reactor.token, core.reactor.cluster_id, timeout_s)
     try:
         return Arena(fd, size_bytes)
@@ -149,8 +148,8 @@ def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
 
 
 def _places() -> tuple[tuple[str, ...], str]:
-    """Where this program imports from, and its directory: empty if that has been removed, as its workers then have none
-    either."""
+    """Returns the driver's import paths and working directory. The latter is empty if it was deleted; the workers then
+    have none either."""
     try:
         cwd = sendable(system.getcwd())
     except FileNotFoundError:
@@ -159,7 +158,7 @@ def _places() -> tuple[tuple[str, ...], str]:
 
 
 def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """The job's environment, with what this process's says of thread counts: a node that runs already can't know."""
+    """Adds this process's thread-count variables to the job's environment, since a running node cannot inherit them."""
     said = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
     if not said:
         return runtime_env
@@ -167,8 +166,8 @@ def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, A
 
 
 def leave(core: Core, node_ends: bool = True) -> None:
-    """Says goodbye and closes everything; pending references fail from then on. If the node goes on, so do objects of
-    this program that others hold."""
+    """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
+    that others hold stay available."""
     core_module.set_core(None)
     if not (node_ends or core.closed) and (core.table.holders() or core.actors.creation.may_repeat()):
         from ftray.worker.succession import hand_over

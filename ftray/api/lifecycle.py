@@ -1,10 +1,10 @@
 """`init`, `shutdown`, `is_initialized`.
 
-Role: shell. Without an address `init` starts a node process and joins it; with one it joins a node that runs on this
-machine. What takes time to import, here and there, is imported at the same time: so this module imports next to
-nothing, and the node's interpreter is on its way before the arguments have been looked at closely.
+Role: shell. Without an address, `init` starts a node process and joins it. With one, it joins a node running on this
+machine. The driver and the node run their slow imports in parallel: this module imports almost nothing, and the node's
+interpreter is launched before the arguments are fully validated.
 
-Rule: sessions begin and end one at a time, whichever threads ask for it; who comes second finds what the first left.
+Rule: session starts and shutdowns are serialized across threads; a later caller sees the earlier one's result.
 """
 
 from __future__ import annotations
@@ -28,19 +28,20 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
-"""Without a leader the node itself refuses after `job_wait_ms`. With slow disks, each driver takes several commits."""
+"""Without a leader, the node itself refuses after `job_wait_ms`. Each driver needs several commits, slow on slow
+disks."""
 _registered_at_fork = False
 
 _session: Session | None = None
 _node: NodeProcess | None = None
-"""The node that this process has started, also while its session is still to begin."""
+"""The node that this process started. It is set before the session begins."""
 _changing = threading.RLock()
 """Held while a session begins or ends."""
 _starting = False
 
 
 class Session:
-    """What `init` returns: facts about the session, and a context manager that ends it."""
+    """Returned by `init`: information about the session, and a context manager that ends it."""
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any) -> None:
         from ftray.raylet.addresses import address_of
@@ -49,16 +50,16 @@ class Session:
         self._printer = printer
         self._trace: Any = None
         self.unasked = False
-        """The first call of the program has started it, not `init`."""
+        """Whether the first API call started the session, rather than `init`."""
         self.address_info: dict[str, Any] = {name: value for name, value in info.items() if name != "token"}
-        """Facts about the node; `address` is what other programs and the commands find it by."""
+        """Information about the node. Other drivers and the CLI connect to its `address`."""
         self.address_info["address"] = address_of(info)
         self.session_dir: str = info["session_dir"]
         self.node_id: str = info["node_id"]
 
     @property
     def trace_dir(self) -> str:
-        """The folder with `events.jsonl` and, when the session has ended, `trace.json`; empty without `trace=True`."""
+        """The directory with `events.jsonl` and, after the session ends, `trace.json`; empty without `trace=True`."""
         return self._trace.folder if self._trace is not None else ""
 
     @property
@@ -105,31 +106,31 @@ def init(
 ) -> Session:
     """Starts a session, or joins a cluster.
 
-    Without `address` (and without FTRAY_ADDRESS) a node is started on this machine for this program; it ends with the
-    program. Another program joins it by its address, `address_info["address"]` of what is returned. "host:port" (of
-    several heads "host:port,host:port") joins the node here that belongs to that cluster; "auto" the newest one that
-    `ftray start` has started here, or else the newest session of another program. "local" starts a new node whatever
-    the environment says.
+    Without `address` or FTRAY_ADDRESS, starts a node on this machine that ends with this program. Other programs can
+    join it at `address_info["address"]` of the returned session. Values of `address`:
+    - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine.
+    - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
+    - "local" starts a new node, regardless of the environment.
 
-    `num_cpus` (default: the CPUs this process may use), `num_gpus`, `memory` (bytes) and `resources` say what the new
-    node offers; `object_store_memory` is the size of its store in bytes. `log_to_driver=False` keeps worker output in
-    files.
+    `num_cpus` (default: the CPUs this process may use), `num_gpus`, `memory` (bytes) and `resources` set the new node's
+    resources. `object_store_memory` is its object store size in bytes. `log_to_driver=False` sends worker output only
+    to files.
 
-    `logging_level` is that of the logger "ftray" in this process. Options of Ray's that concern its dashboard and log
-    formats (`include_dashboard`, `dashboard_port`, ...) are accepted and change nothing.
+    `logging_level` sets the level of this process's "ftray" logger. Ray's dashboard and log format options
+    (`include_dashboard`, `dashboard_port`, ...) are accepted and ignored.
 
-    `runtime_env` (a dict or an `ftray.runtime_env.RuntimeEnv`) is the environment of all tasks and actors of this
-    program: variables, files, modules, a hook.
+    `runtime_env` (a dict or an `ftray.runtime_env.RuntimeEnv`) applies to all tasks and actors of this program:
+    environment variables, files, modules, a setup hook.
 
-    `local_mode=True` is for debugging: tasks and actors run in this process, at the call, one after the other.
+    `local_mode=True` is for debugging: tasks and actors run serially in this process, when they are called.
 
-    `trace=True` writes down what is done for this program, step by step and on all nodes: an event log and a trace for
-    Perfetto, in the session's folder `trace_dir` or the one that is named instead of True.
+    `trace=True` records each step of this job on all nodes, as an event log and a Perfetto trace in the session's
+    `trace_dir`. Pass a path instead of True to choose the directory.
 
     Returns a `Session`, usable as a context manager. Raises AlreadyInitializedError (unless `ignore_reinit_error`),
-    ClusterNotFoundError when there is nothing to join, GcsUnavailableError when too few of its heads run,
-    AuthenticationError for a wrong token, ValueError or TypeError for wrong arguments, RuntimeEnvSetupError for a
-    runtime_env that can't be packed or that this version has not, FtrayError when the node cannot start.
+    ClusterNotFoundError if there is nothing to join, GcsUnavailableError if too few heads are running,
+    AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
+    runtime_env that is unsupported or cannot be packaged, FtrayError if the node cannot start.
     """
     flags = {"log_to_driver": log_to_driver, "ignore_reinit_error": ignore_reinit_error, "local_mode": local_mode}
     check_trace(trace, local_mode)
@@ -144,7 +145,7 @@ def init(
     }  # fmt: skip
     global _starting
     with _changing:
-        if _starting:  # by this very thread
+        if _starting:  # re-entered on this thread
             from ftray.exceptions import ReentrantCallError
 
             raise ReentrantCallError("a finaliser or signal handler called ftray while it had interrupted ftray.init()")
@@ -165,7 +166,7 @@ def init(
 
 
 def begin_unasked() -> Core:
-    """The core of this process's session; begins one as `init()` does when there is none. Raises what `init` does."""
+    """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
     from ftray.worker.core import core_or_none, get_core
 
     with _changing:
@@ -175,7 +176,7 @@ def begin_unasked() -> Core:
 
 
 def _running() -> Session | None:
-    """The session that this process has, or as a worker belongs to."""
+    """Returns the session of this driver or worker."""
     if _session is not None:
         return _session
     return _session_of_worker() if is_initialized() else None
@@ -274,7 +275,7 @@ def _begin_here(
 
 
 def _in_child() -> None:
-    """A child made by `os.fork` has no session, and no node."""
+    """Clears the session and the node in a child of `os.fork`."""
     global _session, _node, _changing, _starting
     _changing, _starting = threading.RLock(), False
     _session = _node = None
@@ -322,7 +323,7 @@ def _find(address: str) -> dict[str, Any]:
             "start one with `ftray start --head` (or `ftray start --address HOST:PORT`), or call ftray.init() "
             "without an address"
         )
-    # A head need not offer anything to run on.
+    # Prefer nodes with CPUs: a head may have none.
     sessions.sort(key=lambda each: (not each.get("cpus", 1), bool(each.get("head"))))
     info = dict(sessions[0])
     token = os.environ.get("FTRAY_TOKEN")
@@ -332,7 +333,7 @@ def _find(address: str) -> dict[str, Any]:
 
 
 def shutdown() -> None:
-    """Ends the session: everything that it started is gone when this returns. Does nothing when none runs."""
+    """Ends the session. Everything that it started has stopped on return. Does nothing without a session."""
     global _session, _node
     with _changing:
         session, _session = _session, None
@@ -354,7 +355,7 @@ def shutdown() -> None:
 
 
 def is_initialized() -> bool:
-    """Whether a session runs in this process (in a task or actor: always)."""
+    """Whether a session is running in this process. Always true in a task or actor."""
     core_module = sys.modules.get("ftray.worker.core")
     return core_module is not None and core_module.core_or_none() is not None
 

@@ -22,7 +22,7 @@ R = TypeVar("R")
 
 
 def put(value: R) -> ObjectRef[R]:
-    """Stores a value in the cluster; returns its reference. The value cannot be changed afterwards.
+    """Stores a value in the cluster and returns its reference. The stored value is immutable.
 
     Raises SerializationError naming the part that cannot be pickled, ObjectStoreFullError, TypeError for a reference.
     """
@@ -45,13 +45,13 @@ def get(refs: Sequence[Exactly[R]], *, timeout: float | None = None) -> list[R]:
 @overload
 def get(refs: Sequence[ObjectRef[Any] | ObjectRefGenerator[Any]], *, timeout: float | None = None) -> list[Any]: ...
 def get(refs: Any, *, timeout: float | None = None) -> Any:
-    """The value of a reference, or the list of values of a list of them; waits until they are there.
+    """Returns the value of a reference, or the values of a list of references. Blocks until they are available.
 
-    A generator stands for itself, so that `for ref in ftray.get(f.remote())` does not depend on what `f` returns.
+    A generator is returned unchanged, so `for ref in ftray.get(f.remote())` works for any kind of generator task.
 
-    `timeout` is in seconds; 0 asks without waiting. An exception of the task is raised here, as an instance of its own
-    type and of TaskError. Raises GetTimeoutError, which says what is being waited for, WorkerCrashedError,
-    ActorDiedError, ObjectLostError and its kinds, ForeignRefError, and TypeError for what is no reference.
+    `timeout` is in seconds; 0 does not block. A task's exception is re-raised as an instance of both its own type and
+    TaskError. Raises GetTimeoutError (which describes the pending work), WorkerCrashedError, ActorDiedError,
+    ObjectLostError and its subclasses, ForeignRefError, and TypeError for a non-reference.
     """
     core = get_core(refs)
     check_timeout(timeout)
@@ -93,12 +93,12 @@ def wait(
 ) -> tuple[list[Any], list[Any]]:
     """Waits until `num_returns` of the references are ready, or `timeout` seconds have passed.
 
-    Returns (ready, not ready), both in the order given; `ready` has at most `num_returns`. An error counts as ready. A
-    generator among the references is ready when its next one is there, or its end.
-    Raises TypeError for what is not a list of references, ValueError for duplicates or a `num_returns` out of range.
+    Returns (ready, not ready), both in input order; `ready` has at most `num_returns` items. A failed task counts as
+    ready. A generator is ready when its next item is available or it has ended.
+    Raises TypeError unless given a list of references, ValueError for duplicates or a `num_returns` out of range.
     """
     if num_returns == 1 and num_returns is not True and timeout is None and (session := process.core) is not None:
-        # Programs wait for one of many, again and again, with what was left.
+        # Fast path for a loop that waits for one result and passes the rest back in.
         found: tuple[list[Any], list[Any]] | None = session.objects.next_of_rest(refs)
         if found is not None:
             return found
@@ -110,10 +110,10 @@ def wait(
         try:
             return core.objects.wait(refs, 1, timeout)
         except AttributeError:
-            pass  # something else has been put into the list since: what it is will be told below
+            pass  # the list has since gained a non-reference, which is reported below
     generators: list[Any] = []
-    # Programs wait for one of many, again and again: a look at each type and session would be most of the cost. What is
-    # no reference has no id, and one of another session is not known.
+    # In a wait loop, checking each item's type and session would dominate the cost. A non-reference has no id, and a
+    # reference from another session is unknown to the core.
     try:
         ids = {ref._id for ref in refs} if type(refs) is list else set()
         checked = list(refs) if ids else []
@@ -146,9 +146,9 @@ def check_timeout(timeout: float | None) -> None:
 
 
 def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> list[Any]:
-    """The references as a list. Raises TypeError naming what is none.
+    """Returns the references as a list. Raises TypeError naming any non-reference.
 
-    With `generators` those among them are allowed, and added to it.
+    If `generators` is given, generators are allowed and are appended to it.
     """
     if isinstance(refs, ObjectRefGenerator):
         raise TypeError(_no_generator(call))

@@ -1,6 +1,6 @@
-"""Options of tasks and actors: their names, types and ranges, checked where they are written.
+"""Task and actor options: names, types and ranges, validated where they are specified.
 
-Role: pure checks. A wrong option is an error at the decorator or at `.options()`, not at the first call.
+Role: pure checks. An invalid option raises at the decorator or at `.options()`, not at the first call.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ NO_BOUND = -1
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks")
 PLACING_OPTIONS = frozenset(("scheduling_strategy", "label_selector", "accelerator_type", *GROUP_OPTIONS))
-"""Looked at by `placing.py`, all together."""
+"""Validated together by `placing.py`."""
 COMMON = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, "name", "runtime_env")
 AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_num_objects")
-"""Two names of one option: how many items of a streaming task may wait unread."""
+"""Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
     (*COMMON, "num_returns", "max_calls", "max_retries", "retry_exceptions", "speculative", *AHEAD_OPTIONS)
 )
@@ -50,7 +50,7 @@ METHOD_OPTIONS = frozenset(
 OF_TASKS_ALONE = {
     "speculative": "its state is in one process, and what a second run of a call did to another would be lost"
 }
-"""Why actors and their methods do not have these."""
+"""Task-only option -> the reason why actors lack it."""
 
 
 def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) -> None:
@@ -72,7 +72,7 @@ def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) 
 
 def _check_value(name: str, value: Any, what: str) -> None:
     if value is None or name in PLACING_OPTIONS:
-        return  # as if it were not there
+        return  # None means unset
     if name in ("max_retries", "max_restarts", "max_task_retries"):
         _integer(name, value, what, -1, "-1 for without end")
     elif name == "max_calls":
@@ -132,7 +132,7 @@ def _groups(value: Any, what: str) -> None:
 
 
 def check_text(what: str, value: str) -> None:
-    """Raises ValueError for a string that is no text: names from the command line and of files may be such."""
+    """Raises ValueError if a string is not encodable as UTF-8, as command-line arguments and file names may be."""
     if not is_text(value):
         raise ValueError(f"{what} must be text that UTF-8 can hold, not {value!r}")
 
@@ -147,14 +147,14 @@ def _integer(name: str, value: Any, what: str, least: int, also: str) -> None:
 
 
 def missing(name: str, call: str) -> AttributeError | None:
-    """The error for an attribute of Ray's that remote functions, classes and methods do not have here."""
+    """Returns the error for a Ray attribute that ftray's remote functions, classes and methods lack."""
     if name != "bind":
         return None
     return AttributeError(f"ftray has no graphs of calls (bind): use {call}, and pass on the references it returns")
 
 
 def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> None:
-    """Raises ValueError for a task that can't run twice at the same time."""
+    """Raises ValueError if a speculative task cannot run twice concurrently."""
     if not options.get("speculative"):
         return
     if options.get("max_retries") == 0:
@@ -168,7 +168,7 @@ def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> N
 
 
 def return_count(options: Mapping[str, Any], function: Any) -> int:
-    """`num_returns` as it travels: a generator function streams unless the options say otherwise."""
+    """Returns the wire value of `num_returns`. A generator function streams by default."""
     count = options.get("num_returns")
     if count is None:
         generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
@@ -177,7 +177,7 @@ def return_count(options: Mapping[str, Any], function: Any) -> int:
 
 
 def items_ahead(options: Mapping[str, Any], default: int) -> int:
-    """How many items of a streaming task may wait unread, as it travels: 0 is no bound of its own."""
+    """Returns the wire value of a streaming task's limit on unread items; 0 means it sets no limit."""
     for name in AHEAD_OPTIONS:
         bound = options.get(name)
         if bound is not None:
@@ -186,7 +186,7 @@ def items_ahead(options: Mapping[str, Any], default: int) -> int:
 
 
 def resource_needs(options: Mapping[str, Any], default_cpus: float) -> dict[str, float]:
-    """What a task or actor needs, from its options. Raises ValueError or TypeError."""
+    """Returns the resources that the options request. Raises ValueError or TypeError."""
     cpus = options.get("num_cpus")
     return parse_resources(
         num_cpus=default_cpus if cpus is None else cpus,
@@ -197,7 +197,7 @@ def resource_needs(options: Mapping[str, Any], default_cpus: float) -> dict[str,
 
 
 def exception_names(types: Any) -> Any:
-    """`retry_exceptions` as the submitter compares it: a bool, or `module.qualname` of the types."""
+    """Converts `retry_exceptions` for the submitter: a bool, or the `module.qualname` of each type."""
     if types is None or isinstance(types, bool):
         return bool(types)
     return frozenset(f"{item.__module__}.{item.__qualname__}" for item in types)

@@ -1,8 +1,8 @@
-"""The output of workers on the driver's terminal.
+"""Prints worker output on the driver's terminal.
 
-Role: shell. Lines arrive in the loop, which must not block on a terminal, so a thread writes them: stdout lines to
-stdout, stderr lines to stderr, each with `(name pid=N)` in front (`screen.py` has how). A line that many workers print
-at once is printed once, with a count.
+Role: shell. Lines arrive on the event loop, which must not block on a terminal, so a thread writes them to stdout or
+stderr, matching their source. Each has the prefix `(name pid=N)` (see `screen.py`). A line that many workers print at
+the same time is printed once, with a count.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from ftray.wire.text import colours_wanted
 from ftray.wire.threads import start_thread
 
 FOLD_MIN = 4
-"""The same text from this many workers within a batch is folded."""
+"""A line is deduplicated if this many workers print it in one batch."""
 COLUMNS = 80
-"""Of a terminal that does not say how wide it is."""
+"""Default width for a terminal that reports none."""
 
 
 class OutputPrinter:
-    """Takes `LogLines`; its thread starts with the first."""
+    """Prints `LogLines` on a thread that starts with the first message."""
 
     def __init__(self) -> None:
         self._queue: system.SimpleQueue[LogLines | None] = system.SimpleQueue()
@@ -38,10 +38,10 @@ class OutputPrinter:
             try:
                 self._thread = start_thread("ftray-output", self._run)
             except RuntimeError:
-                pass  # what comes next tries again, and `close` prints what is left
+                pass  # the next message retries, and `close` prints the rest
 
     def close(self) -> None:
-        """Prints what has arrived, then ends the thread."""
+        """Prints the queued lines, then stops the thread."""
         self._queue.put(None)
         if self._thread is not None:
             self._thread.join(2.0)
@@ -72,7 +72,7 @@ def _lines(message: LogLines) -> Iterator[Shown]:
 
 
 def fold(lines: Iterable[Shown]) -> Iterator[Shown]:
-    """The lines, with repeats over several workers folded."""
+    """Deduplicates lines that several workers printed."""
     lines = list(lines)
     workers: dict[tuple[int, str, str], set[str]] = {}
     for line in lines:
@@ -89,7 +89,7 @@ def fold(lines: Iterable[Shown]) -> Iterator[Shown]:
 
 
 def _columns(target: Any) -> int:
-    """How wide the terminal is; 0 for a file or pipe, or what does not say what it is."""
+    """Returns the terminal width; 0 for a file, a pipe or an unknown kind of stream."""
     try:
         return (os.get_terminal_size(target.fileno()).columns or COLUMNS) if target.isatty() else 0
     except (AttributeError, OSError, ValueError):
@@ -97,7 +97,7 @@ def _columns(target: Any) -> int:
 
 
 def write(lines: Iterable[Shown], dropped: int, screen: Screen) -> None:
-    """Writes lines to the driver's own streams; a closed stream costs the lines, nothing else."""
+    """Writes lines to the driver's streams. Lines for a closed stream are silently dropped."""
     folded = list(fold(lines))
     if dropped:
         text = f"{dropped} lines of worker output were left out here; the session's log files have them"

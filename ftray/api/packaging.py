@@ -1,18 +1,18 @@
-"""From local folders and files to packages of the cluster: what a runtime environment needs before it can travel.
+"""Packages the local directories and files of a runtime environment and uploads them to the cluster.
 
-Role: shell, in drivers and workers, on the user's thread. A folder becomes a zip file that depends on nothing but its
-names and contents, and is uploaded once; what is in the table already is not sent again. A folder that has not changed
-since it was packed is not packed again: a walk over its names, sizes and times tells.
+Role: shell, in drivers and workers, on the user's thread. A directory becomes a zip file that depends only on its names
+and contents. A package that is already in the table is not uploaded again. A directory is repacked only if a scan of
+its names, sizes and modification times shows a change.
 
 Rules:
-- Symbolic links are followed, as far as they do not lead in circles; sockets, pipes and devices are left out, with a
-  warning. What can't be read is an error that names it. What vanishes meanwhile is not there: programs that are running
-  write and delete.
-- Left out are `LEFT_OUT`, what `.gitignore` files and `IGNORE_FILES` say, and `excludes`, which has the last word.
-- The environment may be used when this returns: the control service has acknowledged its packages.
+- Symbolic links are followed unless they form a cycle. Sockets, pipes and devices are skipped with a warning. An
+  unreadable file raises an error that names it. A file that vanishes during packing is skipped, because running
+  programs create and delete files.
+- Exclusions come from `LEFT_OUT`, `.gitignore` files, `IGNORE_FILES` and `excludes`, which takes precedence.
+- On return the environment is usable: the GCS has acknowledged its packages.
 
-Rejected: times in the zip file (the same folder checked out twice would be two packages); packing in the background (a
-task could then fail for a reason that the caller would have wanted to know at once).
+Rejected: timestamps in the zip file (two checkouts of one directory would give two packages); packing in the background
+(a task could then fail with an error that the caller should have seen immediately).
 """
 
 from __future__ import annotations
@@ -48,19 +48,19 @@ log = logging.getLogger("ftray")
 
 LEFT_OUT = (".git/", ".venv/", "venv/", "__pycache__/")
 IGNORE_FILES = (".ftrayignore", ".rayignore")
-"""Files with patterns for packages alone, looked at after `.gitignore`; projects that come from Ray have the second."""
+"""Ignore files that apply only to packages, read after `.gitignore`. Projects ported from Ray have the second."""
 NO_GITIGNORE = "FTRAY_RUNTIME_ENV_IGNORE_GITIGNORE"
-"""Set to 1 in the environment of who packs: `.gitignore` files are not looked at."""
+"""Set this variable to 1 in the packing process to disregard `.gitignore` files."""
 _NAMED_MAX = 10
 _PATTERN_BYTES_MAX = 1 << 20
-"""The largest file of patterns. What is no text would be compiled line by line."""
+"""Size limit of an ignore file. Without it, a binary file would be compiled line by line."""
 _SETTLED_S = 2.0
-"""A file that was written so shortly before its folder was walked may change again without showing it."""
+"""A file written this shortly before the scan could change again with the same timestamp."""
 _ZIP_TIME = (1980, 1, 1, 0, 0, 0)
 
 
 class Member(NamedTuple):
-    """One file or folder of a package, and what tells whether it has changed."""
+    """A file or directory in a package, with the metadata used to detect changes."""
 
     name: str
     path: str
@@ -72,18 +72,18 @@ class Member(NamedTuple):
 
 
 _packed: dict[tuple[bytes, str, str, tuple[str, ...], bool], tuple[tuple[Member, ...], str]] = {}
-"""(process, kind, path, excludes, with .gitignore) -> what was found there, and the package that was made of it."""
+"""(process, kind, path, excludes, with .gitignore) -> the members found and the package built from them."""
 _used: set[tuple[bytes, bytes]] = set()
-"""(process, digest) of what this job has said that it uses."""
+"""(process, digest) of the packages that this job has registered as in use."""
 
 
 # --- the environment of a task, an actor, a job -----------------------------------------------------------------------
 
 
 def environment_of(core: Core, own: Mapping[str, Any] | None) -> str:
-    """The environment of a task or actor that says `own`, made here: as JSON, with all that it needs uploaded.
+    """Returns the JSON environment of a task or actor submitted here with `own`, after uploading its packages.
 
-    Not under the lock. Raises as `pack_environment` does.
+    Call without the lock. Raises as `pack_environment` does.
     """
     if not own:
         return core.environment
@@ -92,10 +92,10 @@ def environment_of(core: Core, own: Mapping[str, Any] | None) -> str:
 
 
 def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
-    """The same environment with packages of the cluster in the place of what is local. Not under the lock.
+    """Returns the environment with local paths replaced by cluster packages. Call without the lock.
 
-    Raises ValueError for a path that is not there or not usable, RuntimeEnvSetupError for what can't be read or is too
-    large, SerializationError for a hook that can't be pickled, GcsUnavailableError.
+    Raises ValueError for a missing or unusable path, RuntimeEnvSetupError for unreadable or oversized content,
+    SerializationError for a hook that cannot be pickled, GcsUnavailableError.
     """
     env = RuntimeEnv.of(own)
     excludes = tuple(env.pop("excludes", ()))
@@ -103,7 +103,7 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
         env["working_dir"] = _folder_or_archive(core, "working_dir", env["working_dir"], excludes)
     if "py_modules" in env:
         env["py_modules"] = [_module(core, each, excludes) for each in env["py_modules"]]
-    for uri in RuntimeEnv.of(own).uris:  # made by another call, or another job
+    for uri in RuntimeEnv.of(own).uris:  # uploaded by another call or job
         _use(core, bytes.fromhex(uri.partition("pkg_")[2].partition(".")[0]))
     hook = env.get("worker_process_setup_hook")
     if hook is not None and not isinstance(hook, str):
@@ -115,7 +115,7 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
 
 
 def check_paths(env: RuntimeEnv) -> None:
-    """What can be seen to be wrong without a cluster. Raises ValueError."""
+    """Runs the checks that need no cluster. Raises ValueError."""
     if "working_dir" in env and not PACKAGE_URI.fullmatch(env["working_dir"]):
         _existing("working_dir", env["working_dir"], (".zip",))
     for each in env.get("py_modules", ()):
@@ -126,7 +126,7 @@ def check_paths(env: RuntimeEnv) -> None:
 
 
 def portable(options: dict[str, Any], core: Core | None) -> dict[str, Any]:
-    """Options for another process: local paths in `runtime_env` mean something here alone."""
+    """Returns options that are valid in another process, by packaging the local paths in `runtime_env`."""
     own = options.get("runtime_env")
     if not own or core is None:
         return options
@@ -137,7 +137,7 @@ def portable(options: dict[str, Any], core: Core | None) -> dict[str, Any]:
 
 
 def _existing(field: str, path: str, suffixes: tuple[str, ...]) -> str:
-    """The path made absolute. Raises ValueError unless it is a folder, or a file with one of the suffixes."""
+    """Returns the absolute path. Raises ValueError unless it is a directory or a file with one of the suffixes."""
     full = os.path.abspath(os.path.expanduser(path))
     shown = f"{path!r}" + (f" (that is {full})" if full != path else "")
     try:
@@ -175,7 +175,7 @@ def _module(core: Core, module: Any, excludes: tuple[str, ...]) -> str:
 
 
 def _path_of_module(module: ModuleType) -> str:
-    """The folder or file of an imported module; of a submodule, that of its top-level package."""
+    """Returns the path of an imported module; for a submodule, the path of its top-level package."""
     top = module.__name__.partition(".")[0]
     module = sys.modules.get(top, module)
     if top == "__main__":
@@ -207,7 +207,7 @@ class _Walk:
         self.first = [Rules("", LEFT_OUT)]
         self.last = [Rules("", excludes)]
         self._ahead: list[tuple[str, str, list[Rules], tuple[str, ...]]] = [(root, "", [], (os.path.realpath(root),))]
-        """Folders to read. A list, since calls nested as deeply could be too many for the caller's stack."""
+        """Directories still to read. Recursion could overflow the caller's stack."""
         while self._ahead:
             self._folder(*self._ahead.pop())
 
@@ -242,7 +242,7 @@ class _Walk:
         self._ahead[before:] = reversed(self._ahead[before:])
 
     def _entry(self, entry: os.DirEntry[str], inner: str, rules: list[Rules], above: tuple[str, ...]) -> None:
-        # As git sees it, a link to a folder is no folder; but it is one to who excludes it.
+        # Unlike git, treat a link to a directory as a directory, as a user who excludes it expects.
         is_dir = _is_dir(entry)
         if left_out((*self.first, *rules, *self.last), inner, is_dir):
             return
@@ -324,7 +324,7 @@ def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple
     newest_ns = max((member.mtime_ns for member in members), default=0)
     if newest_ns + _SETTLED_S * 1e9 < began_ns:
         for other in [other for other in _packed if other[0] != core.worker_id]:
-            del _packed[other]  # of an earlier session
+            del _packed[other]  # from an earlier session
         _used.difference_update([other for other in _used if other[0] != core.worker_id])
         _packed[key] = (members, uri)
     return uri
@@ -338,7 +338,7 @@ def _pack_file(core: Core, field: str, full: str) -> str:
 
 
 def _zip(field: str, full: str, prefix: str, members: tuple[Member, ...], bytes_max: int) -> bytes:
-    """The package: the same for the same names, contents and executable bits."""
+    """Builds the zip file, which depends only on names, contents and executable bits."""
     sink = io.BytesIO()
     unreadable = []
     total = 0
@@ -390,7 +390,7 @@ def _unreadable(field: str, full: str, names: list[str]) -> RuntimeEnvSetupError
 
 
 def _upload_archive(core: Core, field: str, full: str) -> str:
-    """A .zip or .whl file as it is."""
+    """Uploads a .zip or .whl file unchanged."""
     bytes_max = core.config.package_bytes_max
     try:
         with open(full, "rb") as file:
@@ -410,7 +410,7 @@ def _upload_archive(core: Core, field: str, full: str) -> str:
 
 
 def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:
-    """Stores a package unless it is there; returns its name. Raises GcsUnavailableError, RuntimeEnvSetupError."""
+    """Uploads a package unless it exists, and returns its URI. Raises GcsUnavailableError, RuntimeEnvSetupError."""
     digest = content_hash(data)
     _use(core, digest)
     there = Answer()
@@ -430,7 +430,7 @@ def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:
 
 
 def _use(core: Core, digest: bytes) -> None:
-    """Says that this job uses a package, before it looks for it: then it is not deleted until the job ends."""
+    """Registers this job as a user of a package before looking it up, so that it is kept until the job ends."""
     if (core.worker_id, digest) not in _used:
         for key in (core.job_id, core.job_id + digest):
             _put(core, f"package {digest.hex()}", USERS, key, b"")

@@ -1,7 +1,7 @@
-"""Placement groups: resources of several nodes, reserved together. With the names and arguments of Ray's.
+"""Placement groups: resources on several nodes, reserved atomically. Names and arguments match Ray's.
 
-Role: the interface; the control service and the nodes do the rest. `ready` and `wait` are answered by the record of the
-group, which this process watches (`worker/groups.py`).
+Role: the API; the GCS and the nodes do the rest. `ready` and `wait` use the group's record, which this process watches
+(`worker/groups.py`).
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
 
 class PlacementGroup:
-    """A handle of a placement group, to hand to others. The group lives as long as its program, or until it is
-    removed, whoever has handles."""
+    """A handle to a placement group, which can be passed to others. The group lives until its program ends or it is
+    removed, regardless of handles."""
 
     def __init__(self, id: bytes, bundles: Sequence[Mapping[str, float]] | None = None) -> None:
         self._id = id
@@ -41,12 +41,12 @@ class PlacementGroup:
 
     @staticmethod
     def empty() -> PlacementGroup:
-        """A handle of none."""
+        """Returns a handle to no group."""
         return PlacementGroup(b"", ())
 
     @property
     def id(self) -> Any:
-        """Its id, with `hex()` and `binary()`."""
+        """The group's id, with `hex()` and `binary()`."""
         from ftray.api.context import Id
 
         return Id(self._id.hex())
@@ -60,7 +60,7 @@ class PlacementGroup:
 
     @property
     def bundle_specs(self) -> list[dict[str, float]]:
-        """The resources of each bundle. Raises FtrayError if the group is not known any more."""
+        """The resources of each bundle. Raises FtrayError if the group is no longer known."""
         if self._bundles is None:
             record = _record(running_core(), self._id)
             if record is None:
@@ -73,8 +73,8 @@ class PlacementGroup:
         return len(self.bundle_specs)
 
     def ready(self) -> ObjectRef[PlacementGroup]:
-        """A reference that is ready, with this handle as its value, once all bundles are reserved. If the group is
-        removed before, `get` raises TaskPlacementGroupRemoved."""
+        """Returns a reference that resolves to this handle once all bundles are reserved. If the group is removed
+        first, `get` raises TaskPlacementGroupRemoved."""
         core = get_core()
         context = core.context()
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
@@ -98,7 +98,7 @@ class PlacementGroup:
         return ObjectRef(object_id, core)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
-        """Whether the group is ready within that time."""
+        """Waits for the group, and returns whether it became ready in time."""
         ref = self.ready()
         try:
             ref._core.objects.get((ref,), timeout_seconds)
@@ -127,11 +127,11 @@ def placement_group(
     _soft_target_node_id: str | None = None,
     bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
 ) -> PlacementGroup:
-    """Reserves all of these bundles of resources, or none; returns at once, see `PlacementGroup.ready`.
+    """Reserves resource bundles atomically. Returns immediately; see `PlacementGroup.ready`.
 
-    `strategy`: "PACK" on few nodes, "SPREAD" over many, "STRICT_PACK" on one, "STRICT_SPREAD" each on another one.
-    `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` it outlives its program.
-    Raises TypeError and ValueError for what could never be, and when the name is taken.
+    `strategy`: "PACK" on few nodes, "SPREAD" over many, "STRICT_PACK" on one, "STRICT_SPREAD" one bundle per node.
+    `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` the group outlives its
+    program. Raises TypeError or ValueError for invalid arguments or a name that is taken.
     """
     specs = _checked(bundles)
     chosen = "PACK" if strategy is None else strategy
@@ -161,7 +161,7 @@ def placement_group(
 
 
 def remove_placement_group(placement_group: PlacementGroup) -> None:
-    """Gives back what the group holds. What runs in it ends: tasks with TaskPlacementGroupRemoved, actors with
+    """Releases the group's resources. Its tasks fail with TaskPlacementGroupRemoved, its actors with
     ActorPlacementGroupRemoved."""
     if not isinstance(placement_group, PlacementGroup):
         raise TypeError(f"remove_placement_group takes a PlacementGroup, not {placement_group!r}")
@@ -170,7 +170,7 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
-    """The group of that name in this namespace. Raises ValueError if there is none."""
+    """Returns the group with that name in this namespace. Raises ValueError if there is none."""
     if not placement_group_name or not isinstance(placement_group_name, str):
         raise ValueError("the name of a placement group is a non-empty string")
     core = running_core()
@@ -186,14 +186,14 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
 
 
 def get_current_placement_group() -> PlacementGroup | None:
-    """The group in which the task or actor runs that asks; None outside of any, and in a program."""
+    """Returns the group that the calling task or actor runs in; None outside a group and in a driver."""
     core = running_core()
     place = core.place()
     return PlacementGroup(place[:GROUP_ID_BYTES]) if place else None
 
 
 def placement_group_table(placement_group: PlacementGroup | None = None) -> dict[str, Any]:
-    """What is known of a group, or of all by their ids."""
+    """Returns the state of one group, or of all groups by id."""
     core = running_core()
     if placement_group is not None:
         record = _record(core, placement_group.binary())

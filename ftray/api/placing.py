@@ -1,6 +1,6 @@
-"""From the options of a task or actor to what its scheduling class asks for: resources, nodes, a placement group.
+"""Translates task and actor options into scheduling constraints: resources, nodes, a placement group.
 
-Role: checks and translation; the first call of a function in a session comes here once for each set of options.
+Role: checks and translation. It runs once per option set, on a function's first call in a session.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource
 from ftray.wire.where import Where
 
 PLACE = 0.001
-"""What everything in a bundle asks of its places, so that it is there also if it needs no resources."""
+"""The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""
 ACCELERATOR = "accelerator_type:"
-"""Nodes with such devices offer this resource, with the model after it."""
+"""Prefix of the resource that nodes with accelerators offer; the model name follows."""
 CAPTURES = b"\1"
 STRATEGIES = (NodeAffinitySchedulingStrategy, NodeLabelSchedulingStrategy, PlacementGroupSchedulingStrategy)
 
 
 class Placing(NamedTuple):
-    """Where something is to run."""
+    """Where a task or actor must run."""
 
     needs: dict[str, float]
     where: Where | None = None
     spread: bool = False
     group: bytes = b""
-    """The placement group, with `CAPTURES` behind it if what is submitted there runs there too."""
+    """The placement group id, followed by `CAPTURES` if the group captures child tasks."""
 
 
 def strategy_of(options: Mapping[str, Any], what: str) -> Any:
-    """The strategy that options ask for, in any of the ways of Ray's. Raises TypeError or ValueError."""
+    """Returns the strategy from any of Ray's option forms. Raises TypeError or ValueError."""
     strategy = options.get("scheduling_strategy")
     if strategy is not None and not isinstance(strategy, STRATEGIES) and strategy not in ("DEFAULT", "SPREAD"):
         names = ", ".join(('"DEFAULT"', '"SPREAD"', *(f"a {each.__name__}" for each in STRATEGIES)))
@@ -59,7 +59,7 @@ def strategy_of(options: Mapping[str, Any], what: str) -> Any:
 
 
 def placing_of(options: Mapping[str, Any], needs: Mapping[str, float], what: str) -> Placing:
-    """Raises TypeError or ValueError for options that contradict each other."""
+    """Returns the placement for these options. Raises TypeError or ValueError if they conflict."""
     strategy = strategy_of(options, what)
     wanted = dict(needs)
     accelerator = options.get("accelerator_type")
@@ -96,18 +96,18 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
     wanted = {name: amount for name, amount in needs.items() if name not in asked}
     for name, amount in (*asked.items(), (BUNDLE, PLACE)):
         wanted[group_resource(name, group.binary(), number)] = amount
-        wanted[group_resource(name, group.binary())] = amount  # what it has is not free for who asks for any bundle
+        wanted[group_resource(name, group.binary())] = amount  # also unavailable to requests for any bundle
     captures = CAPTURES if strategy.placement_group_capture_child_tasks else b""
     return Placing(wanted, group=group.binary() + captures)
 
 
 def is_placed(options: Mapping[str, Any]) -> bool:
-    """Whether options say where it is to run, be it nowhere in particular: then no placement group captures it."""
+    """Whether the options set a placement, even the default one. If so, no placement group captures the call."""
     return options.get("scheduling_strategy") is not None or options.get("placement_group", "default") != "default"
 
 
 def captured(place: bytes) -> dict[str, Any]:
-    """The options of what is submitted in a placement group that captures it."""
+    """Returns the options for a call that a placement group captures."""
     from ftray.api.placement_groups import PlacementGroup
 
     group = PlacementGroup(place[:GROUP_ID_BYTES])

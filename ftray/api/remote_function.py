@@ -1,7 +1,7 @@
-"""`@ftray.remote` on a function: what calls it elsewhere.
+"""Remote functions: `@ftray.remote` on a function.
 
-Role: the fast path of submission. A function is serialised and exported once a session; options are resolved once; a
-call then costs its arguments, an id, and one locked entry.
+Role: the submission fast path. A function is serialized and exported once per session, and options are resolved once. A
+call then only packs its arguments, makes an id, and takes the lock once.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ if TYPE_CHECKING:
     from ftray.api.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
 
 _LATE = frozenset(("_function", "_info", "_class", "_arity", "_num_returns"))
-"""Attributes of a remote function that are not there from the beginning."""
+"""Attributes of a remote function that are set late."""
 
 
 class RemoteFunction(Runs[F]):
-    """A function that runs on the cluster: `f.remote(...)` returns an ObjectRef at once (several with
-    `num_returns`). The plain function is its `__wrapped__`, and has its other attributes."""
+    """A function that runs on the cluster. `f.remote(...)` immediately returns an ObjectRef (several with
+    `num_returns`). Other attributes are read from the plain function, `__wrapped__`."""
 
-    # One that calls itself is part of its function's pickle, and is rebuilt while that function still lacks its
-    # defaults and attributes. So what is learnt of the function is learnt by the first call (`_bind`).
+    # A recursive remote function is part of the plain function's pickle, and is rebuilt while that function still lacks
+    # its defaults and attributes. So the function is inspected only on the first call (`_bind`).
 
     def __init__(self, function: Any, options: dict[str, Any], shared: dict[Any, Any] | None = None) -> None:
         functools.update_wrapper(self, function, ("__module__", "__doc__"), ())  # type: ignore[arg-type]
@@ -62,14 +62,14 @@ class RemoteFunction(Runs[F]):
         self._placing = placing_of(options, resource_needs(options, 1.0), self._what)
         self._needs = self._placing.needs
         self._inside: dict[bytes, RemoteFunction[F]] = {}
-        """The same in the placement groups that capture what is submitted in them."""
-        # A process that has used an accelerator keeps memory there until it ends.
+        """Variants of this function, one for each placement group that captures its calls."""
+        # A process that has used an accelerator holds device memory until it exits.
         runs = options.get("max_calls")
         self._max_calls: int = (1 if self._needs.get("GPU") else 0) if runs is None else runs
         self._ahead_max = 0
         self._retry_exceptions = exception_names(options.get("retry_exceptions"))
         self._shared: dict[Any, Any] = {} if shared is None else shared
-        """Session -> FunctionInfo; the same for all option sets of one function."""
+        """Session -> FunctionInfo; shared by all option sets of one function."""
         self._core: Core | None = None
         self._info: FunctionInfo
         self._num_returns: int
@@ -78,7 +78,7 @@ class RemoteFunction(Runs[F]):
         self._max_retries = 0
         self._node_retries: int | None = None
 
-    if not TYPE_CHECKING:  # type checkers say so too, then
+    if not TYPE_CHECKING:  # so that type checkers reject the call too
 
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             name = self._function.__name__
@@ -98,11 +98,11 @@ class RemoteFunction(Runs[F]):
         self: RemoteFunction[Callable[P, Any]], *, num_returns: int | str, **options: Any
     ) -> RemoteFunction[Callable[P, Any]]: ...
     def options(self, **options: Any) -> Any:
-        """The same function with other options for the calls made through what is returned. Raises as `remote` does."""
+        """Returns a copy of this function whose calls use the given options. Raises as `remote` does."""
         return RemoteFunction(self._function, {**self._options, **options}, self._shared)
 
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
-        """An older way of Ray's to call with options."""
+        """Ray's legacy way to call with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
 
     def _bind(self, core: Core) -> None:
@@ -118,7 +118,7 @@ class RemoteFunction(Runs[F]):
         placing = self._placing
         speculative = self._options.get("speculative")
         if self._max_calls or name or placing.group or speculative:
-            # What the others with this function do not share: the name in errors, and the bound.
+            # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
         self._info = info
@@ -152,11 +152,11 @@ class RemoteFunction(Runs[F]):
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Runs the function on the cluster: returns its ObjectRef, a list of them for `num_returns` over 1, None for 0,
-        and an ObjectRefGenerator for a generator function.
+        """Runs the function on the cluster. Returns an ObjectRef, a list if `num_returns` > 1, None if it is 0, or an
+        ObjectRefGenerator for a generator function.
 
-        Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, and TypeError when the
-        arguments do not fit the function.
+        Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, and TypeError if the
+        arguments do not match the signature.
         """
         core = core_or_none()
         if core is not self._core or core is None:
@@ -230,7 +230,7 @@ def remote(
 def remote(*args: Any, **options: Any) -> Any:
     """Makes a function or class remote: `@ftray.remote`, or with options `@ftray.remote(num_cpus=2)`.
 
-    Raises TypeError for what is neither, or for an unknown option; ValueError for a value out of range.
+    Raises TypeError for any other target or an unknown option, ValueError for a value out of range.
     """
     if len(args) == 1 and not options:
         return _make(args[0], {})

@@ -1,11 +1,11 @@
-"""How lines of workers are printed: with whose they are in front, in a colour of its own, and lines without an end so
-that they can be seen and others read.
+"""Formats worker output: a coloured prefix for each worker, and partial lines that stay visible without garbling other
+lines.
 
-Role: pure. Lines that have no end yet, such as progress bars, stand on the last line of a terminal, side by side, with
-the cursor behind them. Whole lines are printed above. Elsewhere nothing can be taken back, so each state is a line, and
-the end is none if it says the same.
+Role: pure. On a terminal, partial lines such as progress bars are shown side by side on the last row, with the cursor
+after them. Complete lines are printed above. Other streams cannot be erased, so each update is printed as a line, and
+the completed line is omitted if it is unchanged.
 
-Rejected: a line for each (when the program itself has printed, nobody knows how far up they are).
+Rejected: one row per partial line (once the driver itself has printed, their position is unknown).
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from typing import NamedTuple
 from unicodedata import combining, east_asian_width
 
 AGAIN = "\r\x1b[K"
-"""Takes back the line in which the cursor is."""
+"""Erases the cursor's line."""
 PLAIN = "\x1b[0m"
 BESIDE = "  "
-"""Between lines without an end."""
+"""Separates partial lines."""
 BESIDE_COLUMNS = 36
-"""With less room for each, some are not shown: enough for whose it is, and the beginning of a progress bar."""
+"""Minimum width of a partial line, enough for the prefix and the start of a progress bar. Excess lines are hidden."""
 PALETTE = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
-"""Colours of prefixes. Red is left to errors."""
+"""Prefix colours. Red is reserved for errors."""
 _COLOURS = re.compile(r"(\x1b\[[0-9;]*m)")
 
 
 class Shown(NamedTuple):
-    """A line of a worker."""
+    """A line of worker output."""
 
     stream: int
-    """1 or 2; negative if the line has no end yet."""
+    """1 or 2; negative for a partial line."""
     worker: str
-    """The process, and its machine if that is another one: `pid=7, ip=host`. Empty for the runtime's own words."""
+    """The process and, if remote, its host: `pid=7, ip=host`. Empty for the runtime's own messages."""
     name: str
     text: str
 
 
 def cut(line: str, columns: int) -> str:
-    """As much of a line as fits, with its colours."""
+    """Truncates a line to the width, keeping its colours."""
     out: list[str] = []
     for part in _COLOURS.split(line):
         if part.startswith("\x1b"):
@@ -54,19 +54,19 @@ def cut(line: str, columns: int) -> str:
 
 
 class Screen:
-    """Knows what stands on the last line."""
+    """Tracks the contents of the last row."""
 
     def __init__(self) -> None:
         self._open: dict[tuple[int, str], str] = {}
-        """Lines without an end on the terminal, by stream and worker."""
+        """Partial lines on the terminal, by stream and worker."""
         self._drawn = False
-        """The cursor is behind them."""
+        """Whether they are drawn, with the cursor after them."""
         self._said: dict[tuple[int, str], str] = {}
-        """The same elsewhere."""
+        """Partial lines written to a non-terminal."""
         self._colours: dict[str, int] = {}
 
     def text(self, lines: Iterable[Shown], columns: int, colours: bool) -> str:
-        """What to write for lines. `columns` is the width of the terminal, 0 where there is none."""
+        """Returns the text to write for `lines`. `columns` is the terminal width, or 0 for a non-terminal."""
         out: list[str] = []
         for line in lines:
             said, source = self._said_by(line, colours), (abs(line.stream), line.worker)
@@ -84,14 +84,14 @@ class Screen:
             return "".join(out)
         before = AGAIN if self._drawn else ""
         self._drawn = bool(self._open)
-        return before + "".join(out) + self._side_by_side(columns - 1)  # a line that wraps could not be taken back
+        return before + "".join(out) + self._side_by_side(columns - 1)  # a wrapped line could not be erased
 
     def _said_by(self, line: Shown, colours: bool) -> str:
         said, end = f"({line.name} {line.worker})" if line.worker else f"({line.name})", ""
         if colours:
             colour = self._colours.setdefault(line.worker, PALETTE[len(self._colours) % len(PALETTE)])
             said = f"\x1b[{colour}m{said}{PLAIN}"
-            end = PLAIN if "\x1b" in line.text else ""  # or the program's own next line had the colour
+            end = PLAIN if "\x1b" in line.text else ""  # keeps the colour out of the driver's next line
         return f"{said} {line.text}{end}"
 
     def _side_by_side(self, columns: int) -> str:

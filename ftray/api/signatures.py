@@ -1,13 +1,13 @@
-"""Whether arguments fit what they are for, found out where the call is made, not where it runs.
+"""Checks arguments against a signature in the caller, rather than in the worker.
 
-Role: pure. Most calls have positional arguments only, as many as is right: that is two comparisons. The rest is bound
-as Python would, for its error message, once for each number of arguments and their names.
+Role: pure. Most calls pass the right number of positional arguments only, which costs two comparisons. Other calls are
+bound as Python would bind them, to get its error message, once per argument count and set of names.
 
-Rules: what is called decides, not what it wraps or says of itself, since a decorator may add arguments. Where that
-cannot be known, as with some of what is written in C, every call passes.
+Rules: the callable's real signature decides, not a wrapped or declared one, because a decorator may add arguments. If
+the signature is unknown, as for some C functions, every call passes.
 
-Signatures of an actor's methods travel as text, in the manner of a stub file (`(a, b=..., *, key)`): values of defaults
-and annotations may be anything, and who calls needs neither.
+Signatures of actor methods are sent as text in stub-file style (`(a, b=..., *, key)`). Defaults and annotations can be
+arbitrary objects, and the caller needs neither.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from types import FunctionType
 from typing import Any
 
 _AS_THEY_ARE: dict[str, Any] = {}
-"""Since Python 3.14 annotations are evaluated when somebody asks for them: they may name what only type checkers
-import. Nobody asks for them here."""
+"""Since Python 3.14 annotations are evaluated on access, and may use names that only type checkers import. These
+options avoid that evaluation."""
 if sys.version_info >= (3, 14):
     import annotationlib
 
@@ -30,7 +30,7 @@ if sys.version_info >= (3, 14):
 
 
 def signature_of(function: Callable[..., Any]) -> Signature | None:
-    """What a function or a class's constructor takes, as the interpreter will see it; None if that is not known."""
+    """Returns the real signature of a function or a class's constructor, or None if it is unknown."""
     try:
         if getattr(function, "__signature__", None) is not None:
             if isinstance(function, type):
@@ -43,7 +43,7 @@ def signature_of(function: Callable[..., Any]) -> Signature | None:
 
 
 def _silent(function: FunctionType) -> FunctionType:
-    """The same function without the attributes in which it may say something else of itself."""
+    """Returns a copy of the function without the attributes that can override its signature."""
     same = FunctionType(
         function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
     )
@@ -56,7 +56,7 @@ def _silent(function: FunctionType) -> FunctionType:
 
 
 class _Default:
-    """Stands for a value that did not travel."""
+    """Placeholder for a default value that was not sent."""
 
     def __repr__(self) -> str:
         return "..."
@@ -66,13 +66,13 @@ _DEFAULT = _Default()
 
 
 def text_of(signature: Signature | None, *, bound: bool = False) -> str:
-    """A signature as it travels; empty for one that is not known. `bound`: without the first argument, the instance."""
+    """Encodes a signature as text; empty if it is unknown. `bound` omits the first parameter, the instance."""
     if signature is None:
         return ""
     parameters = list(signature.parameters.values())
     if bound:
         if not parameters or parameters[0].kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
-            return ""  # it takes no instance: whatever the arguments, Python's own error says so
+            return ""  # it has no `self` parameter: Python's own error reports that on any call
         if parameters[0].kind is not Parameter.VAR_POSITIONAL:
             del parameters[0]
     parts = []
@@ -95,7 +95,7 @@ _STARS: dict[Any, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: 
 
 
 def _signature_from(text: str) -> Signature:
-    """The signature of such a text. Raises ValueError for one that makes no sense."""
+    """Parses the result of `text_of`. Raises ValueError if it is malformed."""
     if text[:1] != "(" or text[-1] != ")":
         raise ValueError(text)
     parameters: list[Parameter] = []
@@ -117,18 +117,18 @@ def _signature_from(text: str) -> Signature:
 
 
 SHAPES_MAX = 64
-"""A function that takes any keywords may be called in more ways than are worth remembering."""
+"""Limits the cached call shapes: a function with `**kwargs` can be called in arbitrarily many ways."""
 
 
 class Arity:
-    """How many positional arguments are surely right, and how to find out about the rest."""
+    """The range of positional argument counts that is always valid, and a full check for other calls."""
 
     __slots__ = ("_fitting", "high", "low", "signature")
 
     def __init__(self, signature: Signature | None) -> None:
         self.signature = signature
         self._fitting: set[tuple[Any, ...]] = set()
-        """How many positional arguments, and the names of the others: what was bound before."""
+        """Call shapes already validated: the positional count, then the keyword names."""
         self.low, self.high = 0, sys.maxsize
         if signature is None:
             return
@@ -140,12 +140,12 @@ class Arity:
             elif parameter.kind is parameter.VAR_POSITIONAL:
                 high = sys.maxsize
             elif parameter.kind is parameter.KEYWORD_ONLY and parameter.default is parameter.empty:
-                self.low, self.high = 1, 0  # nothing is surely right: bind each call
+                self.low, self.high = 1, 0  # no count is always valid: bind each call
                 return
         self.low, self.high = low, high
 
     def check(self, what: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raises TypeError that names `what` is called, what it takes, and what is wrong."""
+        """Raises TypeError that gives the callee (`what`), its signature, and the mismatch."""
         shape = (len(args), *kwargs)
         if shape in self._fitting or self.signature is None:
             return
@@ -160,7 +160,7 @@ class Arity:
 
 @functools.lru_cache(maxsize=4096)
 def arity_from(text: str) -> Arity:
-    """What `text_of` has made, in the process that calls. Text that makes no sense lets every call pass."""
+    """Decodes the result of `text_of` in the caller. Malformed text lets every call pass."""
     try:
         return Arity(_signature_from(text) if text else None)
     except ValueError:

@@ -1,6 +1,6 @@
-"""Strategies: on which nodes tasks and actors are to run. With the names and arguments of Ray's.
+"""Scheduling strategies, which select the nodes for tasks and actors. Names and arguments match Ray's.
 
-Role: what users write, checked. `placing.py` makes of it what travels.
+Role: validated user input. `placing.py` converts it to the wire form.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class In(_Match):
 
 
 class NotIn(_Match):
-    """The label has none of these values, or is not there."""
+    """The label is absent or has none of these values."""
 
     how = NOT_IN
 
 
 class Exists(_Match):
-    """The label is there."""
+    """The label is present."""
 
     how = EXISTS
 
@@ -57,14 +57,14 @@ class Exists(_Match):
 
 
 class DoesNotExist(Exists):
-    """The label is not there."""
+    """The label is absent."""
 
     how = ABSENT
 
 
 class NodeAffinitySchedulingStrategy:
-    """On the node with this id (`ftray.nodes()`, `get_runtime_context().get_node_id()`). With `soft`, on another one if
-    that is gone, or could never run it; else it fails then."""
+    """Runs on the node with this id (`ftray.nodes()`, `get_runtime_context().get_node_id()`). If that node is dead or
+    could never run it, the task or actor fails; with `soft` it runs on another node instead."""
 
     def __init__(
         self, node_id: str, soft: bool, _spill_on_unavailable: bool = False, _fail_on_unavailable: bool = False
@@ -87,7 +87,7 @@ class NodeAffinitySchedulingStrategy:
 
 
 class NodeLabelSchedulingStrategy:
-    """On nodes whose labels fulfil all of `hard`; of these on one that fulfils `soft` too, if there is any.
+    """Runs on a node whose labels match all of `hard`, preferring one that also matches `soft`.
 
     `NodeLabelSchedulingStrategy({"region": In("us", "eu"), "gpu": Exists()}, soft={"disk": In("ssd")})`
     """
@@ -114,9 +114,9 @@ def _conditions(given: Any, what: str) -> dict[str, _Match]:
 
 
 class PlacementGroupSchedulingStrategy:
-    """In a placement group: in any of its bundles, or in the one with that index. With
-    `placement_group_capture_child_tasks`, what it submits runs there too, unless that has a strategy of its own. With
-    None it runs in no placement group, whatever captures it."""
+    """Runs in a placement group: in any bundle, or in the one with the given index. With
+    `placement_group_capture_child_tasks`, children without their own strategy run in the group too. A group of None
+    opts out of any placement group, even a capturing one."""
 
     def __init__(
         self,
@@ -143,12 +143,12 @@ class PlacementGroupSchedulingStrategy:
 
 
 def rules_of(conditions: Mapping[str, _Match]) -> tuple[LabelRule, ...]:
-    """As they travel."""
+    """Converts conditions to the wire form."""
     return tuple(LabelRule(key, match.how, match.values) for key, match in conditions.items())
 
 
 def rules_of_selector(selector: Any, what: str = "label_selector") -> tuple[LabelRule, ...]:
-    """Rules of `label_selector={"region": "us", "zone": "!b", "disk": "in(ssd, nvme)", "owner": "!in(a, b)"}`.
+    """Parses `label_selector={"region": "us", "zone": "!b", "disk": "in(ssd, nvme)", "owner": "!in(a, b)"}`.
 
     Raises TypeError or ValueError, naming the entry.
     """

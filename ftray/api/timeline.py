@@ -1,6 +1,6 @@
-"""`ftray.timeline()`: what ran when, in the trace event format that Chrome and Perfetto read.
+"""`ftray.timeline()`: task timings in the trace event format of Chrome and Perfetto.
 
-Role: shell around the raylet's answer; `trace_of` is pure.
+Role: shell around a raylet query; `trace_of` is pure.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ LIMIT = 100_000
 
 
 def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
-    """The trace of this node as a list of events; with a `filename` it is written there as JSON, and None returned.
+    """Returns this node's trace as a list of events. With `filename`, writes it there as JSON and returns None.
 
-    Raises NotInitializedError, FtrayError when the node does not answer, OSError when the file can't be written.
+    Raises NotInitializedError, FtrayError if the node does not respond, OSError if the file cannot be written.
     """
     events = trace_of(ask_raylet("timeline", limit=LIMIT))
     if filename is None:
@@ -27,7 +27,7 @@ def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
 
 
 def trace_of(answer: dict[str, Any]) -> list[dict[str, Any]]:
-    """The raylet's answer as trace events: the node is the trace's process, each worker a thread of it."""
+    """Converts the raylet's reply to trace events. The node becomes a process, and each worker a thread."""
     node_pid = answer["node_pid"]
     node = f"node {answer['node_id'][:12]}"
     found: list[dict[str, Any]] = [

@@ -1,7 +1,7 @@
-"""The two files of `ftray.init(trace=True)`: an event log, and a trace that Perfetto and Chrome show.
+"""Writes the two files of `ftray.init(trace=True)`: an event log, and a trace for Perfetto and Chrome.
 
-Role: shell, in the driver. Lines are written as they come. When the session ends they are put in order, and the trace
-is made of them.
+Role: shell, in the driver. Lines are written on arrival. When the session ends they are sorted and converted to the
+trace.
 """
 
 from __future__ import annotations
@@ -13,35 +13,35 @@ from typing import Any
 
 EVENTS, TRACE = "events.jsonl", "trace.json"
 EVENTS_MAX = 2_000_000
-"""More are not written: the log says so in its last line."""
+"""Further events are dropped, and the log's last line reports that."""
 
 
 class TraceFiles:
-    """See the module. Raises OSError if the folder can't be made or written to."""
+    """Writes the event log and the trace. Raises OSError if the directory cannot be created or written."""
 
     def __init__(self, folder: str) -> None:
         os.makedirs(folder, exist_ok=True)
         self.folder = folder
         self._path = os.path.join(folder, EVENTS)
-        self._file = open(self._path, "wb", buffering=0)  # it can be read while the program runs
+        self._file = open(self._path, "wb", buffering=0)  # readable while the program runs
         self._lock = threading.Lock()
         self._count = 0
 
     def write(self, lines: bytes) -> None:
-        """Some events, from any thread."""
+        """Appends events. Thread-safe."""
         with self._lock:
             if not self._file.closed and self._count < EVENTS_MAX:
                 self._count += lines.count(b"\n")
                 self._file.write(lines)
 
     def close(self) -> None:
-        """No more will come."""
+        """Sorts the log and writes the trace."""
         with self._lock:
             if self._file.closed:
                 return
             self._file.close()
             with open(self._path, "rb") as file:
-                lines = sorted(file)  # the time is first
+                lines = sorted(file)  # each line starts with its time
             if self._count >= EVENTS_MAX:
                 lines.append(b'{"event":"no_more","why":"the log has %d events"}\n' % self._count)
             with open(self._path, "wb") as file:
@@ -51,7 +51,7 @@ class TraceFiles:
 
 
 def trace_events(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The events as Perfetto takes them: nodes are its processes, ours are its threads."""
+    """Converts events to Perfetto's format. Nodes become processes, and processes become threads."""
     made: list[dict[str, Any]] = []
     nodes: dict[str, int] = {}
     threads: set[tuple[int, int]] = set()

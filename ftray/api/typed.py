@@ -1,19 +1,18 @@
-"""What type checkers know of `.remote`: which arguments it takes, and what it returns.
+"""Static types for the arguments and results of `.remote`.
 
-Role: types only. What runs of this module are stand-ins, at its end.
+Role: types only. At run time only the placeholders at the end of the module exist.
 
-Python's types cannot say "the parameters of this function, each of which may also be a reference". So `RemoteCall` has
-overloads. The first is the function's own signature, with its names; the others allow references, and look at the types
-of positional ones. Rule: no right program is reported. Whether a call has a reference among its keywords cannot be
-asked, so those overloads take any keywords; what is wrong there is found by mypy with `ftray.mypy`, and by `remote`
-itself.
+Python's types cannot express "this function's parameters, each of which may also be a reference", so `RemoteCall` has
+overloads. The first is the function's own signature, with its names. The others allow references and check the types of
+positional arguments. Rule: no correct program is flagged. A type cannot test for a reference among the keywords, so
+those overloads accept any keywords; mypy with `ftray.mypy`, and `remote` itself, catch errors there.
 
-What a class is after its decorator differs. mypy goes on with the class and does not know of `remote`, unless
-`ftray.mypy` says it. pyright goes on with what the decorator has returned, in annotations too, but not inside the
-class: `RemoteClass` and the `Any` beside it make `ActorHandle[Class]` the same everywhere.
+Type checkers treat a decorated class differently. mypy keeps the original class and knows `remote` only through
+`ftray.mypy`. pyright uses the decorator's return type, also in annotations, but not inside the class. The union of
+`RemoteClass` and `Any` makes `ActorHandle[Class]` mean the same everywhere.
 
-Rejected: a class for each number of parameters, as in Ray (no keywords and no defaults); references that derive from
-`Any`, which would fit each parameter (nobody would be told of a forgotten `get`).
+Rejected: one class per parameter count, as in Ray (no keywords or defaults); references that derive from `Any` and so
+match any parameter (a forgotten `get` would go unreported).
 """
 
 from __future__ import annotations
@@ -58,19 +57,20 @@ if TYPE_CHECKING:
         def __code__(self) -> Any: ...
 
     Plain = TypeVar("Plain", bound=_HasCode)
-    """A function of Python's. `Callable[P, R]` would have pyright infer the result of one without annotations while it
-    applies the decorator, and one that calls itself would have no `remote` there."""
+    """A Python function. With `Callable[P, R]`, pyright would infer an unannotated function's result while applying the
+    decorator, and a recursive function would have no `remote` in its body."""
 
     # --- arguments ---------------------------------------------------------------------------------------------------
 
     class _Takes(Protocol[T_co]):
-        """What is called like a T."""
+        """An object with the call signature T."""
 
         @property
         def _takes(self) -> T_co: ...
 
     class RemoteCall(Generic[P, R_co]):
-        """Calls what takes the parameters P on the cluster; returns at once. Each argument may also be a reference."""
+        """Calls a function with parameters P on the cluster and returns immediately. Any argument may be a
+        reference."""
 
         @property
         def _takes(self) -> Callable[P, Any]: ...
@@ -116,18 +116,18 @@ if TYPE_CHECKING:
     # --- references --------------------------------------------------------------------------------------------------
 
     class Untyped:
-        """What no value is, so that only an argument of type Any fits. As the first overload of `get` it makes the
-        result Any too; pyright would call it unknown otherwise, which its strict mode reports."""
+        """A type without values, which only an argument of type Any matches. As the first overload of `get` it makes
+        the result Any; pyright would otherwise infer Unknown, which its strict mode reports."""
 
     class Exactly(Protocol[R]):
-        """A reference to an R, and not to a kind of R. It tells references of one type from those of several, whose
-        values are a list of any: so `number, text = get([ref, other])` is right."""
+        """A reference to exactly R, not a subtype. It distinguishes a list of one reference type from a mixed list,
+        whose values are `list[Any]`, so that `number, text = get([ref, other])` type-checks."""
 
         @property
         def _exactly(self) -> list[R]: ...
 
     class Calls(Protocol[R_co]):
-        """What returns one reference."""
+        """An object whose `remote` returns one reference."""
 
         @property
         def remote(self) -> Callable[..., ObjectRef[R_co]]: ...
@@ -135,26 +135,26 @@ if TYPE_CHECKING:
     # --- results -----------------------------------------------------------------------------------------------------
 
     class Gives(Generic[R]):
-        """Stands where a function's result does, and says that `.remote` returns an R."""
+        """Used as a function's result type to declare that `.remote` returns R."""
 
     References = Gives[list[ObjectRef[Any]]]
     Several = Literal[2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]
-    """`num_returns` for which that is known. A number that is no literal may be 1, which gives no list."""
+    """Values of `num_returns` known to give a list. A non-literal number may be 1, which gives no list."""
 
     class Of(Generic[T_co]):
-        """Base of what belongs to a class T."""
+        """Base for objects tied to a class T."""
 
     class Runs(Generic[F]):
-        """Base of what has a `remote`, which runs an F."""
+        """Base for objects whose `remote` runs an F."""
 
     class Method(Runs[Callable[P, R]], Generic[P, R]):
-        """Base of the methods of actors."""
+        """Base for actor methods."""
 
     class Makes(Runs[Callable[P, Gives[ActorHandle[T]]]], Generic[T, P]):
-        """Base of what makes actors of the class T, whose constructor takes the parameters P."""
+        """Base for actor classes of T, whose constructor takes the parameters P."""
 
     class Remote:
-        """The attribute `remote` of a `Runs[F]`. What F returns is compared exactly: a list is iterable, but no
+        """The `remote` attribute of a `Runs[F]`. F's return type is matched exactly: a list is iterable, but is not a
         generator."""
 
         @overload
@@ -186,12 +186,12 @@ if TYPE_CHECKING:
         def __get__(self, instance: Any, owner: Any = None) -> Any: ...
 
     def remote_attribute(function: Callable[..., Any]) -> Remote:
-        """Makes a method that attribute."""
+        """Types a method as the `Remote` attribute."""
 
     # --- the decorator -----------------------------------------------------------------------------------------------
 
     class ClassOf(Protocol[P, T_co]):
-        """A class whose constructor takes the parameters P, as mypy sees it; for pyright none is one."""
+        """For mypy, a class whose constructor takes the parameters P. In pyright no class matches."""
 
         @property
         def __mro__(self) -> tuple[type, ...]: ...
@@ -207,14 +207,14 @@ if TYPE_CHECKING:
         ) -> RemoteCall[P, ActorHandle[R]]: ...
 
     class RemoteClass(ActorClass[T, ...], type, Any):  # type: ignore[misc]
-        """A class after its decorator, for pyright."""
+        """A decorated class, for pyright."""
 
         remote: _Constructor[T]
 
         def options(self, **options: Any) -> RemoteClass[T]: ...
 
     class Decorator:
-        """What `remote(option=value)` returns."""
+        """The result of `remote(option=value)`."""
 
         @overload
         def __call__(self, function: Plain, /) -> RemoteFunction[Plain]: ...
@@ -232,7 +232,7 @@ else:
     F = P = R = T = T_co = None
 
     class Runs:
-        """In the place of `typing.Generic`, whose attributes would hide those of remote classes."""
+        """Replaces `typing.Generic`, whose attributes would shadow those of remote classes."""
 
         __slots__ = ()
 

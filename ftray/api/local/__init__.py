@@ -1,16 +1,16 @@
-"""`ftray.init(local_mode=True)`: tasks and actors run in this process, at the call, one after the other.
+"""`ftray.init(local_mode=True)`: tasks and actors run serially in this process, when they are called.
 
-For debugging: breakpoints, `print` and profilers work in tasks as they do in any function, and a program's order is the
-same in each run. The public interface is that of a session, and behaves so: values are copied on their way, errors are
-raised at `get`, actors have names and state.
+For debugging: breakpoints, `print` and profilers work in tasks as in any function, and the execution order is
+deterministic. The public API behaves as in a normal session: values are copied, errors are raised at `get`, and actors
+have names and state.
 
-How: a `Core` like any other, whose parts that would speak to other processes do the work themselves.
+It uses a normal `Core` whose components do the work themselves instead of contacting other processes.
 
-- `core.py`: the core, and what a task learns of its surroundings
-- `control.py`: the control service's tables, without a service
-- `calls.py`: a call, from its arguments to its returns
-- `items.py`: generators, which run as far as they are read
-- `actors.py`, `loops.py`: actors, and the event loops of those with coroutines
+- `core.py`: the core, and the context that a task sees
+- `control.py`: the GCS tables, without a server
+- `calls.py`: one call, from arguments to return values
+- `items.py`: generators, which advance as they are read
+- `actors.py`, `loops.py`: actors, and the event loops of async actors
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Actors in this process: an object each, constructed at `.remote()`, and methods that run at the call.
+"""Local-mode actors: each is an object constructed at `.remote()`, whose methods run when called.
 
-Role: shell around `worker/actors.py`. The record of an actor goes through the same states as on a cluster, since the
-same state machine keeps it (`control.py`); what a node would do there, to start it and to say how it ended, is done
-here.
+Role: shell around `worker/actors.py`. An actor's record passes through the same states as on a cluster, because the
+same state machine holds it (`control.py`). This module does the node's part: it starts the actor and reports its death.
 
-Rules: methods of one actor run one at a time, whichever thread calls; an actor may call itself. Its object is let go of
-by a thread of `core.callbacks`, for its `__del__` may call anything.
+Rules: an actor's methods run one at a time, from any thread; an actor may call itself. A `core.callbacks` thread
+releases the instance, because its `__del__` may call anything.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ Deps = tuple[tuple[int | str, bytes], ...]
 
 
 class Life:
-    """An actor that has not ended."""
+    """The state of a live actor."""
 
     def __init__(self, creation: ActorCreation, deps: Deps, needs: dict[str, float]) -> None:
         self.creation = creation
@@ -51,7 +50,7 @@ class Life:
         self.needs = needs
         self.incarnation = 0
         self.mode: BaseMode | None = None
-        """Its object, and how methods are found."""
+        """The instance and its method lookup."""
         self.loop: Loop | None = None
         self.lock = threading.RLock()
 
@@ -77,7 +76,7 @@ class MethodCall(Call):
         except BaseException:
             if self.life.loop is None:
                 raise
-            return False  # the thread of its loop is not the program's: the error is there for `get`
+            return False  # the loop's thread is not the driver's: leave the error for `get`
 
     def producer(self, result: Any) -> Producer:
         if self.life.loop is None:
@@ -87,7 +86,7 @@ class MethodCall(Call):
         return LoopProducer(self, iterator, self.life.loop, self.coroutine)
 
     async def coroutine(self) -> None:
-        """The call in the loop of an actor with coroutines. Raises nothing but what cancels it."""
+        """Runs the call in an async actor's loop. Raises only on cancellation."""
         try:
             result = self.call()
             if must_await(result):
@@ -112,7 +111,7 @@ def _gone() -> None:
 
 
 class LocalActors(ActorClient):
-    """See the module."""
+    """Runs, restarts and kills actors in this process."""
 
     core: LocalCore
 
@@ -121,7 +120,7 @@ class LocalActors(ActorClient):
         self.creation = LocalCreator(self)
         self.lives: dict[bytes, Life] = {}
         self.running: dict[bytes, tuple[TaskRecord, Any]] = {}
-        """Calls of coroutines that wait for something, and what cancels them."""
+        """Suspended async calls, each with its cancel function."""
 
     def _connect(self, calls: ActorCalls, again: bool = False) -> None:
         """There is nothing to connect to."""
@@ -154,24 +153,24 @@ class LocalActors(ActorClient):
         self.revive(actor_id)
 
     def exits(self, life: Life, task: TaskRecord, error: BaseException) -> None:
-        """A method has ended its actor. Not under the lock."""
+        """Handles a method that exited its actor. Call without the lock."""
         core, actor_id = self.core, life.creation.task_id
         code = error.code if isinstance(error, SystemExit) else None
         how = f"a method called sys.exit({code!r})" if code else "exit_actor was called"
         cause = self._cause(life, how)
         with core.lock:
-            self.doomed.setdefault(actor_id, []).append(task)  # its error is the actor's end
+            self.doomed.setdefault(actor_id, []).append(task)  # it fails with the actor's death
             core.gcs.command(ActorDied(actor_id, life.incarnation, cause, may_restart=bool(code)), _ignored)
             core.settle()
         self.revive(actor_id)
 
     def revive(self, actor_id: bytes) -> None:
-        """Does what a node would, until the actor lives or is dead. Not under the lock."""
+        """Starts or restarts the actor as a node would, until it is alive or dead. Call without the lock."""
         core = self.core
         while (life := self.lives.get(actor_id)) is not None:
             record = core.gcs.state.actor(actor_id)
             if record is None:
-                self.lives.pop(actor_id, None)  # an argument of its constructor has failed
+                self.lives.pop(actor_id, None)  # a constructor argument failed
                 return
             if record.state not in WAITING:
                 return
@@ -211,7 +210,7 @@ class LocalActors(ActorClient):
         return DeathCauseRecord(self.core.node_id.hex(), os.getpid(), what=life.creation.class_name, reason=reason)
 
     def ended(self, actor_id: bytes) -> None:
-        """The actor is dead for good, under the lock."""
+        """Cleans up a permanently dead actor. Call with the lock held."""
         life = self.lives.pop(actor_id, None)
         if life is None:
             return
@@ -221,7 +220,7 @@ class LocalActors(ActorClient):
         for task in unfinished:
             if calls is not None and task.actor is calls:
                 core.outcomes.fail(task, self._death_error(calls, task))
-                task.cancelled = True  # what it does from here on concerns nobody
+                task.cancelled = True  # its further results are ignored
                 core.streams.producers.pop(task.task_id, None)
         self._let_go(life)
 
@@ -234,7 +233,7 @@ class LocalActors(ActorClient):
             self.core.callbacks.submit(partial(_forget, [mode]))
 
     def end_all(self) -> None:
-        """The session is over, under the lock."""
+        """Ends all actors at shutdown. Call with the lock held."""
         for actor_id in list(self.lives):
             self.ended(actor_id)
 
@@ -244,7 +243,7 @@ def _forget(kept: list[Any]) -> None:
 
 
 def _ignored(result: Any) -> None:
-    """It can't be refused."""
+    """Ignores the result of a command that cannot fail."""
 
 
 class Birth(Call):
@@ -263,13 +262,13 @@ class Birth(Call):
         self.life = life
 
     def run(self) -> None:
-        """Makes the object. Raises what the constructor raises."""
+        """Creates the instance. Propagates the constructor's exception."""
         import contextvars
 
         self._made(contextvars.copy_context().run(self.call))
 
     async def coroutine(self) -> None:
-        """The same in the actor's loop."""
+        """Like `run`, in the actor's loop."""
         self._made(self.call())
 
     def _made(self, instance: Any) -> None:
@@ -277,7 +276,7 @@ class Birth(Call):
 
 
 class LocalCreator(ActorCreator):
-    """Constructs actors when they have been registered."""
+    """Constructs actors once they are registered."""
 
     actors: LocalActors
 
@@ -297,7 +296,7 @@ class LocalCreator(ActorCreator):
 
 
 class LocalCanceller(Canceller):
-    """What can be cancelled is a call that waits: others have ended when somebody could."""
+    """Cancels suspended calls. All other calls finish before they can be cancelled."""
 
     core: LocalCore
 

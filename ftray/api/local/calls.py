@@ -1,9 +1,9 @@
-"""A call of a function or method in this process: arguments, code, returns, and again if it may be repeated.
+"""Runs a function or method call in this process: arguments, execution, return values and retries.
 
-Role: shell. The arguments were serialised by the caller and are read here, as a worker would; so are the returns.
+Role: shell. Arguments and return values are serialized and deserialized as with a worker.
 
-Rules: user code never runs under the core's lock. What ends the program or the debugger's session (Ctrl-C, `q` in pdb)
-is not kept for `get`, but raised where the call was made.
+Rules: user code never runs under the core's lock. An exception that ends the program or the debugger (Ctrl-C, `q` in
+pdb) is raised at the call site instead of at `get`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Deps = Sequence[tuple[int | str, bytes]]
 
 
 class Known:
-    """An object by its id, for those who take references."""
+    """Wraps an object id for functions that take references."""
 
     __slots__ = ("_id",)
 
@@ -47,7 +47,7 @@ class Known:
 
 
 class LocalSubmitter(Submitter):
-    """Runs what is submitted."""
+    """Runs tasks when they are submitted."""
 
     core: LocalCore
 
@@ -64,8 +64,8 @@ class LocalSubmitter(Submitter):
 
     @contextmanager
     def entered(self, task: TaskRecord) -> Iterator[None]:
-        """Runs a call whose returns have been entered, each with the reference that its caller will get: none if the
-        call ends by an exception. Not under the lock."""
+        """Registers a call's return objects, each with the caller's reference, around running it. Drops those
+        references if the call raises. Call without the lock."""
         core = self.core
         self._enter(task)
         try:
@@ -99,7 +99,7 @@ class LocalSubmitter(Submitter):
 
 
 def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], dict[str, Any]]:
-    """What a function is called with. The values of references among it are there. Not under the lock."""
+    """Deserializes a call's arguments. Its dependencies must be ready. Call without the lock."""
     if not payload:
         return [], {}
     with loading_refs(core.peers.ref_loader(None)):
@@ -115,13 +115,13 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
 
 
 def ends_program(error: BaseException) -> bool:
-    """Whether an exception is meant for the program, not for whoever gets the result."""
+    """Whether an exception must reach the program directly, rather than through `get`."""
     bdb = sys.modules.get("bdb")
     return isinstance(error, KeyboardInterrupt) or (bdb is not None and isinstance(error, bdb.BdbQuit))
 
 
 class Call:
-    """One call, with its repetitions. `find` gives what is called, each time."""
+    """One call and its retries. `find` returns the callable for each attempt."""
 
     def __init__(
         self, core: LocalCore, task: TaskRecord, payload: bytes, here: Place, environment: str,
@@ -134,17 +134,17 @@ class Call:
         self.environment = environment
         self.find = find
         self.own_name = self.name = task.function.name
-        """That of its function, and what the call is called."""
+        """The function's name and the call's name."""
         self.scope = contextvars.copy_context()
-        """Where the code of the call runs, and that of its generator."""
+        """The context in which the call and its generator run."""
 
     def run(self) -> None:
-        """Runs it to its end, a generator up to its first item."""
+        """Runs the call to completion, or a generator to its first item."""
         while self.is_ready() and self._attempt():
             pass
 
     def is_ready(self) -> bool:
-        """Waits for the arguments. False if one has failed, and with it the call."""
+        """Waits for the arguments. If one has failed, fails the call and returns False."""
         core, task = self.core, self.task
         failed = core.objects.wait_ready([Known(object_id) for _, object_id in task.deps], None) if task.deps else None
         if failed is not None:
@@ -154,7 +154,7 @@ class Call:
         return failed is None
 
     def _attempt(self) -> bool:
-        """True if it is to be repeated."""
+        """Runs one attempt. Returns True to retry."""
         self.scope = contextvars.copy_context()
         try:
             if self.deliver(self.scope.run(self.call)):
@@ -165,7 +165,7 @@ class Call:
         return False
 
     def enter(self) -> TaskContext:
-        """Makes the present context that of the call."""
+        """Installs the call's context."""
         task = self.task
         context = task_context(task.task_id, task.attempt, self.own_name, self.here.actor_id)
         current_task.set(context)
@@ -173,7 +173,7 @@ class Call:
         return context
 
     def call(self) -> Any:
-        """Calls the function in the present context. Raises what it raises."""
+        """Calls the function in the current context. Propagates its exception."""
         context = self.enter()
         function = self.find()
         if self.here.life is None:
@@ -188,8 +188,8 @@ class Call:
             return function(*args, **kwargs)
 
     def deliver(self, result: Any) -> bool:
-        """Stores what it has returned. False for a generator, which goes on when it is read. Raises what is wrong with
-        the result."""
+        """Stores the result. Returns False for a generator, which continues when read. Raises if the result is
+        invalid."""
         count = self.task.num_returns
         if count < 0:
             self.core.streams.producers[self.task.task_id] = self.producer(result)
@@ -204,7 +204,7 @@ class Call:
         return True
 
     def producer(self, result: Any) -> Producer:
-        """What runs the generator that the function has returned. Raises TypeError if it has not."""
+        """Returns a producer for the returned generator. Raises TypeError if the result is not one."""
         message: Any = self.task
         return Producer(self, iterate(result, message))
 
@@ -230,7 +230,7 @@ class Call:
             self.store(index, serialize(item, f"return value {index}"))
 
     def store(self, index: int, value: Serialized) -> None:
-        """Return `index` is there."""
+        """Stores return value `index`."""
         core = self.core
         object_id = return_id(self.task.task_id, index)
         data = value.to_bytes()
@@ -243,13 +243,13 @@ class Call:
             core.settle()
 
     def done(self) -> None:
-        """Its arguments are needed no more."""
+        """Releases the call's arguments."""
         with self.core.lock:
             self.core.outcomes.release(self.task)
             self.core.settle()
 
     def failed(self, error: BaseException) -> bool:
-        """It has raised: True if it is to be repeated. Raises the error if it is not for `get`."""
+        """Handles an exception. Returns True to retry. Re-raises an error that is not meant for `get`."""
         core, task = self.core, self.task
         allowed = task.retry_exceptions
         if allowed is not True and allowed:

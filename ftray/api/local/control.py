@@ -1,7 +1,7 @@
-"""The control service's tables in this process: the same state machine, asked by calls.
+"""The GCS tables in this process: the same state machine, called directly.
 
-Role: shell. It stands where `GcsAccess` does, and tells those who watch actors before it answers, as the service does.
-All methods run under the core's lock.
+Role: shell. It replaces `GcsAccess` and, like the GCS, notifies actor watchers before it replies. All methods run under
+the core's lock.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class _Client:
-    """What is asked of the connection to the heads, of which there is none."""
+    """Placeholder for the connection to the heads, which local mode lacks."""
 
     endpoints: Sequence[str] = ()
 
@@ -28,7 +28,7 @@ class _Client:
 
 
 class LocalControl(GcsAccess):
-    """See the module."""
+    """Applies GCS commands and answers queries from an in-process `GcsState`."""
 
     def __init__(self, core: LocalCore) -> None:
         client: Any = _Client()
@@ -52,7 +52,7 @@ class LocalControl(GcsAccess):
             self._place(command)
 
     def _place(self, command: CreateGroup) -> None:
-        """There is one node, and nobody else who could hold its resources."""
+        """Places the group immediately: there is one node, and no other user of its resources."""
         group_id, node_id = command.group_id, self.core.node_id
         if not self.state.store.placement_groups[group_id].attempt:
             for step in (
@@ -66,7 +66,7 @@ class LocalControl(GcsAccess):
         return ""
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:
-        """There are none."""
+        """Does nothing: there are no endpoints."""
 
     def read_kv(
         self, namespace: str, key: bytes, callback: Callable[[Any], None], wait: bool = False, immutable: bool = False

@@ -1,7 +1,7 @@
-"""The core of a session in this process, and what the code that runs in it learns of its surroundings.
+"""The core of a local-mode session, and the context that its tasks and actors see.
 
-Role: shell. `Place` stands where a worker has its executor: one for each task and actor, found through a context
-variable, since they all run in this process.
+Role: shell. `Place` replaces a worker's executor. All tasks and actors share this process, so each has its own `Place`,
+found through a context variable.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ NO_LIMIT = 1 << 62
 
 
 class Place:
-    """What a task or actor may ask of the worker that it has to itself on a cluster."""
+    """Replaces the executor of the worker that a task or actor would have on a cluster."""
 
     def __init__(self, core: LocalCore, needs: Mapping[str, float], life: Life | None = None) -> None:
         self._core = core
@@ -74,14 +74,14 @@ class Place:
         return self._core.function(function_id)
 
     def wake(self) -> None:
-        """Nobody sleeps."""
+        """Does nothing: no executor is sleeping."""
 
 
 place: contextvars.ContextVar[Place | None] = contextvars.ContextVar("ftray_place", default=None)
 
 
 class LocalCore(Core):
-    """See the package."""
+    """A `Core` that runs all tasks and actors in this process."""
 
     objects: LocalObjects
     actors: LocalActors
@@ -95,27 +95,27 @@ class LocalCore(Core):
         self.job_id = os.urandom(JOB_ID_BYTES)
         self.root_context = TaskContext(driver_prefix(self.job_id, self.worker_id), b"")
         self.running: list[Place] = []
-        """Tasks that have begun and not ended."""
+        """The running tasks."""
         self._functions: dict[bytes, Any] = {}
 
     @property
     def executor(self) -> Any:
-        """The place of the code that asks; None for the program itself."""
+        """The `Place` of the calling code; None in the driver."""
         return place.get()
 
     @executor.setter
     def executor(self, value: Any) -> None:
-        """There is no other one."""
+        """Ignores the assignment: the context determines the executor."""
 
     def function(self, function_id: bytes) -> Any:
-        """An exported function or class. Not under the lock."""
+        """Returns an exported function or class. Call without the lock."""
         function = self._functions.get(function_id)
         if function is None:
             function = self._functions[function_id] = fetch(self, function_id)
         return function
 
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
-        """What a node would answer to a tool. Raises FtrayError."""
+        """Answers a CLI query as a node would. Raises FtrayError."""
         node = self.gcs.state.store.nodes[self.node_id]
         if what == "resources":
             return {"total": node.resources, "available": self._available(node.resources)}
@@ -124,7 +124,7 @@ class LocalCore(Core):
             row = {"worker_id": self.worker_id.hex(), "actor": "", "resources": here.needs if here is not None else {}}
             return {"node": {"labels": node.labels}, "leases": [row]}
         if what == "memory":
-            return {"objects": []}  # it has no store
+            return {"objects": []}  # there is no object store
         if what == "timeline":
             return {"node_pid": os.getpid(), "node_id": self.node_id.hex(), "left": [], "processes": [], "ended": []}
         raise FtrayError(f"there is no node to ask for {what!r}: ftray.init(local_mode=True) runs all in this process")
@@ -137,7 +137,7 @@ class LocalCore(Core):
 
 
 class LocalObjects(ObjectPlane):
-    """Values are ready when a call returns, but for those of coroutines and generators that have not ended."""
+    """Local-mode objects. Results are ready when a call returns, except for unfinished coroutines and generators."""
 
     core: LocalCore
 
@@ -165,7 +165,7 @@ class LocalObjects(ObjectPlane):
         return entry is not None and entry.state is PENDING
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
-        """What is waited for comes from another thread of this process, not from a socket."""
+        """Waits for another thread of this process, rather than for a socket."""
         return waiter.remaining <= 0 or wait_lock(waiter.lock, -1 if timeout_s is None else timeout_s)
 
 
@@ -175,8 +175,8 @@ def begin(
     runtime_env: Mapping[str, Any] | None,
     system_config: Mapping[str, Any] | None,
 ) -> tuple[LocalCore, dict[str, Any]]:
-    """The core of a new session in this process, and what `init` says of it. Raises ValueError for a setting that is
-    none, and for `runtime_env` as `packaging.pack_environment` does."""
+    """Starts a local-mode session; returns its core and the session info. Raises ValueError for an invalid setting, and
+    for `runtime_env` the errors of `packaging.pack_environment`."""
     from ftray.api.local.actors import LocalActors, LocalCanceller
     from ftray.api.local.calls import LocalSubmitter
     from ftray.api.local.control import LocalControl

@@ -1,8 +1,8 @@
-"""Generators in this process: they run up to their first item at the call, and then as far as they are read.
+"""Local-mode generators: they run to their first item when called, and then advance as they are read.
 
-Role: shell around `worker/streams.py`, for which items come from here instead of from a worker. So a generator without
-end does no harm, and its code runs between the steps of the loop that reads it. Those of actors with an event loop run
-in that, and may take their time: who reads them waits for the item as for any object.
+Role: shell around `worker/streams.py`, supplying the items in place of a worker. An infinite generator is therefore
+harmless, and its code runs between the steps of the consuming loop. Generators of async actors run in the actor's loop
+and may suspend; the consumer then waits for the item as for any object.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ W = TypeVar("W")
 
 
 class Producer:
-    """A generator that has not come to its end."""
+    """Runs an unfinished generator."""
 
     def __init__(self, call: Call, iterator: Any) -> None:
         self.call = call
         self.index = 0
-        """Of the next item."""
+        """Index of the next item."""
         self.over = False
         self._iterator = iterator
         self._lock = threading.RLock()
         self._running = False
 
     def advance(self) -> None:
-        """Runs it up to its next item, or to its end. Not under the core's lock."""
+        """Runs the generator to its next item or its end. Call without the core's lock."""
         with self._lock:
             if self._running or self.over:
-                return  # it reads itself
+                return  # the generator is reading itself
             self._running = True
             try:
                 self._store(self.call.scope.run(next, self._iterator))
@@ -57,14 +57,14 @@ class Producer:
                 self._running = False
 
     def close(self) -> None:
-        """Nobody reads it any more."""
+        """Closes the generator after its consumer has dropped it."""
         with self._lock:
             if not self.over:
                 self.call.scope.run(close_quietly, self._iterator)
                 self._end()
 
     def _store(self, item: Any) -> None:
-        """An item has been yielded. Raises SerializationError."""
+        """Stores a yielded item. Raises SerializationError."""
         core, task = self.call.core, self.call.task
         value = serialize(item, f"item {self.index}")
         data = value.to_bytes()
@@ -92,7 +92,7 @@ class Producer:
 
 
 class LoopProducer(Producer):
-    """A generator of an actor with an event loop. `retry` calls its method again."""
+    """Runs a generator of an async actor. `retry` calls its method again."""
 
     def __init__(self, call: Call, iterator: Any, loop: Loop, retry: Callable[[], Any]) -> None:
         super().__init__(call, iterator)
@@ -100,7 +100,7 @@ class LoopProducer(Producer):
         self._retry = retry
 
     def advance(self) -> None:
-        """Has it run up to its next item, which comes now or when the generator has waited for what it waits for."""
+        """Schedules the generator to run to its next item, which arrives later if it suspends."""
         with self._lock:
             if self._running or self.over:
                 return
@@ -123,7 +123,7 @@ class LoopProducer(Producer):
                 if self.call.failed(error):
                     self._loop.begin(self._retry)
             record = streams.records.get(self.call.task.task_id)
-            again = record is not None and record.state.free  # somebody waits for its end
+            again = record is not None and record.state.free  # a caller is waiting for completion
         self._running = False
 
     def close(self) -> None:
@@ -132,7 +132,7 @@ class LoopProducer(Producer):
             try:
                 await iterator.aclose() if hasattr(iterator, "aclose") else iterator.close()
             except Exception:
-                pass  # nobody is left to be told
+                pass  # no consumer is left to notify
             if not self.over:
                 self._end()
 
@@ -141,7 +141,7 @@ class LoopProducer(Producer):
 
 
 class LocalStreams(Streams):
-    """See the module."""
+    """Advances local generators when their items are requested."""
 
     core: LocalCore
 
@@ -150,15 +150,14 @@ class LocalStreams(Streams):
         self.producers: dict[bytes, Producer] = {}
 
     def begin(self, task: TaskRecord) -> None:
-        """Runs a generator up to its first item; one whose items are wanted all at once to its end. Not under the
-        lock."""
+        """Runs a generator to its first item, or a "dynamic" one to its end. Call without the lock."""
         index = -1
         while (producer := self.producers.get(task.task_id)) is not None and producer.index > index:
             index = producer.index if task.num_returns == DYNAMIC else producer.index + 1
             producer.advance()
 
     def drive(self, object_ids: Iterable[bytes]) -> None:
-        """Runs generators as far as these objects take. Not under the lock."""
+        """Advances generators until they have produced these objects. Call without the lock."""
         if not self.producers:
             return
         for object_id in object_ids:
@@ -181,5 +180,5 @@ class LocalStreams(Streams):
         while (read := record.state.say(hungry)) is not None:
             producer = self.producers.get(record.task_id)
             if producer is not None and read in (DROPPED, FREE):
-                # In another thread, since user code runs.
+                # Use another thread, because this runs user code.
                 self.core.callbacks.submit(producer.close if read == DROPPED else producer.advance)

@@ -1,7 +1,7 @@
-"""The event loop of an actor with coroutines, in a thread of this process.
+"""The event loop of a local-mode async actor, in its own thread.
 
-Role: shell. A call runs until it is done or waits for something; then the program goes on, and so does the call, beside
-it. So calls come one after the other unless they wait for each other, as those of a queue do.
+Role: shell. A call runs until it finishes or suspends; then the driver continues concurrently with it. Calls are
+therefore serial unless they wait for each other, as a queue's calls do.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
 TURNS = 50
-"""A coroutine that has not ended after so many turns of its loop waits for something."""
+"""A coroutine that is unfinished after this many loop iterations counts as suspended."""
 Work = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Loop(Protocol):
-    """What an actor needs of its event loop."""
+    """The interface of an actor's event loop."""
 
     def begin(self, work: Work) -> Callable[[], None]:
-        """Runs a coroutine, and returns when it is done or waits. What is returned cancels it. It must not raise."""
+        """Runs a coroutine, which must not raise, until it finishes or suspends. Returns a cancel function."""
 
     def stop(self) -> None:
-        """Ends the loop, and what runs in it. From any thread."""
+        """Stops the loop and its tasks. Thread-safe."""
 
 
 def settled(loop: Loop, work: Work) -> Any:
-    """The result of a coroutine, however long it takes. Raises what it raises."""
+    """Runs a coroutine to completion and returns its result. Propagates its exception."""
     over = threading.Event()
     answer: list[Any] = []
 
@@ -81,7 +81,7 @@ class AsyncioLoop:
             tasks.extend((task, self._loop.create_task(look())))
 
         if threading.current_thread() is self._thread:
-            start()  # an actor calls itself: it goes on first
+            start()  # an actor is calling itself: the caller continues first
         else:
             self._loop.call_soon_threadsafe(start)
             waits.wait()
@@ -144,7 +144,7 @@ class TrioLoop:
 
 
 async def _look(waits: threading.Event, turn: Callable[[], Awaitable[None]]) -> None:
-    """Lets the others have their turns, and says so when they need more than that."""
+    """Yields to other tasks, and sets `waits` if the call is still unfinished after `TURNS` iterations."""
     for _ in range(TURNS):
         if waits.is_set():
             return

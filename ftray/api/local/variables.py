@@ -1,6 +1,6 @@
-"""The environment variables of a runtime environment, for as long as a call in this process takes.
+"""Applies a runtime environment's variables for the duration of a local-mode call.
 
-Role: shell. Nothing else of a runtime environment can be had in a process that runs already.
+Role: shell. No other part of a runtime environment can be applied to a running process.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import threading
 from ftray.runtime_env import decode, expand
 
 _lock = threading.RLock()
-"""One call at a time has variables of its own: all threads share them."""
+"""All threads share the environment, so only one call at a time may override it."""
 
 
 class Variables:
-    """`with Variables(environment):` sets the variables; afterwards they are as they were."""
+    """`with Variables(environment):` sets the variables and restores them afterwards."""
 
     def __init__(self, environment: str) -> None:
         self._said: dict[str, str] = decode(environment).get("env_vars") or {}
