@@ -28,8 +28,7 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
-"""Without a leader, the node itself refuses after `job_wait_ms`. Each driver needs several commits, slow on slow
-disks."""
+"""Without a leader, the node itself refuses after `job_wait_ms`. Each driver also waits for several disk commits."""
 _registered_at_fork = False
 
 _session: Session | None = None

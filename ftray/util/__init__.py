@@ -1,6 +1,6 @@
-"""Conveniences on top of the public interface, under the names and module paths that Ray's users know.
+"""Utilities built on the public API, under Ray's names and module paths.
 
-Names are loaded when they are first used, as in `ftray` itself: importing this package costs nothing.
+Names are loaded on first use, as in `ftray` itself, so importing this package is cheap.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Names of accelerators for `accelerator_type`, as Ray has them. A node finds out its own model where it is NVIDIA's;
-others are named when it is started: `resources={"accelerator_type:TPU-V4": 1}`."""
+"""Ray's accelerator names for `accelerator_type`. A node detects NVIDIA models itself. Declare others when starting the
+node: `resources={"accelerator_type:TPU-V4": 1}`."""
 
 from __future__ import annotations
 

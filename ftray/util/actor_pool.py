@@ -1,15 +1,15 @@
-"""`ActorPool`: a fixed set of actors, one call at a time for each, and results in order or as they come.
+"""`ActorPool`: a fixed set of actors that run one call each, with ordered or unordered results.
 
-Role: shell on the public interface. Submissions that find no idle actor queue here, in order. Completions are gathered
-by an `Arrivals`; they are acted on (the actor is idle again, or dead; a queued submission starts) inside `get_next` and
-`get_next_unordered`, in the caller's thread, because starting one calls the user's `fn`. So an actor counts as busy
-until one of these two has been called after its call was done, as Ray's users know it.
+Role: shell on the public API. Submissions queue here, in order, while no actor is idle. An `Arrivals` collects
+completions. `get_next` and `get_next_unordered` process them (mark the actor idle or dead, start a queued submission)
+in the caller's thread, because starting a submission calls the user's `fn`. So, as in Ray, an actor counts as busy
+until one of these two is called after its call has finished.
 
-Rules: every submission has a *slot* until its result, or its error, was returned. An actor that has died leaves the
-pool; submissions never go to it again. When no actor is left, what still queues fails with the error of the last death.
+Rules: every submission has a *slot* until its result or error is returned. A dead actor leaves the pool and receives no
+more submissions. When no actor is left, queued submissions fail with the last death's error.
 
-Rejected: waiting for the slot that is next (the other actors would idle behind it); starting queued submissions in a
-background thread (`fn` would run in two threads).
+Rejected: waiting only for the next slot (the other actors would sit idle); starting queued submissions in a background
+thread (`fn` would run in two threads).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ftray.worker.refs import ObjectRef
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    V = TypeVar("V", default=Any)  # a pool takes values of any type, unless somebody says which
+    V = TypeVar("V", default=Any)  # values have any type unless the pool is annotated
 else:
     from typing import TypeVar
 
@@ -45,24 +45,24 @@ class _Slot:
     def __init__(self, index: int, actor: ActorHandle | None, result: Any, error: Exception | None) -> None:
         self.index = index
         self.actor = actor
-        """Who is busy with it; None once it is done."""
+        """The actor running it; None once it is done."""
         self.result = result
         """A reference, or a list of them for a method with several results."""
         self.error = error
-        """Why it could not be started."""
+        """The error that prevented it from starting."""
         self.left: set[bytes] = set()
         """Objects that are not ready."""
 
 
 class ActorPool(Generic[V]):
-    """Calls on a fixed set of actors, each busy with one call at a time. For one thread at a time.
+    """Runs calls on a fixed set of actors, one call per actor at a time. Not thread-safe.
 
     `fn(actor, value)` calls a method of the actor and returns the reference.
 
         pool = ActorPool([Worker.remote(), Worker.remote()])
         list(pool.map(lambda actor, value: actor.double.remote(value), [1, 2, 3]))
 
-    Raises TypeError for what is not a list of actor handles.
+    Raises TypeError unless given a list of actor handles.
     """
 
     def __init__(self, actors: Iterable[ActorHandle]) -> None:
@@ -73,11 +73,11 @@ class ActorPool(Generic[V]):
             _check_actor(actor, f"item {index} of the actors")
         self._arrivals = Arrivals(get_core([actor._ftray_ref for actor in self._idle]))
         self._slots: dict[int, _Slot] = {}
-        """Started, and not returned yet, by number."""
+        """Submissions that have started and are not yet returned, by index."""
         self._slot_of: dict[bytes, _Slot] = {}
-        """By the objects that are not ready; also those of calls that were given up, whose actors are busy still."""
+        """Slots by pending object id, including abandoned calls whose actors are still busy."""
         self._done: deque[_Slot] = deque()
-        """In the order in which they were done; with some that were returned already."""
+        """Slots in completion order, including some already returned."""
         self._queue: deque[tuple[Fn[V], V]] = deque()
         self._next_index = 0
         self._next_return = 0
@@ -88,7 +88,7 @@ class ActorPool(Generic[V]):
     def map(self, fn: Fn[V], values: Iterable[V]) -> Iterator[Any]:
         """Calls `fn(actor, value)` for each value; iterates over the results in the order of the values.
 
-        All are submitted at once; those before that were not fetched are given up. The iterator goes on after an error.
+        Submits all values immediately and discards unfetched earlier results. Iteration can continue after an error.
         """
         self._give_up()
         for value in values:
@@ -96,7 +96,7 @@ class ActorPool(Generic[V]):
         return _Results(self, self.get_next)
 
     def map_unordered(self, fn: Fn[V], values: Iterable[V]) -> Iterator[Any]:
-        """As `map`, with the results in the order in which they are done."""
+        """Like `map`, but yields results in completion order."""
         self._give_up()
         for value in values:
             self.submit(fn, value)
@@ -113,7 +113,7 @@ class ActorPool(Generic[V]):
     def submit(self, fn: Fn[V], value: V) -> None:
         """Calls `fn(actor, value)` on an idle actor, now or as soon as there is one.
 
-        Raises what `fn` raises if it is called now (the actor stays idle); else the `get_next` of its result does.
+        If `fn` runs now, its exception is raised here and the actor stays idle. Otherwise `get_next` raises it.
         """
         if not callable(fn):
             raise TypeError(f"fn must be a function of an actor and a value, not {type(fn).__name__}")
@@ -163,16 +163,16 @@ class ActorPool(Generic[V]):
         self._done.append(slot)
 
     def has_next(self) -> bool:
-        """Whether there is a result that was not returned yet."""
+        """Whether any result has not been returned yet."""
         return bool(self._slots or self._queue)
 
     def get_next(self, timeout: float | None = None, ignore_if_timedout: bool = False) -> Any:
-        """The next result in the order of submission; waits for it, at most `timeout` seconds.
+        """Returns the next result in submission order, waiting at most `timeout` seconds.
 
-        Raises the error of the call (ActorDiedError when its actor died), StopIteration when nothing was submitted,
-        GetTimeoutError (a TimeoutError) when time is up: with `ignore_if_timedout` the result is given up, without it
-        the next call waits on. Raises ValueError after `get_next_unordered` has returned a later result, and for a pool
-        without actors.
+        Raises the call's error (ActorDiedError if its actor died), StopIteration if nothing is pending, or
+        GetTimeoutError (a TimeoutError). After a timeout, `ignore_if_timedout` discards the result; otherwise the next
+        call waits for it again. Raises ValueError if `get_next_unordered` has returned a later result, or if the pool
+        has no actors.
         """
         check_timeout(timeout)
         if not self.has_next():
@@ -193,9 +193,9 @@ class ActorPool(Generic[V]):
         return self._timed_out(timeout, waiting, ignore_if_timedout)
 
     def get_next_unordered(self, timeout: float | None = None, ignore_if_timedout: bool = False) -> Any:
-        """Any result, those that were done first at first; waits for one, at most `timeout` seconds.
+        """Returns the next result in completion order, waiting at most `timeout` seconds.
 
-        Raises as `get_next` does; with `ignore_if_timedout` the result that was submitted first is given up.
+        Raises as `get_next` does. On a timeout, `ignore_if_timedout` discards the oldest submission.
         """
         check_timeout(timeout)
         if not self.has_next():
@@ -215,7 +215,7 @@ class ActorPool(Generic[V]):
     def _wait_for(self, there: Callable[[], _Slot | None], timeout: float | None) -> _Slot | None:
         deadline = None if timeout is None else time.monotonic() + timeout
         while (slot := there()) is None:
-            if not self._slot_of and not self._idle:  # nobody works, and nobody could
+            if not self._slot_of and not self._idle:  # no actor is busy or idle
                 raise ValueError("the pool has no actors: push() one")
             left = None if deadline is None else deadline - time.monotonic()
             if left is not None and left <= 0 and not self._arrivals.arrived:
@@ -225,7 +225,7 @@ class ActorPool(Generic[V]):
         return slot
 
     def _take_arrived(self) -> None:
-        """Acts on what is ready."""
+        """Processes completed calls."""
         arrived = self._arrivals.arrived
         while arrived:
             object_id = arrived.popleft()
@@ -235,7 +235,7 @@ class ActorPool(Generic[V]):
                 self._finished(slot)
         self._start_queued()
         if self._queue and not self._idle and not self._slot_of and self._last_death is not None:
-            # The last actor is dead. `push` brings another; until then each submission tells why it cannot run.
+            # The last actor is dead. Until `push` adds another, each submission fails with that error.
             for _ in range(len(self._queue)):
                 self._queue.popleft()
                 self._not_started(ActorDiedError(f"no actor of the pool is left; the last error: {self._last_death}"))
@@ -272,15 +272,15 @@ class ActorPool(Generic[V]):
     # --- actors ------------------------------------------------------------------------------------------------------
 
     def has_free(self) -> bool:
-        """Whether an actor is idle, and no submission waits for one."""
+        """Whether an actor is idle and no submission is queued."""
         return bool(self._idle) and not self._queue
 
     def pop_idle(self) -> ActorHandle | None:
-        """Takes an idle actor out of the pool; None when there is none."""
+        """Removes and returns an idle actor; None if there is none."""
         return self._idle.pop() if self.has_free() else None
 
     def push(self, actor: ActorHandle) -> None:
-        """Adds an actor. Raises ValueError for one that is in the pool, TypeError for what is no handle."""
+        """Adds an actor. Raises ValueError if it is already in the pool, TypeError if it is not a handle."""
         _check_actor(actor, "push() takes an actor handle; this")
         if actor in self._idle or any(slot.actor == actor for slot in self._slot_of.values()):
             raise ValueError(f"{actor!r} belongs to the pool already")
@@ -289,20 +289,20 @@ class ActorPool(Generic[V]):
 
 
     def __del__(self) -> None:
-        arrivals = getattr(self, "_arrivals", None)  # missing when the arguments were refused
+        arrivals = getattr(self, "_arrivals", None)  # missing if the arguments were invalid
         if arrivals is not None:
             arrivals.close()
 
 
 class _Results(Iterator[Any]):
-    """All results of a pool; goes on after an error."""
+    """Iterates over a pool's results, continuing after an error."""
 
     def __init__(self, pool: ActorPool[Any], take: Callable[[], Any]) -> None:
         self._pool = pool
         self._take = take
 
     def __next__(self) -> Any:
-        return self._take()  # which raises StopIteration when there is none
+        return self._take()  # raises StopIteration at the end
 
 
 def _check_actor(actor: Any, what: str) -> None:
@@ -312,7 +312,7 @@ def _check_actor(actor: Any, what: str) -> None:
 
 
 def _death(result: Any) -> ActorDiedError | None:
-    """The error of a call that is done, if it says that its actor is dead for good."""
+    """Returns a finished call's error if it shows that the actor is permanently dead."""
     for ref in result if isinstance(result, list | tuple) else [result]:
         core = ref._core
         entry = core.entries.get(ref._id)

@@ -1,14 +1,13 @@
-"""Objects in the order in which they become ready, for one consumer or several.
+"""Collects objects in the order in which they become ready, for one or more consumers.
 
-Role: shell, shared by `completion`, `actor_pool` and `multiprocessing`. An `Arrivals` hangs on the entries of pending
-objects as a waiter does, and gathers their ids as they become ready: what it costs does not depend on how many are
-pending. A consumer that finds nothing waits by reading, like any thread that waits in `get`.
+Role: shell, shared by `completion`, `actor_pool` and `multiprocessing`. An `Arrivals` registers as a waiter on the
+entries of pending objects and collects their ids, at a cost independent of the number pending. An idle consumer waits
+by reading the sockets, like any thread in `get`.
 
-Rules: `ready` runs under the core's lock, and only hands over. `close` may run in a finaliser, which may not wait for
-that lock since its own thread may hold it: when the lock is not free at once, what is left hanging is let go by the
-next entry.
+Rules: `ready` runs under the core's lock and only queues the id. `close` may run in a finalizer, which must not wait
+for that lock because its own thread may hold it. If the lock is busy, a later call removes the registrations.
 
-Rejected: `wait` over all that is pending, again for each result (quadratic); a thread that waits for each object.
+Rejected: calling `wait` on all pending objects for each result (quadratic); one waiting thread per object.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 _closed: deque[Arrivals] = deque()
-"""Closed ones that hang on entries still."""
+"""Closed instances that are still registered on entries."""
 
 
 class Arrivals:
-    """See the module. `arrived` holds the ids that became ready and were not taken yet."""
+    """A queue of ready objects. `arrived` holds the ids that are ready and not yet consumed."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -37,7 +36,7 @@ class Arrivals:
         self.waiters: list[Waiter] = []
 
     def ready(self, object_id: bytes, entry: Any) -> None:
-        """An object is ready, under the lock."""
+        """Records that an object is ready. Call with the lock held."""
         if object_id in self.pending:
             self.pending.discard(object_id)
             self.arrived.append(object_id)
@@ -45,13 +44,13 @@ class Arrivals:
                 self.wake()
 
     def wake(self) -> None:
-        """Lets all who wait look again, under the lock."""
+        """Wakes all waiting consumers. Call with the lock held."""
         for waiter in self.waiters:
             if waiter.remaining > 0:
                 waiter.ready(b"", None)  # type: ignore[arg-type]
 
     def add(self, object_ids: Iterable[bytes]) -> None:
-        """Those that are ready arrive at once, in this order; the others when they become so. Each id is added once."""
+        """Watches objects. Those already ready arrive immediately, in this order. Add each id only once."""
         core = self.core
         with core.lock:
             core.drain()
@@ -68,9 +67,9 @@ class Arrivals:
             core.settle()
 
     def wait(self, timeout_s: float | None, unless: Callable[[], bool] | None = None) -> bool:
-        """Waits until something has arrived (True), or somebody woke the waiters, or time is up.
+        """Waits for an arrival (returns True), a `wake`, or the timeout.
 
-        Does not wait when `unless()`: it is asked under the lock, so that a `wake` after a change is not missed.
+        Does not wait if `unless()` is true. It is called under the lock, so a `wake` after a change is not missed.
         """
         if self.arrived:
             return True
@@ -90,7 +89,7 @@ class Arrivals:
         return bool(self.arrived)
 
     def close(self) -> None:
-        """Lets go of everything. Any thread, also a finaliser, may call it."""
+        """Stops watching all objects. Safe from any thread, including finalizers."""
         if self.pending:
             _closed.append(self)
             core = self.core
@@ -103,7 +102,7 @@ class Arrivals:
 
 
 def _let_go(core: Core) -> None:
-    """Unhooks what was closed, under the lock."""
+    """Unregisters closed instances. Call with the lock held."""
     while _closed:
         try:
             arrivals = _closed.popleft()

@@ -1,12 +1,11 @@
-"""`as_completed` and `map_unordered`: results in the order in which they are done.
+"""`as_completed` and `map_unordered`: results in completion order.
 
-Role: shell on the public interface. Both are iterators that go on after an error: the error of a task is raised where
-its result would have come, and the next `next()` has the next result. Closing one early, or dropping it, lets go of all
-that it held; the tasks run to their end.
+Role: shell on the public API. Both iterators continue after an error: a task's error is raised in place of its result,
+and the following `next()` returns the next result. Closing or dropping an iterator releases its references; the tasks
+run to completion.
 
-Rejected: generators (one that has raised is finished, and so the first failed task would hide the results of all
-others); results in batches of `chunk_size` (it makes the first result wait for others; it is the most that is read at
-once here).
+Rejected: generators (one that raises is finished, so the first failure would hide all other results); yielding in
+batches of `chunk_size` (the first result would wait for others; here it only limits each read).
 """
 
 from __future__ import annotations
@@ -61,12 +60,11 @@ def as_completed(
 ) -> Completions[Any]:
     """Iterates over the values of references in the order in which they become ready.
 
-    With `yield_obj_refs` the references come instead of their values. `timeout` is in seconds, for the whole iteration,
-    counted from this call. At most `chunk_size` values that are ready are read from the store at once.
+    With `yield_obj_refs` it yields the references instead. `timeout` is in seconds, for the whole iteration, counted
+    from this call. At most `chunk_size` ready values are read from the store at a time.
 
-    The error of a task is raised by the `next()` whose result it is; the iteration can go on after it. `next()` raises
-    GetTimeoutError when time is up. Raises TypeError for what is not a list of references, ValueError for duplicates
-    and for a `chunk_size` below 1.
+    `next()` raises a task's error in place of its result, and iteration can continue. It raises GetTimeoutError on
+    timeout. Raises TypeError unless given a list of references, ValueError for duplicates or a `chunk_size` below 1.
     """
     if isinstance(refs, ObjectRef):
         raise TypeError("ftray.util.as_completed takes a list of references: use as_completed([ref])")
@@ -124,15 +122,14 @@ def map_unordered(
     timeout: float | None = None,
     fetch_local: bool = True,
 ) -> Completions[Any]:
-    """Calls a remote function (or an actor's method) with each item, and iterates over the results as they are done.
+    """Calls a remote function or actor method on each item, and yields the results in completion order.
 
-    Items are taken from `items` as results are consumed: at most `backpressure_size` calls are unfinished or not
-    consumed at any time; None calls it for all items at the first `next()`. The other arguments are those of
-    `as_completed`, and so is what happens on an error. An error of `items` itself ends the supply: it is raised once,
-    and the results of what was submitted still come.
+    Items are read as results are consumed: at most `backpressure_size` calls are unfinished or unconsumed at a time.
+    None submits all items at the first `next()`. The other arguments and error handling match `as_completed`. If
+    `items` itself raises, the error is raised once, no more items are read, and submitted results still arrive.
 
-    Raises TypeError when `fn` is no remote function with one result, or `items` cannot be iterated, ValueError for
-    sizes below 1.
+    Raises TypeError if `fn` is not a remote function with one result or `items` is not iterable, ValueError for sizes
+    below 1.
     """
     submit = getattr(fn, "remote", None)
     if not callable(submit):
@@ -145,7 +142,7 @@ def map_unordered(
 
 
 class Completions(Iterator[R]):
-    """What `as_completed` returns; `close()` lets go of what has not come yet. For one thread at a time."""
+    """The iterator that `as_completed` returns. `close()` releases the remaining results. Not thread-safe."""
 
     def __init__(self, core: Core, chunk_size: int, yield_obj_refs: bool, timeout_s: float | None) -> None:
         self._core = core
@@ -154,13 +151,13 @@ class Completions(Iterator[R]):
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._held: dict[bytes, ObjectRef[Any]] = {}
-        """References whose results have not come yet."""
+        """References whose results have not been yielded."""
         self._batch: deque[bytes] = deque()
         self._read: dict[bytes, Any] = {}
         self._arrivals = Arrivals(core)
 
     def add(self, refs: Sequence[ObjectRef[Any]]) -> None:
-        """More references to wait for. Raises ValueError for one that is waited for already."""
+        """Adds references to wait for. Raises ValueError for a duplicate."""
         ids = [ref._id for ref in refs]
         held = self._held
         for index, object_id in enumerate(ids):
@@ -204,7 +201,7 @@ class Completions(Iterator[R]):
             self._read_stored()
 
     def _read_stored(self) -> None:
-        """Several values of the store are mapped with one request to the node."""
+        """Maps several stored values with one request to the node."""
         core = self._core
         entries = core.entries
         stored = [x for x in self._batch if (entry := entries.get(x)) is not None and entry.state is IN_STORE]
@@ -212,10 +209,10 @@ class Completions(Iterator[R]):
             try:
                 self._read.update(zip(stored, core.objects.load_stored(stored), strict=True))
             except Exception:
-                pass  # one of them is lost or can't be unpickled: each will tell its own error
+                pass  # one is lost or cannot be unpickled: reading them singly raises its error
 
     def close(self) -> None:
-        """Ends the iteration, and lets go of all results that have not come."""
+        """Ends the iteration and releases the remaining results."""
         self._arrivals.close()
         self._batch.clear()
         self._read.clear()
@@ -228,7 +225,7 @@ class Completions(Iterator[R]):
         self.close()
 
     def __del__(self) -> None:
-        arrivals = getattr(self, "_arrivals", None)  # missing when no session ran
+        arrivals = getattr(self, "_arrivals", None)  # missing if there was no session
         if arrivals is not None:
             arrivals.close()
 

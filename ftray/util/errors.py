@@ -1,6 +1,6 @@
-"""Errors of tasks as other libraries' users expect them.
+"""Converts task errors to the form that users of other libraries expect.
 
-Role: shared by what puts ftray behind another library's interface.
+Role: shared by the adapters that put ftray behind another library's interface.
 """
 
 from __future__ import annotations
@@ -9,10 +9,9 @@ from ftray.exceptions import TaskError, UnserializableException
 
 
 def as_raised(error: TaskError) -> BaseException:
-    """The exception that a task raised, as it was, with the remote traceback (a TaskError) as its cause.
+    """Returns a task's original exception, with the remote traceback (a TaskError) as its cause.
 
-    What can't be raised as it was (its type is missing here, or it would end the caller, such as SystemExit) stays a
-    TaskError.
+    The TaskError is returned instead if the type is missing here, or would end the caller, as SystemExit does.
     """
     cause = TaskError._fields(error).get("cause")
     if not isinstance(cause, Exception) or isinstance(cause, UnserializableException):
@@ -24,7 +23,7 @@ def as_raised(error: TaskError) -> BaseException:
 
 
 def remote_traceback(error: TaskError) -> TaskError:
-    """The error without its cause: where it happened, and the traceback there."""
+    """Returns the error without its cause: only the location and the remote traceback."""
     fields = TaskError._fields(error)
     return TaskError(
         fields.get("function_name", ""), fields.get("traceback_str", ""), None, fields.get("pid", 0),

@@ -1,14 +1,14 @@
 """`FtrayExecutor`: the standard library's `concurrent.futures.Executor` on ftray tasks.
 
-Role: shell; the interface, around `executor_engine.py`. It holds to what users of `ProcessPoolExecutor` know, with
-three differences: the workers are the cluster's; the death of a worker repeats its call rather than breaking the
-executor; functions need not be importable.
+Role: shell; the interface around `executor_engine.py`. It behaves like `ProcessPoolExecutor`, with three differences:
+the workers belong to the cluster; a worker's death retries its call rather than breaking the executor; functions need
+not be importable.
 
-An executor starts a session when none runs, because a program that moves here from a process pool has no place to do
-it, and never ends one: a session belongs to the process, and by the time the executor is shut down others may use it.
+An executor starts a session if none is running, because a program ported from a process pool has no place to do so. It
+never ends one: the session belongs to the process, and other code may be using it by then.
 
-Rejected: refusing to work without `ftray.init()` (nothing is gained: what it would start is what the user is told to
-start); ending the session that it started (references that the program still holds would fail, far from the cause).
+Rejected: requiring `ftray.init()` (the user would only start the same session); ending the session that it started
+(references that the program still holds would fail, far from the cause).
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ __all__ = ["BrokenFtrayExecutor", "CallCrashedError", "Executor", "FtrayExecutor
 class FtrayExecutor(BaseExecutor):
     """Runs calls as ftray tasks, behind the interface of `concurrent.futures`.
 
-    Starts a session with `ftray.init()` when none runs; that session stays until the program ends or calls
-    `ftray.shutdown()`, for others may have come to use it.
+    Calls `ftray.init()` if no session is running. That session lasts until the program ends or calls
+    `ftray.shutdown()`, because other code may be using it.
     """
 
     def __init__(
@@ -50,16 +50,15 @@ class FtrayExecutor(BaseExecutor):
         max_retries: int | None = None,
         **options: Any,
     ) -> None:
-        """`max_workers` is how many calls may run at once, by default as many as the cluster has CPUs for.
+        """`max_workers` limits concurrent calls; the default is as many as fit on the cluster's CPUs.
 
-        `initializer(*initargs)` runs once in each worker process before the first call of this executor there; when it
-        raises, the executor breaks. `max_retries` says how often a call runs again after the death of its worker (by
-        default as often as any task); with 0 a call runs once at most. The other options are those of `@ftray.remote`
-        for functions (`num_cpus`, `num_gpus`, `memory`, `resources`, `retry_exceptions`, `runtime_env`, ...), and hold
-        for each call.
+        `initializer(*initargs)` runs once in each worker process, before this executor's first call there. If it
+        raises, the executor breaks. `max_retries` limits the retries after a worker's death (default: as for any task);
+        with 0 a call runs at most once. The other options are those of `@ftray.remote` for functions (`num_cpus`,
+        `num_gpus`, `memory`, `resources`, `retry_exceptions`, `runtime_env`, ...), and apply to each call.
 
-        Raises ValueError and TypeError for wrong arguments, RuntimeEnvSetupError for a `runtime_env` that can't be
-        packed, and what `ftray.init()` raises.
+        Raises ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a `runtime_env` that cannot be
+        packaged, and the errors of `ftray.init()`.
         """
         if max_workers is not None:
             if isinstance(max_workers, bool) or not isinstance(max_workers, int):
@@ -73,20 +72,20 @@ class FtrayExecutor(BaseExecutor):
                 raise TypeError(f"{name} is not an option of an executor: each call has one result and its own name")
         if max_retries is not None:
             options["max_retries"] = max_retries
-        RemoteFunction(call, options)  # raises for wrong options, before anything is started
+        RemoteFunction(call, options)  # validates the options before anything starts
         core = get_core()
         if max_workers is None:
             needs = options.get("num_cpus")
             cpus = cluster_resources().get("CPU", 1.0)
             max_workers = max(1, int(cpus / needs) if needs else int(cpus))
         self._max_workers = max_workers
-        # A folder of `runtime_env` is packed once, now, and not again with each function.
+        # Pack a `runtime_env` directory once, not for each function.
         self._engine = Engine(core, max_workers, initializer, initargs, portable(options, core))
 
     def __del__(self) -> None:
-        engine = getattr(self, "_engine", None)  # missing when the arguments were wrong
+        engine = getattr(self, "_engine", None)  # missing if the arguments were invalid
         if engine is not None:
-            # What was submitted is still done, and then the thread ends. Without the lock: this may run anywhere.
+            # Submitted calls still finish, then the thread exits. No lock: a finalizer may run anywhere.
             engine.closing = True
             engine.ring()
 
@@ -95,11 +94,11 @@ class FtrayExecutor(BaseExecutor):
         return self._engine.broken
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Schedules `fn(*args, **kwargs)`; returns its future. References among the arguments stand for their values.
+        """Schedules `fn(*args, **kwargs)` and returns its future. Reference arguments are replaced by their values.
 
-        Arguments are pickled when the call is handed to a worker; if that fails, the future has the SerializationError.
-        The future can be cancelled until then. Raises TypeError when `fn` cannot be called, RuntimeError after
-        `shutdown`, BrokenFtrayExecutor when the initializer has failed or the session has ended.
+        Arguments are pickled when the call is dispatched to a worker; a SerializationError is set on the future. The
+        future can be cancelled until then. Raises TypeError if `fn` is not callable, RuntimeError after `shutdown`,
+        BrokenFtrayExecutor if the initializer has failed or the session has ended.
         """
         _check_callable(fn)
         future: Future[T] = PromptFuture()
@@ -114,11 +113,11 @@ class FtrayExecutor(BaseExecutor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[T]:
-        """Like `map(fn, *iterables)`, but the calls run at once on the cluster; the results come in order.
+        """Like `map(fn, *iterables)`, but runs the calls concurrently on the cluster. Results are in order.
 
-        The iterables are read at once, or with `buffersize` as results are taken, that many calls ahead. `timeout` is
-        in seconds from this call on, for each result. `chunksize` calls make one task. Iterating raises what a call
-        raised (its whole chunk then has no results), and TimeoutError; what has not begun is cancelled.
+        The iterables are read immediately, or with `buffersize` lazily, that many calls ahead. `timeout` is in seconds
+        from this call, for each result. `chunksize` calls form one task. Iteration raises a call's exception (its whole
+        chunk then has no results) or TimeoutError; calls that have not started are cancelled.
 
         Raises as `submit`, and ValueError for sizes below 1.
         """
@@ -142,18 +141,18 @@ class FtrayExecutor(BaseExecutor):
         return chain.from_iterable(_results(self, fn, chunks, deadline, buffered, True))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Takes no more calls; with `wait`, returns when all that were taken are done.
+        """Stops accepting calls. With `wait`, returns when all accepted calls are done.
 
-        `cancel_futures` cancels those that have not been handed to a worker. The ftray session goes on.
+        `cancel_futures` cancels the calls not yet dispatched to a worker. The ftray session continues.
         """
         self._engine.close(cancel_futures)
         if wait:
             self._engine.join()
 
     def terminate_workers(self) -> None:
-        """Takes no more calls, cancels those that wait, and asks those that run to end (`ftray.cancel`).
+        """Stops accepting calls, cancels queued calls, and interrupts running calls (`ftray.cancel`).
 
-        Their futures fail with TaskCancelledError, or complete if they were faster. Returns at once.
+        Their futures fail with TaskCancelledError, unless they finish first. Returns immediately.
         """
         self._abandon(force=False)
 
@@ -186,7 +185,7 @@ def _results(
     executor: FtrayExecutor, fn: Callable[..., Any], rows: Iterator[Any], deadline: float | None, ahead: int | None,
     chunked: bool,
 ) -> Iterator[Any]:  # fmt: skip
-    """Submits now, so that the calls run before the first result is asked for; returns the results' iterator."""
+    """Submits the calls now, before the first result is requested, and returns an iterator over the results."""
 
     def submit(some: Iterable[Any]) -> list[Future[Any]]:
         calls = [Call(PromptFuture(), fn, args, {}, chunked) for args in some]
@@ -196,7 +195,7 @@ def _results(
 
     if ahead is None:
         return _iterate(deque(submit(rows)), deadline, None)
-    # This one keeps the executor, which would be closed when the user drops it.
+    # The closure keeps the executor alive; it would otherwise close when the user drops it.
     return _iterate(deque(submit(islice(rows, ahead))), deadline, lambda: submit(islice(rows, 1)))
 
 

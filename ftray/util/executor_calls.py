@@ -1,13 +1,13 @@
-"""What an executor's call is in a worker: its function, loaded once, after the executor's initializer has run there.
+"""The worker side of an executor call: runs the initializer, loads the function once, and calls it.
 
-Role: runs inside tasks, and names what both sides know. A function travels as the bytes of its pickle, which is cached
-by those bytes: its own arguments then are all that is new in a call. What has a state of its own (a bound method, a
-closure, a callable object) travels as a value, and comes anew with each call.
+Role: runs inside tasks, and defines the names that both sides share. A function is sent as its pickle and cached by
+those bytes, so only the arguments are new in each call. A stateful callable (a bound method, a closure, a callable
+object) is sent as a value with every call.
 
-Rules: nothing here outlives its use without bound: a worker serves many executors.
+Rules: all caches are bounded, because a worker serves many executors.
 
-Rejected: exporting each function as a remote function of its own (a program that submits closures would fill the GCS
-with them, and an initializer would have no place to run).
+Rejected: exporting each function as its own remote function (a program that submits closures would fill the GCS, and an
+initializer would have no place to run).
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from ftray.worker.core import current_task
 from ftray.worker.serialization import deserialize
 
 FUNCTIONS_MAX = 512
-"""Functions that a worker keeps loaded."""
+"""Size of a worker's function cache."""
 EXECUTORS_MAX = 64
-"""Executors whose initializer a worker remembers to have run."""
+"""Number of executors whose initializer run a worker remembers."""
 
 _functions: OrderedDict[tuple[bytes, bytes], Callable[..., Any]] = OrderedDict()
 _initialized: OrderedDict[bytes, Callable[..., Any] | BaseException] = OrderedDict()
-"""Executor -> its initializer, which has run here, or what it has raised."""
+"""Executor -> its initializer, once it has run here, or the exception that it raised."""
 
 
 class InitializerFailed(Exception):
-    """The initializer of an executor raised in this worker; what it raised is the cause."""
+    """An executor's initializer raised in this worker. Its exception is the cause."""
 
 
 def call(function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """One call of an executor without initializer."""
+    """Runs one call of an executor that has no initializer."""
     if type(function) is bytes:
         function = _loaded(b"", function)
     _name(function)
@@ -44,7 +44,7 @@ def call(function: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def call_chunk(function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
-    """Several calls of one function in one task: the results, or what the first failing call raised."""
+    """Runs several calls of one function in one task. Returns the results or raises the first error."""
     if type(function) is bytes:
         function = _loaded(b"", function)
     _name(function)
@@ -52,8 +52,8 @@ def call_chunk(function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
 
 
 def call_initialized(key: bytes, initializer: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """One call of an executor with initializer: `initializer` is the pickle of it and its arguments, or a list with a
-    reference to that."""
+    """Runs one call of an executor that has an initializer. `initializer` is the pickled function and arguments, or a
+    list with a reference to that pickle."""
     initialized = _initialize(key, initializer)
     _share_globals(initialized, (function, *args, *kwargs.values()))
     if type(function) is bytes:
@@ -63,7 +63,7 @@ def call_initialized(key: bytes, initializer: Any, function: Any, /, *args: Any,
 
 
 def call_chunk_initialized(key: bytes, initializer: Any, function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
-    """As `call_chunk`, of an executor with initializer."""
+    """Like `call_chunk`, for an executor that has an initializer."""
     initialized = _initialize(key, initializer)
     _share_globals(initialized, (function, *(each for args in chunk for each in args)))
     if type(function) is bytes:
@@ -73,14 +73,14 @@ def call_chunk_initialized(key: bytes, initializer: Any, function: Any, chunk: l
 
 
 def _name(function: Any) -> None:
-    """Errors and logs name the user's function rather than ours."""
+    """Makes errors and logs name the user's function rather than the wrapper."""
     context = current_task.get()
     if context is not None:
         context.function_name = name_of(function)
 
 
 def name_of(function: Any) -> str:
-    """What to call a callable in errors: always a string that is not empty."""
+    """Returns a non-empty name for a callable, for use in errors."""
     while isinstance(function, functools.partial):
         function = function.func
     name = getattr(function, "__name__", None)
@@ -101,7 +101,7 @@ def _loaded(key: bytes, data: bytes) -> Callable[..., Any]:
 
 
 def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
-    """The executor's initializer, which has run here. Raises InitializerFailed."""
+    """Runs the executor's initializer once in this worker, and returns it. Raises InitializerFailed."""
     done = _initialized.get(key)
     if done is None:
         if type(initializer) is list:
@@ -125,10 +125,10 @@ def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
 
 
 def _share_globals(initializer: Any, things: Iterable[Any]) -> None:
-    """What the initializer has set is seen by functions of the same script, and by the methods of its objects.
+    """Copies the initializer's globals to functions and methods from the same script.
 
-    Functions and classes of a program's main script are pickled by value, each with a copy of the globals that it
-    names; by reference, as all others are, they share their module's.
+    Functions and classes of the main script are pickled by value, each with a copy of the globals that it uses. All
+    others are pickled by reference and share their module's globals.
     """
     for ours in _globals_of(initializer, ""):
         module = ours.get("__name__")

@@ -1,25 +1,24 @@
-"""The engine of an executor: a queue of calls, how many are out as tasks, and the thread that completes futures.
+"""An executor's engine: the call queue, the limit on calls in flight, and the thread that completes futures.
 
-Role: shell. The `FtrayExecutor` (`executor.py`) is what the user holds; the `Engine` outlives it while calls are left.
-A call waits in the engine's queue, where it can be cancelled, until there is room; then it counts as running and is
-one ftray task. One thread for each executor takes results as they come, reading the sockets itself, completes the
-futures, and hands out what waits.
+Role: shell. The user holds the `FtrayExecutor` (`executor.py`); the `Engine` outlives it while calls remain. A call
+waits in the queue, where it can be cancelled, until there is capacity. It then counts as running and becomes one ftray
+task. One thread per executor receives results (reading the sockets itself), completes futures and dispatches queued
+calls.
 
-How many run at once is bounded by leases: the tasks of an executor are a scheduling class of their own, which asks for
-`max_workers` leases at most. What is handed out beyond (so that no worker idles for a round trip) is bounded by
-expected work, measured for each function: calls that take long or were never measured are handed out one for each
-worker, short ones a few milliseconds ahead.
+Leases limit concurrency: an executor's tasks form their own scheduling class, which requests at most `max_workers`
+leases. More calls are dispatched ahead, so that no worker idles for a round trip. Their number is limited by the
+expected run time, measured per function: one long or unmeasured call per worker, or a few milliseconds of short ones.
 
 Rules:
-- The engine's lock is held for moments: never while user code runs, pickles, or waits.
-- One thread at a time hands out, in the order of submission.
-- For a single worker nothing is handed out ahead: programs rely on its order, and tasks have none (those behind one
-  that waits are taken back, and may be overtaken).
-- Futures are completed by the engine's thread, outside all locks; done-callbacks may submit.
+- The engine's lock is held briefly, never while running user code, pickling or waiting.
+- One thread at a time dispatches, in submission order.
+- With a single worker nothing is dispatched ahead. Programs rely on its order, and tasks are unordered (those behind a
+  blocked task are recalled and may be overtaken).
+- The engine's thread completes futures outside all locks, so done-callbacks may submit.
 
-Rejected: a thread for each future; several calls batched into one task (a call that has returned would wait for its
-neighbour, and may be what the neighbour waits for); one call in flight for each worker (it idles for a round trip after
-each); actors as workers (what queues behind a long call would stay there, where tasks are recalled).
+Rejected: a thread per future; batching calls into one task (a finished call would wait for its neighbour, which may be
+waiting for it); one call in flight per worker (it idles for a round trip after each); actors as workers (calls queued
+behind a long call would be stuck, whereas tasks are recalled).
 """
 
 from __future__ import annotations
@@ -58,28 +57,28 @@ from ftray.worker.refs import ObjectRef
 from ftray.worker.serialization import serialize, serialize_function
 
 log = logging.getLogger("concurrent.futures")
-"""The standard executors' logger: a failing initializer is told there."""
+"""The standard executors' logger, which reports initializer failures."""
 
 AHEAD_US = 4000
-"""The work handed out for each worker, by measured time, the running call included."""
+"""Measured run time dispatched per worker, including the running call."""
 OVERHEAD_US = 10
-"""What a call costs beyond its own time."""
+"""Overhead added to each call's run time."""
 INLINE_BYTES_MAX = 16 * 1024
-"""A function or initializer whose pickle is larger goes to the store once, rather than with each call."""
+"""A function or initializer with a larger pickle is stored once, rather than sent with each call."""
 LINGER_S = 0.002
-"""How long the thread reads on when nothing is out: the next call then needs no thread to be woken."""
+"""How long the thread keeps reading when idle, so that the next call need not wake it."""
 HAND_OUT_MAX = 32
-"""Calls handed out, and results taken, between two looks at the other."""
+"""Batch size when alternating between dispatching calls and taking results."""
 HAND_OUT_FOR_OTHERS_MAX = 1000
-"""Calls of other threads that one which submits hands out for them before it leaves that to the engine's thread."""
+"""How many calls of other threads a submitter dispatches before leaving the rest to the engine's thread."""
 
 
 class BrokenFtrayExecutor(BrokenExecutor):
-    """The executor takes no more calls: its initializer failed, or its ftray session has ended. Make a new executor."""
+    """The executor accepts no more calls: its initializer failed or its session ended. Create a new executor."""
 
 
 class CallCrashedError(WorkerCrashedError, BrokenExecutor):
-    """The worker died while it ran the call, more often than `max_retries` allow. The executor itself goes on.
+    """The worker died while running the call, and `max_retries` is exhausted. The executor remains usable.
 
     It is a BrokenExecutor because that is what the standard library's process pool raises when a worker dies.
     """
@@ -89,11 +88,11 @@ class CallCrashedError(WorkerCrashedError, BrokenExecutor):
 
 _spare_lock = threading.Lock()
 _spare: weakref.WeakKeyDictionary[Core, dict[Any, list[ClassQueue]]] = weakref.WeakKeyDictionary()
-"""Scheduling classes that ended executors have left, to be used again: they are never forgotten by the session."""
+"""Scheduling classes of finished executors, kept for reuse because the session never frees them."""
 
 
 def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, ClassQueue]:
-    """A scheduling class with the needs of `like` that no other executor uses, and the kind it is."""
+    """Returns the kind of `like`, and a scheduling class of that kind that no other executor uses."""
     kind = (max_workers, like.retriable, like.environment, *sorted(like.resources.items()))
     with _spare_lock:
         kinds = _spare.setdefault(core, {})
@@ -117,7 +116,7 @@ def _leave_class(core: Core, kind: Any, left: ClassQueue) -> None:
 
 
 class Target:
-    """A function as the calls of it share it: the remote function that runs it, and what names it in the worker."""
+    """Shared by the calls of one function: the remote function that runs it, and the form sent to the worker."""
 
     __slots__ = ("remote", "sent")
 
@@ -152,7 +151,7 @@ class Call:
 
 
 class Engine:
-    """See the module. Lives as long as its executor or its thread."""
+    """Dispatches an executor's calls and completes their futures. Lives as long as its executor or its thread."""
 
     def __init__(
         self, core: Core, max_workers: int, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...],
@@ -165,9 +164,9 @@ class Engine:
         """Re-entrant, since a finaliser may submit while this thread holds it."""
         self.queue: deque[Call] = deque()
         self.out: dict[bytes, Call] = {}
-        """Calls that are tasks, by the id of their result."""
+        """Calls in flight, by result id."""
         self.running = 0
-        """Calls handed out or being handed out."""
+        """Number of calls dispatched or being dispatched."""
         self.load_us = 0
         self.handing_out = False
         self.closing = False
@@ -188,12 +187,12 @@ class Engine:
         self.remotes: list[RemoteFunction[Any]] = [RemoteFunction(each, options) for each in in_worker]
         self.own_class: tuple[Any, ClassQueue] | None = None
         self.context = contextvars.copy_context()
-        """Of whoever made the executor: inside a task, the calls are that task's children."""
+        """The creator's context, so that inside a task the calls are that task's children."""
 
     # --- submitting --------------------------------------------------------------------------------------------------
 
     def add(self, new: Sequence[Call]) -> None:
-        """Queues calls, and hands out what there is room for. Raises RuntimeError when none is taken any more."""
+        """Queues calls and dispatches as many as fit. Raises RuntimeError if the executor is closed."""
         with self.lock:
             self.check_open()
             if self.thread is None:
@@ -221,10 +220,10 @@ class Engine:
         return error
 
     def target(self, function: Callable[..., Any], chunked: bool) -> Target:
-        """How a function travels. Raises SerializationError when it can't.
+        """Returns the `Target` for a function. Raises SerializationError.
 
-        Plain functions are pickled once for the executor; those with a closure, methods and other callables each time,
-        for what they hold may have changed.
+        Plain functions are pickled once per executor. Closures, methods and other callables are pickled on each call,
+        because their state may have changed.
         """
         if isinstance(function, FunctionType):
             stays = function.__closure__ is None
@@ -245,7 +244,7 @@ class Engine:
         return Target(known.remote, function)
 
     def remote_for(self, name: str, chunked: bool) -> RemoteFunction[Any]:
-        """A remote function that is measured by itself, in the class of this executor."""
+        """Returns a separately timed remote function in this executor's scheduling class."""
         made = self.remotes[chunked].options(name=name)
         made._bind(self.core)
         if self.own_class is None:
@@ -260,7 +259,7 @@ class Engine:
     # --- handing out -------------------------------------------------------------------------------------------------
 
     def hand_out(self, at_most: int) -> None:
-        """Makes tasks of queued calls while there is room. At most one thread is in here: the others leave it to it."""
+        """Dispatches queued calls while there is capacity. Returns at once if another thread is dispatching."""
         with self.lock:
             if self.handing_out or not self.queue:
                 return
@@ -282,12 +281,12 @@ class Engine:
                             self.handing_out = False
                             return
         except BaseException:
-            self.leave_handing_out(launched)  # an interrupted main thread
+            self.leave_handing_out(launched)  # the main thread was interrupted
             raise
         self.leave_handing_out(launched)
 
     def leave_handing_out(self, launched: list[bytes]) -> None:
-        """The engine's thread goes on with it."""
+        """Leaves further dispatching to the engine's thread."""
         with self.lock:
             self.handing_out = False
         if launched:
@@ -300,7 +299,7 @@ class Engine:
         return self.load_us < self.max_workers * AHEAD_US
 
     def next_call(self) -> Call | None:
-        """Takes the first call that nobody has cancelled, and counts it as running; None when there is no room."""
+        """Takes the first uncancelled call and counts it as running. Returns None if there is no capacity."""
         with self.lock:
             while self.queue and self.has_room():
                 taken = self.queue.popleft()
@@ -308,7 +307,7 @@ class Engine:
                     if not taken.future.set_running_or_notify_cancel():
                         continue
                 except (RuntimeError, InvalidStateError):
-                    continue  # completed by somebody else
+                    continue  # already completed elsewhere
                 self.running += 1
                 taken.cost_us = AHEAD_US  # until its function is known
                 self.load_us += AHEAD_US
@@ -316,7 +315,7 @@ class Engine:
             return None
 
     def launch(self, taken: Call) -> bool:
-        """Makes a task of a call; what can't be pickled fails its future. False when there is no task."""
+        """Submits a call as a task. If that fails, as for a pickling error, fails its future and returns False."""
         try:
             if self.broken:
                 raise self.broken_error()
@@ -332,7 +331,7 @@ class Engine:
                 raise
             return False
         taken.ref = ref
-        # What the call holds of the user's is the task's from here on.
+        # The task now holds the user's objects.
         taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
         with self.lock:
             self.out[ref._id] = taken
@@ -350,12 +349,12 @@ class Engine:
     # --- the thread --------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Takes results until the executor is closed and nothing is left."""
+        """Processes results until the executor is closed and drained."""
         try:
             self.serve()
             if self.own_class is not None and not self.core.closed:
                 _leave_class(self.core, *self.own_class)
-        except BaseException as error:  # a fault of ours: nobody may be left waiting
+        except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
             self.break_down(f"its thread failed with {type(error).__name__}: {error}", error)
             for each in list(self.out.values()):
@@ -363,7 +362,7 @@ class Engine:
 
     def serve(self) -> None:
         while True:
-            # Without an end only while something is out that is sure to arrive.
+            # Wait without a timeout only while a result is certain to arrive.
             if self.wait(None if self.out else LINGER_S):
                 self.take()
                 continue
@@ -376,26 +375,26 @@ class Engine:
                 self.bell.acquire()
                 self.sleeping = False
             else:
-                self.hand_out(sys.maxsize)  # the room is the bound
+                self.hand_out(sys.maxsize)  # limited by capacity
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Whether something has arrived, or anything is out of a session that is over."""
+        """Waits for results. Returns whether any arrived, including calls failed by the end of the session."""
         try:
             return self.arrivals.wait(timeout_s)
         except (OSError, ValueError):
             if not self.core.closed:
                 raise
-            return bool(self.arrivals.arrived)  # the sockets were closed under us
+            return bool(self.arrivals.arrived)  # the sockets were closed during the wait
 
     def take(self) -> None:
-        """Completes the futures of what has arrived, after handing out what that made room for."""
+        """Dispatches calls into the freed capacity, then completes the futures of the results that arrived."""
         arrived = self.arrivals.arrived
         done: list[Call] = []
         while arrived and len(done) < HAND_OUT_MAX:
             done.append(self.out.pop(arrived.popleft()))
         self.count_down(done)
         if self.queue:
-            self.hand_out(sys.maxsize)  # the room is the bound
+            self.hand_out(sys.maxsize)  # limited by capacity
         done.reverse()
         while done:
             self.complete(done.pop())
@@ -433,7 +432,7 @@ class Engine:
         self.break_down(f"its initializer raised {type(cause).__name__}: {cause}", cause)
 
     def break_down(self, why: str, cause: BaseException | None) -> None:
-        """Fails all that is queued, and what is submitted from now on."""
+        """Fails all queued calls and all later submissions."""
         with self.lock:
             if self.broken:
                 return
@@ -448,7 +447,7 @@ class Engine:
                 pass
 
     def close(self, cancel_futures: bool) -> None:
-        """No more calls are taken; with `cancel_futures` those that are queued are cancelled."""
+        """Stops accepting calls. `cancel_futures` cancels the queued ones."""
         left: list[Call] = []
         with self.lock:
             self.closing = True
@@ -458,13 +457,13 @@ class Engine:
         for each in left:
             if each.future.cancel():
                 try:
-                    each.future.set_running_or_notify_cancel()  # tells those who wait in `futures.wait`
+                    each.future.set_running_or_notify_cancel()  # notifies `futures.wait`
                 except (RuntimeError, InvalidStateError):
                     pass  # another thread was faster
         self.ring()
 
     def refs_out(self) -> list[ObjectRef[Any]]:
-        """The results of calls that are out."""
+        """Returns the references of the calls in flight."""
         with self.lock:
             return [each.ref for each in list(self.out.values()) if each.ref is not None]
 
@@ -473,7 +472,7 @@ class Engine:
         try:
             self.bell.release()
         except RuntimeError:
-            pass  # it has been rung
+            pass  # already signalled
 
     def join(self) -> None:
         thread = self.thread
@@ -482,7 +481,7 @@ class Engine:
 
 
 def _kin(function: Callable[..., Any]) -> Any:
-    """What callables with much the same running time have in common, for measuring them together."""
+    """Returns a key shared by callables with similar run times, so that they are measured together."""
     while isinstance(function, functools.partial):
         function = function.func
     function = getattr(function, "__func__", function)
@@ -498,15 +497,15 @@ def _complete(future: Future[Any], value: Any, error: BaseException | None) -> N
         else:
             future.set_exception(error)
     except InvalidStateError:
-        pass  # completed by somebody else
-    except BaseException:  # the future itself logs and drops what is an Exception
+        pass  # already completed elsewhere
+    except BaseException:  # the future itself logs and drops any Exception
         if threading.current_thread() is threading.main_thread():
             raise
         log.exception("a done-callback of %r failed", future)
 
 
 def own_error(error: BaseException) -> BaseException:
-    """What a future raises: the call's exception as it was, or a CallCrashedError for the death of its worker."""
+    """Returns the future's error: the call's original exception, or CallCrashedError if its worker died."""
     BaseException.with_traceback(error, None)
     if isinstance(error, TaskError):
         return as_raised(error)
@@ -522,7 +521,7 @@ _exiting = False
 
 
 def _finish_all() -> None:
-    """Before the interpreter ends, and ftray's session with it, what was submitted is done, as in standard pools."""
+    """Finishes submitted calls before the interpreter and the session end, as standard pools do."""
     global _exiting
     _exiting = True
     engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]

@@ -1,6 +1,6 @@
-"""Placement groups under the module path that Ray's users know.
+"""Placement groups under Ray's module path.
 
-`ftray.util.placement_group` is this module once it was imported, and a function before: so the module can be called.
+`ftray.util.placement_group` is a function until this module is imported and replaces it, so the module is callable.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""`prefetch`: objects are on the nodes before anybody there asks for them.
+"""`prefetch`: copies objects to nodes before they are needed there.
 
-Role: shell on the public interface; `worker/prefetching.py` does it.
+Role: shell on the public API; `worker/prefetching.py` does the work.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from ftray.worker.refs import ObjectRef
 
 
 def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[str] | None = None) -> Future[None]:
-    """Has the objects brought to nodes ahead of need: those with these ids, or all that live now and can run tasks
-    (heads that offer no CPUs, say, are left out).
+    """Copies objects in advance to the nodes with these ids. The default is all live nodes that can run tasks, which
+    excludes, for example, heads without CPUs.
 
-    Returns at once. The future is done when each of the nodes has had a copy of each object: then whoever reads one
-    there finds it in shared memory. Objects whose tasks have not ended are brought when they have. It raises the error
-    of a task that has failed, or the reason why an object is lost or could not be brought; a node that dies is not
-    waited for. Nothing depends on waiting, or on keeping the future.
+    Returns immediately. The future completes once each node has received each object, so that readers there find it in
+    shared memory. Pending objects are copied when their tasks finish. The future raises a failed task's error, or the
+    reason why an object is lost or could not be copied. It does not wait for a node that dies. You need not wait for
+    the future or keep it.
 
-    What has been brought is a copy, and may leave when a node needs the room. What somebody waits for there is fetched
-    first. Values that travel in messages (up to 100 KB) need not be brought.
+    A node may evict a prefetched copy when it needs space. Objects that a process is waiting for are fetched first.
+    Inline values (up to 100 KB) need no prefetching.
 
-    Raises TypeError for what is no reference, and for `nodes` that are no ids; ValueError for a node that is not there.
+    Raises TypeError for a non-reference or if `nodes` are not ids, ValueError for an unknown node.
     """
     given = [refs] if isinstance(refs, ObjectRef) else refs
     core = get_core(given)
@@ -40,7 +40,7 @@ def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[st
 
 
 def _node_ids(given: Any) -> list[bytes]:
-    """Raises TypeError or ValueError."""
+    """Resolves the `nodes` argument to node ids. Raises TypeError or ValueError."""
     living = {node["NodeID"]: node["Resources"] for node in all_nodes() if node["Alive"]}
     if given is None:
         return [bytes.fromhex(node_id) for node_id, offers in living.items() if offers.keys() - {"memory"}]

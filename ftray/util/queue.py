@@ -1,17 +1,17 @@
 """`Queue`: a first-in, first-out queue in an actor, for producers and consumers anywhere in the cluster.
 
-Role: shell on the public interface: an asyncio actor that keeps the items and who waits for them, and a handle that can
-be passed to tasks and actors.
+Role: shell on the public API: an asyncio actor that holds the items and the waiters, and a handle that can be passed to
+tasks and actors.
 
 Rules:
-- An item is in one place: in the queue, or in the answer to one `get`. A getter that waits is handed the item directly;
-  its timeout runs in the actor, in the same thread, so that it cannot pass each other with an item.
-- Whoever waits costs no thread and holds up nobody: a blocked call is a coroutine.
-- A caller that stops waiting (Ctrl-C, a cancelled coroutine) takes its `get` back (`_QueueActor.give_back`).
-- Answers are plain values, since an exception costs more to carry than the answer: `(item,)` or True when it is done,
-  None for empty or full, False once the queue is shut down.
+- An item is in exactly one place: the queue, or the reply to one `get`. A waiting getter receives the item directly.
+  Its timeout runs on the same thread in the actor, so it cannot race with an item.
+- A blocked call is a coroutine, so it uses no thread and blocks no other call.
+- A caller that stops waiting (Ctrl-C, a cancelled coroutine) withdraws its `get` (`_QueueActor.give_back`).
+- Replies are plain values, because exceptions cost more to send: `(item,)` or True on success, None for empty or full,
+  False after shutdown.
 
-Rejected: `asyncio.Queue` under `asyncio.wait_for` (a cancellation that meets an item loses it on some versions).
+Rejected: `asyncio.Queue` with `asyncio.wait_for` (on some versions, a cancellation that races an item loses it).
 """
 
 from __future__ import annotations
@@ -29,26 +29,24 @@ from ftray.worker.refs import ObjectRef
 
 GRACE_PERIOD_S = 5.0
 WAITERS_MAX = 1 << 30
-"""Blocked calls are calls that run, as the actor sees it, and are in flight, as the caller does: no bound on either."""
+"""Blocked calls count towards the actor's concurrency and the caller's calls in flight, so both limits are lifted."""
 
 
 class Empty(queue.Empty):
-    """The queue has no item, or got none in time."""
+    """The queue is empty, or no item arrived in time."""
 
 
 class Full(queue.Full):
-    """The queue has no room, or got none in time."""
+    """The queue is full, or no slot became free in time."""
 
 
 class Queue:
-    """A first-in, first-out queue. It lives in an actor, which ends with the last handle or by `shutdown`.
+    """A first-in, first-out queue in an actor. The actor ends with the last handle or on `shutdown`.
 
-    `maxsize` is the most items it holds; 0 (or less) for no bound. `actor_options` are options of its actor
-    (`{"num_cpus": 1}`, `{"name": "jobs"}`). A reference that is put as an item is resolved: its value is what `get`
-    returns.
+    `maxsize` is the maximum number of items; 0 or less means no limit. `actor_options` are the actor's options
+    (`{"num_cpus": 1}`, `{"name": "jobs"}`). A reference put as an item is resolved: `get` returns its value.
 
-    Raises TypeError for wrong arguments. All methods raise ActorDiedError when the actor is dead, or the queue shut
-    down.
+    Raises TypeError for invalid arguments. All methods raise ActorDiedError if the actor is dead or shut down.
     """
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None) -> None:
@@ -83,46 +81,46 @@ class Queue:
         return self.qsize()
 
     def qsize(self) -> int:
-        """The number of items; it may have changed when the caller reads it."""
+        """The number of items, which may be out of date on return."""
         size: int = get(self._calls().qsize.remote())
         return size
 
     def size(self) -> int:
-        """As `qsize`."""
+        """Alias of `qsize`."""
         return self.qsize()
 
     def empty(self) -> bool:
-        """Whether there is no item."""
+        """Whether the queue is empty."""
         return self.qsize() == 0
 
     def full(self) -> bool:
-        """Whether there is no room; never for a queue without a bound."""
+        """Whether the queue is full. An unbounded queue never is."""
         return 0 < self.maxsize <= self.qsize()
 
     # --- put ---------------------------------------------------------------------------------------------------------
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """Appends an item; waits for room if `block`, at most `timeout` seconds.
+        """Appends an item. If `block`, waits at most `timeout` seconds for a free slot.
 
         Raises Full, ValueError for a negative timeout, SerializationError. After an interrupt the item may or may not
-        be in.
+        have been added.
         """
         _check(block, timeout)
         ref = self._calls().put.remote(item, timeout if block else 0.0)
         _stored(self._wait(ref, "withdraw"))
 
     async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        """As `put`, without blocking the event loop."""
+        """Like `put`, without blocking the event loop."""
         _check(block, timeout)
         ref = self._calls().put.remote(item, timeout if block else 0.0)
         _stored(await self._wait_async(ref, "withdraw"))
 
     def put_nowait(self, item: Any) -> None:
-        """As `put(item, block=False)`."""
+        """Same as `put(item, block=False)`."""
         self.put(item, block=False)
 
     def put_nowait_batch(self, items: Iterable[Any]) -> None:
-        """Appends all items, in order, or none. Raises Full when there is no room for all of them, TypeError."""
+        """Appends all items in order, or none. Raises Full if they do not all fit, TypeError."""
         if isinstance(items, str | bytes) or not isinstance(items, Iterable):
             raise TypeError(f"items must be a list or another iterable of items, not {type(items).__name__}")
         batch = list(items)
@@ -135,7 +133,7 @@ class Queue:
     # --- get ---------------------------------------------------------------------------------------------------------
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        """Takes the first item out; waits for one if `block`, at most `timeout` seconds.
+        """Removes and returns the first item. If `block`, waits at most `timeout` seconds for one.
 
         Raises Empty, ValueError for a negative timeout.
         """
@@ -144,17 +142,17 @@ class Queue:
         return _item(self._wait(ref, "give_back"))
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
-        """As `get`, without blocking the event loop. When the coroutine is cancelled no item is lost."""
+        """Like `get`, without blocking the event loop. Cancelling the coroutine loses no item."""
         _check(block, timeout)
         ref = self._calls().get.remote(timeout if block else 0.0)
         return _item(await self._wait_async(ref, "give_back"))
 
     def get_nowait(self) -> Any:
-        """As `get(block=False)`."""
+        """Same as `get(block=False)`."""
         return self.get(block=False)
 
     def get_nowait_batch(self, num_items: int) -> list[Any]:
-        """Takes the first `num_items` items out. Raises Empty when there are fewer, and then takes none; TypeError,
+        """Removes and returns the first `num_items` items. Raises Empty and removes none if there are fewer; TypeError,
         ValueError for a negative number."""
         if isinstance(num_items, bool) or not isinstance(num_items, int):
             raise TypeError(f"num_items must be a whole number, not {num_items!r}")
@@ -172,7 +170,7 @@ class Queue:
 
     def _wait(self, ref: ObjectRef[Any], take_back: str) -> Any:
         try:
-            wait([ref])  # unlike `get` it does not warn of a long wait, which is what a queue is for
+            wait([ref])  # unlike `get`, this does not warn about long waits, which are normal here
             return get(ref)
         except Exception:
             raise
@@ -185,7 +183,7 @@ class Queue:
             return await ref
         except Exception:
             raise
-        except BaseException:  # the cancellation of asyncio or trio
+        except BaseException:  # an asyncio or trio cancellation
             self._take_back(ref, take_back)
             raise
 
@@ -196,10 +194,10 @@ class Queue:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def shutdown(self, force: bool = False, grace_period_s: float = GRACE_PERIOD_S) -> None:
-        """Ends the actor, and with it the queue and its items; who waits for it gets ActorDiedError.
+        """Stops the actor and discards its items. Blocked callers get ActorDiedError.
 
-        Without `force` calls before this one are answered first; after `grace_period_s` seconds it is killed all the
-        same. Doing it again does nothing.
+        Without `force`, earlier calls are answered first, and the actor is killed after `grace_period_s` seconds at the
+        latest. Idempotent.
         """
         check_timeout(grace_period_s)
         actor, self.actor = self.actor, None
@@ -240,7 +238,7 @@ def _shut_down() -> ActorDiedError:
 
 
 class _QueueActor:
-    """The items, and who waits. All methods run in one event loop, and are atomic between their `await`s."""
+    """Holds the items and waiters. All methods run in one event loop, and are atomic between `await`s."""
 
     def __init__(self, maxsize: int) -> None:
         import asyncio
@@ -250,9 +248,9 @@ class _QueueActor:
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
         self._getters: dict[str, Any] = {}
-        """Who waits for an item, by the ids of their calls: futures of the answer."""
+        """Blocked getters: call id -> reply future."""
         self._putters: dict[str, tuple[Any, Any]] = {}
-        """Who waits for room: futures of the answer, and items."""
+        """Blocked putters: call id -> (reply future, item)."""
         self._stopped = False
 
     def qsize(self) -> int:
@@ -262,7 +260,7 @@ class _QueueActor:
         return self._maxsize - len(self._items) if self._maxsize > 0 else 1 << 60
 
     def _add(self, item: Any) -> None:
-        """To the first who waits for one, or to the end."""
+        """Gives an item to the first blocked getter, or appends it."""
         if not self._hand_over(item):
             self._items.append(item)
 
@@ -276,7 +274,7 @@ class _QueueActor:
         return False
 
     def _fill(self) -> None:
-        """There is room: for the first who waits for it."""
+        """Moves the items of blocked putters into free slots."""
         while self._putters and self._room() > 0:
             future, item = self._putters.pop(next(iter(self._putters)))
             if not future.done():
@@ -284,7 +282,7 @@ class _QueueActor:
                 self._items.append(item)
 
     def _expiring(self, timeout: float | None) -> Any:
-        """A future of an answer, which is None when the time is up."""
+        """Returns a reply future that resolves to None on timeout."""
         future = self._loop.create_future()
         if timeout is not None:
             timer = self._loop.call_later(timeout, _expire, future)
@@ -324,7 +322,7 @@ class _QueueActor:
             return await future
         except BaseException:
             if future.done() and not future.cancelled() and future.result():
-                self._put_first(future.result()[0])  # it was cancelled with the item in its hand
+                self._put_first(future.result()[0])  # cancelled after receiving the item
             raise
         finally:
             self._getters.pop(call, None)
@@ -334,7 +332,7 @@ class _QueueActor:
             self._items.appendleft(item)
 
     async def give_back(self, call: str, refs: list[Any]) -> None:
-        """The caller of a `get` does not want its answer any more."""
+        """Withdraws a `get`, and puts back any item that it received."""
         future = self._getters.pop(call, None)
         if future is not None:
             _expire(future)
@@ -344,7 +342,7 @@ class _QueueActor:
             self._put_first(answer[0])
 
     async def withdraw(self, call: str, refs: list[Any]) -> None:
-        """The caller of a `put` does not wait for room any more."""
+        """Withdraws a blocked `put`."""
         waiting = self._putters.pop(call, None)
         if waiting is not None:
             _expire(waiting[0])
@@ -374,7 +372,7 @@ class _QueueActor:
         for future in waiting:
             if not future.done():
                 future.set_result(False)
-        while self._getters or self._putters:  # those calls answer first: the actor ends after this one
+        while self._getters or self._putters:  # let those calls reply before the actor exits
             await self._sleep(0)
         exit_actor()
 

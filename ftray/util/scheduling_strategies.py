@@ -1,4 +1,4 @@
-"""Strategies under the module path that Ray's users know: on which nodes tasks and actors are to run."""
+"""Scheduling strategies for tasks and actors, under Ray's module path."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What users can say and ask about how values are pickled.
+"""Custom serializers, and diagnosis of values that cannot be pickled.
 
-Role: shell on the pickler. Serialisers are registered for a process and one type each, not for its subclasses. What
-makes the object again travels with each value, so that readers need not register anything.
+Role: shell on the pickler. A serializer is registered per process for one type, excluding subclasses. The deserializer
+is sent with each value, so readers need not register anything.
 """
 
 from __future__ import annotations
@@ -14,16 +14,15 @@ from ftray.worker.serialization import attempt
 from ftray.worker.values import culprits, said
 
 _FIXED = (type(None), bool, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, type)
-"""Types that pickle deals with before it asks anybody."""
+"""Types that pickle handles before it consults any hook."""
 
 
 def register_serializer(cls: type, *, serializer: Callable[[Any], Any], deserializer: Callable[[Any], Any]) -> None:
-    """From now on objects of exactly this type are sent as `serializer(object)`, and are `deserializer(that)` where
-    they arrive.
+    """Sends objects of exactly this type as `serializer(object)`. The receiver applies `deserializer` to that.
 
-    It holds for what this process sends. A task that returns such objects registers too, in its worker. Registering
-    again replaces what was there. Raises TypeError for wrong arguments, ValueError for a built-in type that is always
-    sent as it is.
+    Applies only to values that this process sends: a task that returns such objects must register in its worker too.
+    Registering again replaces the serializer. Raises TypeError for invalid arguments, ValueError for a built-in type
+    that is always pickled directly.
     """
     if not isinstance(cls, type):
         raise TypeError(f"cls must be a class, not {cls!r:.80}")
@@ -36,13 +35,12 @@ def register_serializer(cls: type, *, serializer: Callable[[Any], Any], deserial
 
 
 def deregister_serializer(cls: type) -> None:
-    """Objects of this type are sent as any others again. Does nothing when no serialiser is registered for it."""
+    """Removes the serializer registered for this type, if any."""
     registered.pop(cls, None)
 
 
 class FailureTuple:
-    """A part that can't be pickled: the object, the name by which its `parent` has it, and the names that lead there
-    (`path`)."""
+    """A part that cannot be pickled: the object, its name in its `parent`, and the names that lead to it (`path`)."""
 
     __slots__ = ("name", "obj", "parent", "path")
 
@@ -59,12 +57,12 @@ class FailureTuple:
 def inspect_serializability(
     base_obj: Any, name: str | None = None, depth: int = 3, print_file: TextIO | None = None
 ) -> tuple[bool, set[FailureTuple]]:
-    """Whether a value can be sent to tasks; if not, which parts of it are to blame.
+    """Returns whether a value can be sent to tasks, and the parts that prevent it.
 
-    Looks for them at most `depth` levels inside the value (attributes, items, closures, global variables), and prints
-    what it finds to `print_file`, or to the standard output. `name` is what to call the value.
+    Searches at most `depth` levels into the value (attributes, items, closures, global variables), and prints its
+    findings to `print_file` or stdout. `name` labels the value.
 
-    Raises TypeError and ValueError for a wrong depth.
+    Raises TypeError or ValueError for an invalid depth.
     """
     if isinstance(depth, bool) or not isinstance(depth, int):
         raise TypeError(f"depth must be a whole number of levels, not {depth!r}")
@@ -88,7 +86,7 @@ def inspect_serializability(
 
 
 def _plain(label: str) -> str:
-    """A variable's or attribute's own name, from what the path says of it."""
+    """Extracts a variable or attribute name from a path label."""
     if label.endswith("'") and "'" in label[:-1]:
         return label[label.index("'") + 1 : -1]
     return label.lstrip(".: ")

@@ -1,7 +1,7 @@
 """Dask on ftray: `x.compute(scheduler=ftray_dask_get)`, or `enable_dask_on_ftray()` for the whole program.
 
-Role: names; Dask itself is imported when one of them is used. The scheduler is in `scheduler.py`, what tells of its
-steps in `callbacks.py` and `progress.py`.
+Role: names; Dask is imported on first use. The scheduler is in `scheduler.py`, and its callbacks are in `callbacks.py`
+and `progress.py`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Callbacks that see what becomes of a Dask task as an ftray task, under the names that Ray's users know.
+"""Callbacks that observe Dask tasks as they run on ftray, under Ray's names.
 
-Role: shell between the user's `RayDaskCallback` and the scheduler, which asks a `Hooks` at each step. Dask hands a
-scheduler only the functions that it knows of, so those that are active are kept here as well.
+Role: shell between the user's `RayDaskCallback` and the scheduler, which calls a `Hooks` at each step. Dask passes a
+scheduler only the callbacks that Dask defines, so the active ones are also tracked here.
 
-Rule: as with Dask's callbacks, a scheduler that runs inside of another one finds none.
+Rule: as with Dask's callbacks, a nested scheduler sees none.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ NAMES = ("ray_presubmit", "ray_postsubmit", "ray_pretask", "ray_posttask", "ray_
 
 
 class RayDaskCallback(Callback):  # type: ignore[misc]
-    """A Dask callback with more steps: `with RayDaskCallback(ray_finish=print): x.compute(...)`, or as a subclass that
-    defines `_ray_finish`. Dask's own steps (`start`, `pretask`, `posttask`, ...) can be given too.
+    """A Dask callback with extra hooks. Use `with RayDaskCallback(ray_finish=print): x.compute(...)`, or a subclass
+    that defines `_ray_finish`. Dask's own hooks (`start`, `pretask`, `posttask`, ...) work too.
 
-    | step | where | is called with |
+    | hook | runs in | is called with |
     | --- | --- | --- |
-    | `ray_presubmit(task, key, deps)` | program | a task before it is submitted; its result instead, if not None |
-    | `ray_postsubmit(task, key, deps, ref)` | program | the same, with the reference of the result |
-    | `ray_postsubmit_all(refs, dsk)` | program | references of the results that were asked for, and the graph |
-    | `ray_pretask(key, refs)` | worker | a task before it runs, and references of what it needs |
-    | `ray_posttask(key, result, state)` | worker | its result, and what `ray_pretask` has returned |
-    | `ray_finish(result)` | program | the results, when all is done |
+    | `ray_presubmit(task, key, deps)` | driver | a task before submission; a non-None return becomes its result |
+    | `ray_postsubmit(task, key, deps, ref)` | driver | a submitted task and the reference to its result |
+    | `ray_postsubmit_all(refs, dsk)` | driver | references to the requested results, and the graph |
+    | `ray_pretask(key, refs)` | worker | a task before it runs, and references to its dependencies |
+    | `ray_posttask(key, result, state)` | worker | its result, and the return value of `ray_pretask` |
+    | `ray_finish(result)` | driver | the final results |
     """
 
     ray_active: ClassVar[list[RayDaskCallback]] = []
@@ -54,7 +54,7 @@ class RayDaskCallback(Callback):  # type: ignore[misc]
         super().__exit__(*exc_info)
 
     def register(self) -> None:
-        """Makes it active until `unregister`."""
+        """Activates the callback until `unregister`."""
         super().register()
         self.ray_active.append(self)
 
@@ -65,7 +65,7 @@ class RayDaskCallback(Callback):  # type: ignore[misc]
 
 @contextmanager
 def local_hooks() -> Iterator[Hooks | None]:
-    """What is active, for one run of the scheduler; None when nothing is."""
+    """Yields the active hooks for one scheduler run, or None if there are none."""
     active = RayDaskCallback.ray_active
     given, active[:] = active[:], []
     try:
@@ -75,7 +75,7 @@ def local_hooks() -> Iterator[Hooks | None]:
 
 
 class Hooks:
-    """The steps of all callbacks that are active."""
+    """The hooks of all active callbacks."""
 
     def __init__(self, callbacks: list[RayDaskCallback]) -> None:
         def steps(name: str) -> list[Callable[..., Any]]:
@@ -89,10 +89,10 @@ class Hooks:
             if any(pair := (getattr(each, "_ray_pretask", None), getattr(each, "_ray_posttask", None)))
         ]
         self.around: ObjectRef[Any] | None = put(around) if around else None
-        """The steps in workers, in pairs, stored once for all tasks."""
+        """The (pretask, posttask) pairs that run in workers, stored once for all tasks."""
 
     def before(self, key: Key, node: Node, deps: Mapping[Key, Any]) -> Any:
-        """The result of a task that need not run, or None."""
+        """Returns a result that replaces running the task, or None."""
         for step in self.presubmit:
             result = step(node.task, key, deps)
             if result is not None:

@@ -1,11 +1,11 @@
-"""What the scheduler wants to know of a Dask graph, for both of Dask's representations.
+"""The scheduler's view of a Dask graph, for both of Dask's representations.
 
-Role: one view of both. Up to 2024.11 a graph is a mapping of tuples, lists and literals; since then of `GraphNode`
-objects, to which the old form is converted where it still comes. A `Node` says of either what it is: data, another
-key's name, or something to run, and which keys it needs.
+Role: one view of both. Up to 2024.11 a graph is a mapping of tuples, lists and literals. Later versions use `GraphNode`
+objects, and convert the old form to them. A `Node` gives an entry's kind (data, an alias or a task) and its
+dependencies.
 
-A reference that is the value of a key is a result like any other. One inside a node's arguments (of `persist`, where
-Dask has fused tasks, or the user's own) is replaced by its value in the worker: in a task a reference stands for that.
+A reference that is a key's value is an ordinary result. A reference inside a node's arguments (from `persist`, in fused
+tasks, or from the user) is replaced by its value in the worker, as for any task argument.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Key = Hashable
 
 
 class Node:
-    """One key of a graph. `run(values by key)` computes it, or `target` is a key with its value, or it is `data`."""
+    """One key of a graph: computed by `run(values by key)`, an alias of the key `target`, or constant `data`."""
 
     __slots__ = ("data", "internal", "needs", "run", "shuffle", "target")
 
@@ -53,17 +53,17 @@ class Node:
 
     @property
     def task(self) -> Any:
-        """What is run, as Dask has it."""
+        """The task in Dask's own form."""
         return self.run.task if isinstance(self.run, OldTask) else self.run
 
 
 def mapping_of(graph: Any) -> Mapping[Key, Any]:
-    """A graph as a mapping: since 2025 Dask hands over expressions."""
+    """Returns the graph as a mapping. Since 2025 Dask passes expressions."""
     return graph if isinstance(graph, Mapping) else graph.__dask_graph__()
 
 
 def nodes_of(graph: Mapping[Key, Any]) -> Callable[[Key], Node]:
-    """Looks a key up in a graph of either kind. The function raises KeyError."""
+    """Returns a lookup function for a graph of either kind. The function raises KeyError."""
     if convert_legacy_graph is not None:
         converted = convert_legacy_graph(graph)
         return lambda key: _new_node(converted[key])
@@ -72,7 +72,7 @@ def nodes_of(graph: Mapping[Key, Any]) -> Callable[[Key], Node]:
 
 
 def order_of(graph: Mapping[Key, Node]) -> list[Key]:
-    """The keys in Dask's order: after what they need, and so that results are used up soon.
+    """Returns the keys in Dask's order: dependencies first, and so that results are consumed early.
 
     Raises RuntimeError for a graph with a cycle.
     """
@@ -92,12 +92,12 @@ def order_of(graph: Mapping[Key, Node]) -> list[Key]:
 
 
 def flat_keys(keys: Any) -> list[Key]:
-    """The keys of nested lists of them, each once."""
+    """Flattens nested lists of keys, without duplicates."""
     return list(dict.fromkeys(flatten(keys))) if isinstance(keys, list) else [keys]
 
 
 def nested(keys: Any, values: Mapping[Key, Any]) -> Any:
-    """Values in the place of keys; lists become tuples, as with Dask's own schedulers."""
+    """Replaces keys with their values. Lists become tuples, as with Dask's own schedulers."""
     if isinstance(keys, list):
         return tuple(nested(each, values) for each in keys)
     return values[keys]
@@ -151,7 +151,7 @@ def _new_node(node: Any) -> Node:
 
 
 def _swap_new(part: Any, swap: Callable[[Any], Any]) -> Any:
-    """A part of a node with the references in it swapped; changes the node itself, which is the worker's own."""
+    """Applies `swap` to the references in part of a node. Mutates the node, which is the worker's copy."""
     if isinstance(part, ObjectRef):
         return swap(part)
     if isinstance(part, DataNode):
@@ -159,7 +159,7 @@ def _swap_new(part: Any, swap: Callable[[Any], Any]) -> Any:
     if isinstance(part, Task):
         part.args = tuple(_swap_new(each, swap) for each in part.args)
         part.kwargs = {name: _swap_new(each, swap) for name, each in part.kwargs.items()}
-    elif type(part) is dict and part and isinstance(next(iter(part.values())), GraphNode):  # of fused tasks
+    elif type(part) is dict and part and isinstance(next(iter(part.values())), GraphNode):  # fused tasks
         return {key: _swap_new(each, swap) for key, each in part.items()}
     return part
 
@@ -168,7 +168,7 @@ def _swap_new(part: Any, swap: Callable[[Any], Any]) -> Any:
 
 
 class OldTask:
-    """Runs a task of tuples."""
+    """Runs a tuple-style task."""
 
     __slots__ = ("task",)
 
@@ -198,7 +198,7 @@ def _has_tasks(value: Any) -> bool:
 
 
 class _Literal:
-    """Gives a value in a task of tuples: there it would be looked at, and taken for a key or a task."""
+    """Wraps a value in a tuple-style task, where it could otherwise be mistaken for a key or a task."""
 
     __slots__ = ("value",)
 

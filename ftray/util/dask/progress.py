@@ -16,9 +16,9 @@ DRAW_AGAIN_S = 0.1
 
 
 class ProgressBarCallback(RayDaskCallback):
-    """`with ProgressBarCallback(): x.compute()` shows how many of the tasks are done, in one line that is drawn anew.
+    """`with ProgressBarCallback(): x.compute()` shows the number of finished tasks on one updating line.
 
-    `result()` says it in numbers, from another thread too: how many have been submitted, and how many are done.
+    `result()` returns the submitted and finished counts, and may be called from another thread.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class ProgressBarCallback(RayDaskCallback):
         self._began_s = self._drawn_s = 0.0
 
     def result(self) -> tuple[int, int]:
-        """(submitted, finished) tasks of the computation that runs, or ran last."""
+        """Returns the (submitted, finished) task counts of the current or last computation."""
         return self._submitted, self._finished
 
     def _start_state(self, dsk: Any, state: dict[str, Any]) -> None:

@@ -1,11 +1,11 @@
-"""The Dask scheduler: each task of a graph is an ftray task, and its result stays where it was made.
+"""The Dask scheduler: each task of a graph is an ftray task, and its result stays where it was computed.
 
-Role: shell between Dask's interface for schedulers and ours. All tasks are submitted at once, in Dask's order, each
-with the references of what it needs as arguments: ftray runs it when they are there, and moves values between workers.
-This process waits, and lets go of an intermediate result when it is there and all who need it have been submitted: it
-is freed with the last of them. Only what was asked for comes here.
+Role: shell between Dask's scheduler interface and ftray's API. All tasks are submitted up front, in Dask's order, with
+references to their dependencies as arguments. ftray runs each when they are ready, and moves values between workers.
+This process waits, and releases an intermediate result once it is ready and all its consumers are submitted, so it is
+freed with the last of them. Only the requested results are fetched.
 
-Rules: an error is raised as it was, with a note that names its key; what else was submitted is cancelled.
+Rules: a task's original error is raised, with a note that names its key. The remaining tasks are cancelled.
 
 Rejected: submitting a task when its arguments are ready (a round trip through this process for each layer); keeping
 references to the end (all intermediate results would be in memory at once).
@@ -40,7 +40,7 @@ from ftray.util.errors import as_raised
 from ftray.worker.refs import ObjectRef
 
 WATCH_MAX = 256
-"""Tasks submitted between two looks at what has arrived."""
+"""Number of tasks submitted between two polls for results."""
 
 
 def ftray_dask_get(
@@ -54,19 +54,19 @@ def ftray_dask_get(
     _one_by_one: bool = False,
     **others: Any,
 ) -> Any:
-    """A scheduler for Dask: `dask.compute(x, scheduler=ftray_dask_get)`. Returns the values of `keys`, nested as these.
+    """A Dask scheduler: `dask.compute(x, scheduler=ftray_dask_get)`. Returns the values of `keys`, nested alike.
 
-    Starts a session with `ftray.init()` when none runs. `remote_args` are options of `@ftray.remote` for the tasks
-    (`ray_remote_args` is the same). With `ftray_persist` (or `ray_persist`) the references are returned instead of the
-    values. Dask's callbacks are called here, with references in place of results. Other keywords are Dask's for its own
-    schedulers, and have no meaning here.
+    Calls `ftray.init()` if no session is running. `remote_args` (or `ray_remote_args`) are `@ftray.remote` options for
+    the tasks. With `ftray_persist` (or `ray_persist`) it returns references instead of values. Dask's callbacks run in
+    this process and receive references instead of results. Other keywords, meant for Dask's own schedulers, are
+    ignored.
 
-    Raises what a task raised, with a note that names its key; KeyError for a key that the graph does not have,
-    RuntimeError for a cycle or for a disk shuffle that cannot work on this cluster, errors of ftray as `ftray.get`.
+    Raises a task's exception, with a note that names its key; KeyError for a key missing from the graph; RuntimeError
+    for a cycle or a disk shuffle that cannot work on this cluster; and the errors of `ftray.get`.
     """
     options = {**(ray_remote_args or {}), **(remote_args or {})}
-    RemoteFunction(run_node, options)  # raises for wrong options
-    options = portable(options, get_core())  # a folder is packed once, and not again for each kind of task
+    RemoteFunction(run_node, options)  # validates the options
+    options = portable(options, get_core())  # packs a directory once, not for each kind of task
     dsk = mapping_of(dsk)
     wanted = flat_keys(keys)
     graph = _needed(nodes_of(dsk), wanted)
@@ -87,12 +87,12 @@ def ftray_dask_get(
 
 
 def ftray_dask_get_sync(dsk: Any, keys: Any, **options: Any) -> Any:
-    """As `ftray_dask_get`, with one task at a time: for looking into a graph that fails."""
+    """Like `ftray_dask_get`, but runs one task at a time, for debugging a graph."""
     return ftray_dask_get(dsk, keys, _one_by_one=True, **options)
 
 
 def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any:
-    """In the worker: computes a node from the values of what it needs."""
+    """In the worker: computes a node from the values of its dependencies."""
     try:
         return resolved(run)(dict(zip(needs, values)))
     except Exception as error:
@@ -101,7 +101,7 @@ def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any
 
 
 def run_watched(key: Any, run: Any, needs: tuple[Any, ...], around: list[Any], /, *values: Any) -> Any:
-    """As `run_node`, between the callbacks that run with each task."""
+    """Like `run_node`, wrapped in the per-task callbacks."""
     return run_around(around, key, list(values), lambda: run_node(key, run, needs, *values))
 
 
@@ -137,7 +137,7 @@ def _note(key: Any) -> str:
 
 
 def _needed(look_up: Any, wanted: list[Key]) -> dict[Key, Node]:
-    """The nodes that `wanted` are made of. Raises KeyError."""
+    """Returns the nodes needed to compute `wanted`. Raises KeyError."""
     found: dict[Key, Node] = {}
     ahead: list[tuple[Key, Key | None]] = [(key, None) for key in wanted]
     while ahead:
@@ -155,7 +155,7 @@ def _needed(look_up: Any, wanted: list[Key]) -> dict[Key, Node]:
 
 
 class _Callbacks:
-    """Dask's callbacks, and the state that they look at; nothing of it is kept when there are none."""
+    """Dask's callbacks and the state that they read. No state is kept if there are none."""
 
     def __init__(self, dsk: Any, callbacks: list[Any]) -> None:
         self.dsk = dsk
@@ -219,9 +219,9 @@ class _Run:
         self.refs: dict[Key, ObjectRef[Any]] = {}
         self.data: dict[Key, Any] = {}
         self.out: dict[bytes, Key] = {}
-        """Results that are not there yet."""
+        """Pending results."""
         self.users = dict.fromkeys(graph, 0)
-        """How many have not been submitted that need a key; what was asked for has one more, which stays."""
+        """Number of unsubmitted consumers of each key. Requested keys have a permanent extra count."""
         for key in wanted:
             self.users[key] += 1
         for node in graph.values():
@@ -234,7 +234,7 @@ class _Run:
         self.arrivals = Arrivals(self.core)
 
     def go(self) -> tuple[dict[Key, ObjectRef[Any]], dict[Key, Any]]:
-        """References and data of what was asked for, when all is there. Raises the first error of a task."""
+        """Runs the graph and returns the requested references and data. Raises the first task error."""
         failed = True
         try:
             self.callbacks.start(self.graph)
@@ -329,24 +329,24 @@ class _Run:
         return refs[0]
 
     def reference(self, key: Key) -> ObjectRef[Any]:
-        """Data that a task needs goes to the store, once."""
+        """Returns a key's reference, putting constant data into the store once."""
         ref = self.refs.get(key)
         if ref is None:
             ref = self.refs[key] = put(self.data[key])
         return ref
 
     def drop(self, key: Key) -> None:
-        """Lets go of a result that is there and that nobody here needs any more."""
+        """Releases a result that is ready and has no unsubmitted consumers."""
         if self.users[key]:
             return
         self.data.pop(key, None)
         ref = self.refs.get(key)
-        # The reference of a task is kept while it runs, to cancel it by; another name for it is not needed for that.
+        # Keep a running task's reference, so that it can be cancelled. An alias is not needed for that.
         if ref is not None and (ref._id not in self.out or self.graph[key].target is not None):
             del self.refs[key]
 
     def remote(self, key: Key, function: Any, returns: int = 1) -> RemoteFunction[Any]:
-        """Tasks of a kind are measured together, and named in errors and in `ftray status`."""
+        """Returns the remote function for a kind of task, which is timed and named in errors and `ftray status`."""
         name = str(key_split(key)) or "dask"
         made = self.remotes.get((name, function, returns))
         if made is None:
@@ -355,7 +355,7 @@ class _Run:
         return made
 
     def take(self) -> None:
-        """Takes in what has arrived. Raises the error of a task."""
+        """Processes finished tasks. Raises a task's error."""
         arrived = self.arrivals.arrived
         while arrived:
             object_id = arrived.popleft()
@@ -368,8 +368,8 @@ class _Run:
             self.drop(key)
 
     def error(self, key: Key) -> BaseException:
-        """What to raise when a task has failed: its own error, not that of one which needs it."""
-        with self.core.lock:  # those that fail with it do so in one go
+        """Returns the error of the task that failed first, not that of a dependent task."""
+        with self.core.lock:  # its dependents fail in the same locked step
             failed = [key]
             for object_id in self.arrivals.arrived:
                 entry = self.core.entries.get(object_id)
@@ -389,7 +389,7 @@ class _Run:
         return raised
 
     def cancel(self) -> None:
-        """Nothing that is still out is wanted."""
+        """Cancels all pending tasks."""
         cancel = getattr(ftray, "cancel", None)
         if cancel is None or self.core.closed:
             return
@@ -404,7 +404,7 @@ _enabled: list[Enabled] = []
 
 
 class Enabled:
-    """What `enable_dask_on_ftray` returns: as a context manager it ends with its block."""
+    """Returned by `enable_dask_on_ftray`. As a context manager, it restores the settings on exit."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings = dask.config.set(settings)
@@ -417,7 +417,7 @@ class Enabled:
         self.end()
 
     def end(self) -> None:
-        """Restores the settings of before."""
+        """Restores the previous settings."""
         with _lock:
             if self._ended:
                 return
@@ -429,8 +429,8 @@ class Enabled:
 def enable_dask_on_ftray(shuffle: str | None = "tasks", **others: Any) -> Enabled:
     """Makes ftray Dask's scheduler, until `disable_dask_on_ftray()` or the end of the `with` block.
 
-    `shuffle` is how DataFrames are shuffled: "tasks" or "disk"; None leaves Dask's setting. Further options
-    of Ray's function of this kind are accepted and change nothing.
+    `shuffle` is the DataFrame shuffle method: "tasks" or "disk"; None keeps Dask's setting. Other options of Ray's
+    equivalent are accepted and ignored.
     """
     settings: dict[str, Any] = {"scheduler": ftray_dask_get}
     if shuffle is not None:
@@ -442,7 +442,7 @@ def enable_dask_on_ftray(shuffle: str | None = "tasks", **others: Any) -> Enable
 
 
 def disable_dask_on_ftray() -> None:
-    """Takes the last `enable_dask_on_ftray` back; does nothing when there is none."""
+    """Undoes the last `enable_dask_on_ftray`, if any."""
     with _lock:
         last = _enabled[-1] if _enabled else None
     if last is not None:
@@ -452,7 +452,8 @@ def disable_dask_on_ftray() -> None:
 def persist(*collections: Any, **options: Any) -> Any:
     """`dask.persist` on ftray: computes collections, leaves their results in the cluster, returns a tuple of new ones.
 
-    They hold references, which later computations on ftray use in place; elsewhere their parts are references.
+    The new collections hold references, which later ftray computations use in place. Other schedulers see the
+    references themselves.
     """
     return dask.persist(*collections, scheduler=_get_refs, **options)
 
@@ -465,14 +466,14 @@ def _persist_collections(collections: Any, optimize_graph: bool = True, **option
     return persist(*collections, optimize_graph=optimize_graph, **options)
 
 
-# Newer Dask asks a scheduler whether it has a way to persist.
+# Newer Dask versions look for a `persist` attribute on the scheduler.
 ftray_dask_get.persist = _persist_collections  # type: ignore[attr-defined]
 
 
 def dataframe_optimize(dsk: Any, keys: Any, **options: Any) -> Any:
-    """What Dask does itself to graphs of DataFrames, for programs that set this as Dask's option of that name."""
+    """Dask's own DataFrame graph optimization, for programs that set this as the Dask option of the same name."""
     try:
         from dask.dataframe.optimize import optimize
-    except ImportError:  # since 2025 these graphs come optimised
+    except ImportError:  # since 2025 these graphs are already optimized
         return dsk
     return optimize(dsk, keys, **options)

@@ -1,17 +1,17 @@
 """joblib on ftray: `register_ftray()`, then `joblib.parallel_config(backend="ftray")`.
 
-Role: names; joblib itself is imported when one of them is called. The backend is in `backend.py`.
+Role: names; joblib is imported on the first call. The backend is in `backend.py`.
 """
 
 from __future__ import annotations
 
 
 def register_ftray() -> None:
-    """Makes "ftray" a backend of joblib's: `with joblib.parallel_config(backend="ftray"): ...`.
+    """Registers the joblib backend "ftray": `with joblib.parallel_config(backend="ftray"): ...`.
 
-    Calls then run as ftray tasks, on all CPUs of the cluster (`n_jobs=-1`, the default of this backend) or on as many
-    as `n_jobs` says. A session is started with `ftray.init()` when the first of them runs and there is none. Options of
-    `@ftray.remote` hold for the tasks when given as `parallel_config(backend="ftray", remote_args={"num_gpus": 1})`.
+    Calls then run as ftray tasks on `n_jobs` CPUs; this backend's default, `n_jobs=-1`, uses the whole cluster. The
+    first call runs `ftray.init()` if there is no session. Pass `@ftray.remote` options for the tasks as
+    `parallel_config(backend="ftray", remote_args={"num_gpus": 1})`.
 
     Raises ImportError when joblib is not installed.
     """
@@ -19,7 +19,7 @@ def register_ftray() -> None:
 
 
 def register_ray() -> None:
-    """As `register_ftray`, with the backend under the name "ray" too, for programs that come from Ray."""
+    """Like `register_ftray`, and also registers the name "ray" for programs ported from Ray."""
     _register("ftray")
     _register("ray")
 

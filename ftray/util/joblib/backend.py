@@ -1,16 +1,16 @@
 """The joblib backend: each batch of calls is a call of an `FtrayExecutor`.
 
-Role: shell between joblib's interface for backends and ours. joblib decides how many calls make a batch (it measures
-them) and dispatches the next when one is done; here a batch becomes a task, and its future tells joblib.
+Role: shell between joblib's backend interface and ftray. joblib sizes batches by timing the calls, and dispatches the
+next batch when one finishes. Here each batch becomes a task, whose future notifies joblib.
 
-Large numpy arrays among the arguments go to the store once for each call of `Parallel`, however many batches take
-them, and are read there without a copy; they are read-only in the calls, as with joblib's own process backend. An array
-that is changed between two calls that take it is not stored anew, also as there.
+Large numpy arguments are stored once per `Parallel` call, however many batches use them, and are read without a copy.
+As with joblib's process backend, they are read-only in the calls, and an array that is modified between two calls is
+not stored again.
 
-Inside a batch, nested `Parallel` calls use threads, and below that none: joblib's rule for a backend of processes.
+Inside a batch, nested `Parallel` calls use threads, and deeper ones run serially: joblib's rule for process backends.
 
-Rejected: nested calls as tasks of their own (a batch that waits for them holds its worker, and small inner loops would
-pay a round trip for each batch; who wants it can register and name the backend inside).
+Rejected: nested calls as separate tasks. A waiting batch would hold its worker, and small inner loops would pay a round
+trip per batch. Users who want this can register and select the backend inside the batch.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from ftray.worker.pickler import is_ndarray
 from ftray.worker.refs import ObjectRef
 
 SHARED_BYTES_MIN = 1 << 20
-"""Arrays from this size on are stored once for all batches."""
+"""Arrays of at least this size are stored once for all batches."""
 
 
 class _Place:
-    """Stands in a batch for an array that travels beside it."""
+    """Placeholder in a batch for an array that is sent separately."""
 
     __slots__ = ("index",)
 
@@ -49,7 +49,7 @@ class _Place:
 
 
 def run_batch(batch: Any, *arrays: Any) -> Any:
-    """In the worker: puts the arrays back into their places, and runs the batch."""
+    """In the worker: replaces the placeholders with the arrays and runs the batch."""
     if arrays:
         batch.items = [
             (
@@ -63,7 +63,7 @@ def run_batch(batch: Any, *arrays: Any) -> Any:
 
 
 class _Shared:
-    """Arrays that were stored, as long as the program has them."""
+    """Caches references to stored arrays while the program holds the arrays."""
 
     def __init__(self) -> None:
         self.stored: dict[int, tuple[weakref.ref[Any], ObjectRef[Any]]] = {}
@@ -79,7 +79,7 @@ class _Shared:
         return ref
 
     def pack(self, batch: Any) -> tuple[Any, list[ObjectRef[Any]]]:
-        """The batch with large arrays taken out, and references to them."""
+        """Returns the batch with placeholders for large arrays, and references to those arrays."""
         refs: dict[ObjectRef[Any], int] = {}
 
         def out(value: Any) -> Any:
@@ -98,7 +98,7 @@ class _Shared:
 
 
 class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """See the module. `remote_args` are options of `@ftray.remote` for the tasks; `ray_remote_args` is the same."""
+    """Runs joblib batches as tasks. `remote_args` (or `ray_remote_args`) are their `@ftray.remote` options."""
 
     supports_retrieve_callback = True
     supports_inner_max_num_threads = False
@@ -121,7 +121,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self.parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """How many calls run at once: negative numbers count from the cluster's CPUs, -1 is all of them.
+        """Returns the number of concurrent calls. Negative values count back from the cluster's CPUs; -1 is all.
 
         Raises ValueError for 0.
         """
@@ -139,7 +139,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     def configure(
         self, n_jobs: int = 1, parallel: Any = None, prefer: Any = None, require: Any = None, **others: Any
     ) -> int:
-        """Begins a call of `Parallel`. A single job runs in this process, as with joblib's own backends."""
+        """Starts a `Parallel` call. A single job runs in this process, as with joblib's own backends."""
         jobs = self.effective_n_jobs(n_jobs)
         if jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
@@ -148,7 +148,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return jobs
 
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> Future[Any]:
-        """Runs a batch; `callback` is called with its future when that is done."""
+        """Runs a batch and calls `callback` with its future when it is done."""
         executor = self._executor
         if executor is None:
             raise RuntimeError("this call of Parallel is over")
@@ -162,11 +162,11 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     """The name of `submit` before joblib 1.5."""
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
-        """The results of a batch, or what it raised."""
+        """Returns a batch's results or raises its exception."""
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Nothing that was dispatched is wanted any more."""
+        """Cancels all dispatched batches."""
         executor, self._executor = self._executor, None
         if executor is not None:
             executor.terminate_workers()
@@ -174,7 +174,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel)
 
     def terminate(self) -> None:
-        """The call of `Parallel`, or the block that keeps the backend, is over."""
+        """Cleans up after a `Parallel` call, or after the block that reuses the backend."""
         executor, self._executor = self._executor, None
         if executor is not None:
             executor.shutdown(wait=False, cancel_futures=True)

@@ -1,6 +1,6 @@
-"""Who of a pool's workers does what: batches in order of submission, and short ones a little ahead.
+"""Assigns a pool's batches to workers in submission order, and sends short batches ahead.
 
-Role: pure. Events in, effects out (`take_effects`): the engine carries them out and reports what came of them.
+Role: pure. Events in, effects out (`take_effects`). The engine executes the effects and reports their outcomes.
 
     hired ──started──► idle ◄──────finished────── busy
       │                 │ └──────── Run ───────────►│
@@ -9,17 +9,17 @@ Role: pure. Events in, effects out (`take_effects`): the engine carries them out
                      leaving ──gone──►
 
 Rules:
-- A batch goes to the worker that is idle longest. When none is, and its function is known to be short, it goes *ahead*:
-  behind what a worker has already, up to `AHEAD_US` of expected work. A worker that finds itself with a long one hands
-  back what queues behind it (`handed_back`), so that two tasks that wait for each other still meet.
-- When a worker dies, the oldest of its batches is taken for the one that it ran: that one has a death more, and fails
-  with it after `DEATHS_MAX`. All of its batches go first again, and run alone from then on (`solo`), so that a killer
-  convicts itself.
-- A worker that never gets to start is hired again, `STARTS_FAILED_MAX` times in a row. After that, or after an error of
-  the initializer, the crew is *broken*: all batches fail, and no more are taken.
+- A batch goes to the worker that has been idle longest. If none is idle and the function is known to be short, the
+  batch is sent *ahead*: it queues on a busy worker, up to `AHEAD_US` of expected work. A worker whose batch runs long
+  returns the queued ones (`handed_back`), so that two tasks that wait for each other do not deadlock.
+- When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
+  after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
+  batch that kills workers.
+- A worker that fails to start is replaced, up to `STARTS_FAILED_MAX` times in a row. After that, or after an
+  initializer error, the crew is *broken*: all batches fail and no more are accepted.
 
-Rejected: batches dealt to workers in turn (a long one holds up those behind it); one in flight for each worker whatever
-it takes (each short call then costs a round trip: a third of the calls per second).
+Rejected: round-robin assignment (a long batch blocks those behind it); always one batch in flight per worker (each
+short call then costs a round trip, which cuts throughput to a third).
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from typing import Any
 DEATHS_MAX = 3
 STARTS_FAILED_MAX = 3
 AHEAD_US = 2_000.0
-"""How much expected work a worker may have, in microseconds, for another batch to be sent ahead."""
+"""A worker accepts batches ahead while its expected work is below this many microseconds."""
 AHEAD_MAX = 64
-"""How many batches it may have."""
+"""Maximum number of batches in flight per worker."""
 
 HIRED, IDLE, BUSY, LEAVING, DEAD = "hired", "idle", "busy", "leaving", "dead"
 
 
 class Function:
-    """What batches run, as it travels, and how long one call takes as far as is known.
+    """The function that batches run, in its wire form, with the estimated duration of one call.
 
-    `data` is a pickle (or a reference to one in the store), and `keep` whether workers keep it unpickled for the next
-    batch; or `data` is the function itself, and `keep` None.
+    `data` is a pickle (or a reference to one in the store), and `keep` says whether workers cache the unpickled
+    function. If `keep` is None, `data` is the function itself.
     """
 
     __slots__ = ("__weakref__", "data", "item_us", "keep")
@@ -51,11 +51,11 @@ class Function:
         self.data = data
         self.keep = keep
         self.item_us = 0.0
-        """Microseconds for one item, decaying; 0 for not known."""
+        """Moving average of microseconds per item; 0 if unknown."""
 
 
 class Batch:
-    """Calls that go to a worker together. `job` and `items` are opaque here; `size` is how many items there are."""
+    """Calls sent to a worker together. `job` and `items` are opaque here; `size` is the number of items."""
 
     __slots__ = ("deaths", "expected_us", "function", "index", "items", "job", "kind", "number", "size", "solo")
 
@@ -67,12 +67,12 @@ class Batch:
         self.items = items
         self.size = size
         self.number = 0
-        """In the order of submission."""
+        """Position in submission order."""
         self.deaths = 0
         self.solo = False
-        """Nothing may queue behind it, and it behind nothing."""
+        """Whether it must be its worker's only batch."""
         self.expected_us = 0.0
-        """Said when it was sent."""
+        """The estimated duration when it was sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,21 +92,21 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Have a worker exit; `gone` follows."""
+    """Ask a worker to exit; `gone` follows."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """End a worker now. Nothing follows."""
+    """Kill a worker. No event follows."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """A batch will not be done."""
+    """Fail a batch."""
 
     batch: Batch
     error: BaseException
@@ -122,19 +122,19 @@ class Member:
         self.number = number
         self.state = HIRED
         self.batches: dict[int, Batch] = {}
-        """Sent and not answered, by number, oldest first."""
+        """Batches in flight, by number, oldest first."""
         self.load_us = 0.0
-        """What they are expected to take; infinite when that is not known, or nothing may go behind."""
+        """Their expected duration; infinite if unknown, or if nothing may queue behind them."""
         self.ran = 0
-        """Batches that it has done."""
+        """Number of batches finished."""
         self.slow = False
-        """It has handed back: what it runs is long."""
+        """Whether it has returned queued batches because its current one is long."""
         self.roomy = False
-        """Among those that take batches ahead."""
+        """Whether it is listed as accepting batches ahead."""
 
 
 class Crew:
-    """See the module. `batches_max` is how many a worker does before another takes its place; None: without end."""
+    """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
     def __init__(self, size: int, batches_max: int | None = None) -> None:
         self.size = size
@@ -145,7 +145,7 @@ class Crew:
         """Busy, and not known to be full."""
         self.pending: deque[Batch] = deque()
         self.feeds = 0
-        """Sources that will submit more, also after `close`."""
+        """Number of sources that will submit more batches, even after `close`."""
         self.closed = False
         self.broken: BaseException | None = None
         self._effects: list[Effect] = []
@@ -156,12 +156,12 @@ class Crew:
             self._hire()
 
     def take_effects(self) -> list[Effect]:
-        """What is to be done now, in order; each once."""
+        """Returns and clears the pending effects, in order."""
         effects, self._effects = self._effects, []
         return effects
 
     def give_back(self, effects: list[Effect]) -> None:
-        """Effects that could not be carried out: they come first again."""
+        """Requeues effects that could not be executed, at the front."""
         self._effects[:0] = effects
 
     @property
@@ -170,13 +170,13 @@ class Crew:
 
     @property
     def over(self) -> bool:
-        """Nothing runs, and nothing will."""
+        """Whether the crew is closed and has no work or workers left."""
         return self.closed and not self.members and not self.pending and not self.feeds
 
     # --- work --------------------------------------------------------------------------------------------------------
 
     def submit(self, batch: Batch) -> None:
-        """One more batch, also while closed (from a feed that was there before)."""
+        """Queues a batch. Existing feeds may do so even after `close`."""
         if self.broken is not None:
             self._effects.append(Fail(batch, self.broken))
             return
@@ -186,8 +186,7 @@ class Crew:
         self._deal()
 
     def take(self, batch: Batch) -> int | None:
-        """Gives a batch to an idle worker at once, without an effect: the caller runs it. None when there is none
-        idle."""
+        """Assigns a batch to an idle worker without an effect; the caller sends it. None if no worker is idle."""
         if self.broken is not None or self.pending or not self.idle:
             return None
         member = self.members[self.idle.popleft()]
@@ -218,7 +217,7 @@ class Crew:
             batch = pending[0]
             expected = batch.function.item_us * batch.size
             if batch.solo or not expected or expected >= AHEAD_US:
-                break  # it waits for an idle worker, and those after it for their turn
+                break  # it waits for an idle worker, and later batches wait behind it
             member = self.roomy.popleft()
             member.roomy = False
             if self._has_room(member):
@@ -230,7 +229,7 @@ class Crew:
                 self._leave(self.members[self.idle.popleft()])
 
     def finished(self, number: int, batch: Batch) -> None:
-        """A worker has done this batch, whatever came of it. May be said again."""
+        """Records that a worker finished a batch, successfully or not. Idempotent."""
         member = self._taken_from(number, batch)
         if member is None:
             return
@@ -252,7 +251,7 @@ class Crew:
         )  # fmt: skip
 
     def _taken_from(self, number: int, batch: Batch) -> Member | None:
-        """Takes a batch from a member; None when it has it not (any more)."""
+        """Removes a batch from a member. Returns None if the member does not have it."""
         member = self.members.get(number)
         if member is None or member.batches.get(batch.number) is not batch:
             return None
@@ -266,7 +265,7 @@ class Crew:
         return member
 
     def _rested(self, member: Member) -> None:
-        """It has one batch less."""
+        """Updates a member's availability after a batch was removed."""
         if not member.batches:
             member.state = IDLE
             self.idle.append(member.number)
@@ -275,28 +274,28 @@ class Crew:
             self.roomy.append(member)
 
     def measured(self, batch: Batch, took_us: float) -> None:
-        """How long a batch has run."""
+        """Records a batch's run time."""
         function = batch.function
         item_us = max(took_us / max(batch.size, 1), 1.0)
         known = function.item_us
-        # What has become longer is believed at once: it is what others would wait for.
+        # Adopt a large increase immediately, because other batches would wait behind this function.
         function.item_us = item_us if not known or item_us > 4 * known else known + (item_us - known) / 8
 
     def handed_back(self, number: int, batch: Batch) -> None:
-        """A worker has not begun a batch, since the one before it is long."""
+        """Requeues a batch that a worker returned unstarted because its current batch is long."""
         member = self._taken_from(number, batch)
         if member is None:
             return
         member.slow = True
         for running in member.batches.values():
             running.function.item_us = max(running.function.item_us, AHEAD_US)
-            break  # the oldest is the one that runs
+            break  # the oldest is the running one
         self._again(batch)
         self._rested(member)
         self._deal()
 
     def _again(self, batch: Batch) -> None:
-        """Back to the pending, in the order of submission: nearly always at the front."""
+        """Requeues a batch in submission order, which is nearly always at the front."""
         pending = self.pending
         before: list[Batch] = []
         while pending and pending[0].number < batch.number:
@@ -323,7 +322,7 @@ class Crew:
         self._effects.append(Leave(member.number))
 
     def started(self, number: int) -> None:
-        """A hired worker is ready."""
+        """Records that a new worker is ready."""
         member = self.members.get(number)
         if member is None or member.state != HIRED:
             return
@@ -333,7 +332,7 @@ class Crew:
         self._deal()
 
     def died(self, number: int, error: BaseException) -> None:
-        """A worker is dead."""
+        """Replaces a dead worker and requeues its batches."""
         member = self.members.pop(number, None)
         if member is None:
             return
@@ -354,34 +353,34 @@ class Crew:
                 self._again(batch)
         member.batches = {}
         if member.state != LEAVING:
-            member.state = DEAD  # it may be among the roomy still
+            member.state = DEAD  # it may still be listed in `roomy`
             self._hire_if_needed()
         self._deal()
 
     def gone(self, number: int) -> None:
-        """A worker that was to leave has left."""
+        """Records that a leaving worker has exited."""
         self.members.pop(number, None)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def feed_ended(self) -> None:
-        """One of the `feeds` has submitted all that it had."""
+        """Records that one of the `feeds` has submitted its last batch."""
         self.feeds -= 1
         self._deal()
 
     def close(self) -> None:
-        """No more batches but those of feeds; workers leave when there is nothing left to do."""
+        """Accepts further batches only from feeds. Workers exit when no work is left."""
         self.closed = True
         self._deal()
 
     def broke(self, error: BaseException) -> None:
-        """No worker can start: everything fails with `error`."""
+        """Fails everything with `error`, because no worker can start."""
         if self.broken is None:
             self.broken = error
             self._drop_all(error)
 
     def terminate(self, error: BaseException) -> None:
-        """Ends all workers now; what they did and what is pending fails with `error`."""
+        """Kills all workers. Running and pending batches fail with `error`."""
         self.closed = True
         self.broken = self.broken or error
         self._drop_all(error)

@@ -1,14 +1,14 @@
-"""What drives a pool: it carries out what the crew decides, and hands results to the jobs they belong to.
+"""A pool's engine: executes the crew's decisions and delivers results to their jobs.
 
-Role: shell. Two kinds of threads call `process`, which acts on the answers that have arrived:
+Role: shell. Two kinds of threads call `process`, which handles the replies that have arrived:
 
-- a thread that waits for a result (`wait_until`): it reads the answer itself, starts the next batch, and is done,
-  without any handover;
-- the pool's own thread, whenever nobody waits. It also runs the callbacks, one after another.
+- a thread waiting for a result (`wait_until`), which reads the reply and starts the next batch itself, without a thread
+  handoff;
+- the pool's own thread, when no thread is waiting. It also runs the callbacks, serially.
 
-Rules: `lock` guards the crew and the counters of jobs, and is held neither over calls into the runtime nor over user
-code. An interrupt in `process` or `act` leaves what was not done yet to the next who calls them. Whoever completes a
-job wakes all who wait (`notify`); one of them may be blocked in reading, which the event descriptor ends.
+Rules: `lock` guards the crew and the jobs' counters, and is never held across runtime calls or user code. If `process`
+or `act` is interrupted, the next caller does the remaining work. The thread that completes a job wakes all waiters
+(`notify`); the wakeup descriptor unblocks one that is reading the sockets.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.util")
 
 DIRECT_S = 1.0
-"""A call that takes longer than this is waited for like others."""
+"""A direct call that takes longer than this becomes a normal job."""
 
 Outcome = tuple[bool, Any]
 """(True, result) or (False, exception)."""
 
 
 class _Arrivals(Arrivals):
-    """Wakes the pool's thread when nobody waits."""
+    """Wakes the pool's thread if no other thread is waiting."""
 
     def __init__(self, core: Core, inbox: SimpleQueue[Any]) -> None:
         super().__init__(core)
         self._inbox = inbox
         self.looking: set[object] = set()
-        """Those in `wait_until`: they look at what has arrived before they wait, and when they leave."""
+        """Threads in `wait_until`, which check for arrivals before they wait and when they leave."""
 
     def ready(self, object_id: bytes, entry: Any) -> None:
         super().ready(object_id, entry)
@@ -66,7 +66,7 @@ class _Arrivals(Arrivals):
 
 
 class _Call:
-    """What was asked of a worker and is not answered."""
+    """A pending request to a worker."""
 
     __slots__ = ("effect", "ref")
 
@@ -76,7 +76,7 @@ class _Call:
 
 
 class Engine:
-    """See the module. It does not know its pool, so that a pool that nobody holds can end."""
+    """Runs a pool's workers and jobs. It holds no reference to the pool, so that a dropped pool can end."""
 
     def __init__(
         self, size: int, initializer: bytes | None, batches_max: int | None, actor_options: dict[str, Any]
@@ -84,11 +84,11 @@ class Engine:
         self.core = core = get_core()
         self.lock = threading.Lock()
         self.jobs: set[Any] = set()
-        """Those that are not done."""
+        """Unfinished jobs."""
         self.pids: dict[int, int] = {}
         """Process ids of the workers that have started."""
         self.inbox: SimpleQueue[Any] = SimpleQueue()
-        """For the pool's thread: None (look at what arrived) or a function to call."""
+        """Work for the pool's thread: None (process arrivals) or a function to call."""
         self.thread = start_thread("ftray-pool", self._serve)
         self._initializer: Any = initializer
         if initializer is not None and len(initializer) > core.config.inline_bytes_max:
@@ -97,13 +97,13 @@ class Engine:
         self._handles: dict[int, ActorHandle] = {}
         self._calls: dict[bytes, _Call] = {}
         self._unread: deque[_Call] = deque()
-        """Answers whose workers have got the next batch, and that are not unpickled yet."""
+        """Replies not yet unpickled, whose workers already have their next batch."""
         self._functions: weakref.WeakKeyDictionary[Any, Function] = weakref.WeakKeyDictionary()
         self._arrivals = _Arrivals(core, self.inbox)
         self._bell = Bell()
         self._stopping = False
         self.stopped = False
-        """There is nothing left of it."""
+        """Whether shutdown is complete."""
         with core.lock:
             core.reactor.watch(self._bell.fileno(), self._woken)
         self.crew = Crew(size, batches_max)
@@ -112,7 +112,7 @@ class Engine:
     # --- work --------------------------------------------------------------------------------------------------------
 
     def function(self, function: Callable[..., Any]) -> Function:
-        """A function as batches carry it. A plain one is pickled once for all its jobs."""
+        """Returns a function's wire form. A plain function is pickled once for all its jobs."""
         if isinstance(function, FunctionType):
             plain = function.__closure__ is None
         else:
@@ -121,7 +121,7 @@ class Engine:
         if packed is None:
             pickled = serialize(function, f"function {getattr(function, '__qualname__', function)}")
             if pickled.refs:
-                return Function(function, None)  # as an argument, so that whoever holds the references is known
+                return Function(function, None)  # sent as an argument, so that its references are counted
             data: Any = pickled.to_bytes()
             packed = Function(put(data) if len(data) > self.core.config.inline_bytes_max else data, plain)
             if plain:
@@ -129,16 +129,16 @@ class Engine:
         return packed
 
     def submit(self, batches: list[Batch]) -> None:
-        """Starts them, or queues them."""
+        """Starts or queues batches."""
         with self.lock:
             for batch in batches:
                 self.crew.submit(batch)
         self.act()
 
     def call(self, job: Callable[[], AsyncResult], func: Callable[..., Any], items: tuple[Any, Any]) -> Outcome:
-        """One call, waited for: the answer. When a worker is idle nothing but the call itself is in the way.
+        """Runs one call and waits for its outcome. If a worker is idle, it calls that worker directly.
 
-        `job()` makes the job that takes over otherwise: no worker is idle, the worker dies, or the call takes long.
+        `job()` creates a job that takes over if no worker is idle, the worker dies, or the call takes long.
         """
         function = self.function(func)
         batch = Batch(_NOBODY, 0, CALL, function, items)
@@ -161,14 +161,14 @@ class Engine:
                 batch.job = result = job()
                 with self.lock:
                     broken = self.crew.broken
-                if broken is not None:  # terminated meanwhile, with nobody to be told
+                if broken is not None:  # terminated before this job existed
                     result.abort(broken)
                     return False, broken
                 self._track(Run(number, batch), ref)
                 return result.outcome()
             if isinstance(error, Exception):
                 ok, value, took_us = False, _unread(error), 0.0
-            else:  # an interrupt: the call goes on, and nobody wants its result
+            else:  # interrupted: the call continues and its result is dropped
                 self._track(Run(number, batch), ref)
                 raise
         self._free(number, batch)
@@ -193,7 +193,7 @@ class Engine:
             self.jobs.add(job)
 
     def job_done(self, job: Any) -> None:
-        """All of it is done, callbacks included."""
+        """Records that a job is complete, including its callbacks."""
         with self.lock:
             self.jobs.discard(job)
         if self.crew.closed:
@@ -203,7 +203,7 @@ class Engine:
     # --- carrying out what the crew decides --------------------------------------------------------------------------
 
     def act(self) -> None:
-        """Carries out all effects there are; what is sent to one worker goes out together."""
+        """Executes all pending effects. Messages to one worker are sent together."""
         while True:
             with self.lock:
                 effects = self.crew.take_effects()
@@ -237,7 +237,7 @@ class Engine:
                 try:
                     kill(handle)
                 except FtrayError:
-                    pass  # the session is over, and the worker with it
+                    pass  # the worker ended with the session
         else:
             effect.batch.job.deliver(effect.batch, False, effect.error)
 
@@ -261,7 +261,7 @@ class Engine:
             return
         with self.lock:
             wanted = number in self.crew.members
-        if not wanted:  # the pool was terminated while it was made
+        if not wanted:  # the pool was terminated while the worker was being created
             self._carry_out(Kill(number), sent)
 
     def _leave(self, effect: Leave, sent: list[bytes]) -> None:
@@ -269,7 +269,7 @@ class Engine:
         try:
             if handle is not None:
                 self._sent(effect, handle.leave.remote(), sent)
-        except Exception:  # the session is over, and the worker with it
+        except Exception:  # the worker ended with the session
             with self.lock:
                 self.crew.gone(effect.number)
             self.stop_if_over()
@@ -289,7 +289,7 @@ class Engine:
             batch.job.deliver(batch, False, _plain(error))
 
     def _pack(self, batch: Batch) -> tuple[int, Any]:
-        """The items as they travel: pickled once. An object of their own says who holds the references inside."""
+        """Pickles a batch's items once. Items that hold references become an object, so that those are counted."""
         pickled = serialize(batch.items, "items")
         core = self.core
         if pickled.refs or pickled.size > core.config.inline_bytes_max:
@@ -299,7 +299,7 @@ class Engine:
     # --- answers -----------------------------------------------------------------------------------------------------
 
     def process(self) -> None:
-        """Acts on all answers that have arrived: workers get more to do first, and then results are unpickled."""
+        """Handles all replies that have arrived. Workers get new batches before results are unpickled."""
         arrived, unread = self._arrivals.arrived, self._unread
         while arrived or unread:
             while arrived:
@@ -365,7 +365,7 @@ class Engine:
         batch.job.deliver(batch, ok, value)
 
     def _load(self, ref: ObjectRef[Any]) -> Answer:
-        """A worker's answer, or why there is none."""
+        """Returns a worker's reply, or the error that prevented it."""
         try:
             answer: Answer = self.core.objects.get((ref,), None)[0]
         except Exception as error:
@@ -375,8 +375,7 @@ class Engine:
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     def wait_until(self, there: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Waits until `there()`, which another thread may bring about; acts on answers meanwhile. False when time is
-        up."""
+        """Handles replies until `there()` is true, possibly because of another thread. Returns False on timeout."""
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         arrivals = self._arrivals
         me = object()
@@ -396,7 +395,7 @@ class Engine:
                 self.inbox.put(None)
 
     def notify(self) -> None:
-        """Something has happened that a waiting thread may wait for."""
+        """Wakes waiting threads to recheck their conditions."""
         if self._arrivals.waiters:
             with self.core.lock:
                 self._wake_all()
@@ -407,7 +406,7 @@ class Engine:
             self._bell.ring()
 
     def _woken(self) -> None:
-        """Under the core's lock; the thread that was reading looks again after this."""
+        """Runs under the core's lock. The reading thread then rechecks its condition."""
         self._bell.heard()
         if self.stopped:
             self.core.reactor.unwatch(self._bell.fileno())
@@ -428,7 +427,7 @@ class Engine:
                     item()
             except Exception:
                 log.exception("the thread of a pool failed")
-            item = None  # what it holds shall not live until the next
+            item = None  # do not keep its references alive until the next item
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -439,7 +438,7 @@ class Engine:
         self.stop_if_over()
 
     def terminate(self, error: BaseException) -> None:
-        """Ends the workers; all that is not done fails with `error`."""
+        """Kills the workers and fails all unfinished work with `error`."""
         with self.lock:
             self.crew.terminate(error)
             jobs = list(self.jobs)
@@ -451,14 +450,14 @@ class Engine:
         self.stop_if_over()
 
     def abandon(self) -> None:
-        """Nobody holds the pool any more. A finaliser may call this."""
+        """Terminates a pool that is no longer referenced. Safe in a finalizer."""
         self.inbox.put(self._abandoned)
 
     def _abandoned(self) -> None:
         self.terminate(RuntimeError("the pool was dropped"))
 
     def stop_if_over(self) -> None:
-        """Ends the pool's thread once there is nothing left for it."""
+        """Stops the pool's thread once it has no work left."""
         with self.lock:
             if self._stopping or self.jobs or not self.crew.over:
                 return
@@ -466,7 +465,7 @@ class Engine:
         self.inbox.put(_STOP)
 
     def _end(self) -> None:
-        """The last that happens here, in the pool's thread."""
+        """Final cleanup, in the pool's thread."""
         self._functions.clear()
         core = self.core
         with core.lock:
@@ -490,11 +489,11 @@ _STOP = object()
 
 
 def _unread(error: Exception) -> Exception:
-    """Why an answer could not be carried over."""
+    """Converts an error from transferring a result."""
     return MaybeEncodingError(error, "the result") if isinstance(error, SerializationError) else error
 
 
 def _plain(error: Exception) -> Exception:
-    """What pickling an argument raised, rather than the account of where."""
+    """Returns the original pickling error, without the SerializationError that locates it."""
     cause = error.__cause__
     return cause if isinstance(error, SerializationError) and isinstance(cause, Exception) else error

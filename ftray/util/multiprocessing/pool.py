@@ -1,12 +1,12 @@
 """`Pool`: the interface and the semantics of `multiprocessing.Pool`; its workers are actors.
 
-Role: shell: checks of arguments, cutting work into batches, the states of a pool. The work is the engine's.
+Role: shell: argument checks, splitting work into batches, and pool states. The engine does the work.
 
-What is better than in the standard library: a worker that dies is replaced, and the batch it had is run again (up to
-three times; then its error says how the worker died); results that are waited for when the pool is terminated fail with
-`PoolTerminatedError` instead of never coming; functions need not be importable.
+Improvements over the standard library: a dead worker is replaced and its batch is retried (up to three times; then the
+error says how the worker died); results pending at termination fail with `PoolTerminatedError` instead of hanging;
+functions need not be importable.
 
-Rejected: tasks instead of actors (no process of its own for an initializer, no way to end what runs).
+Rejected: tasks instead of actors (no dedicated process for an initializer, and no way to stop running work).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from ftray.worker.serialization import dump_inband
 log = logging.getLogger("ftray.util")
 
 AHEAD_PER_WORKER = 64
-"""How many batches `imap` takes from its iterable before they are done, for each worker."""
+"""How many unfinished batches per worker `imap` reads ahead from its iterable."""
 
 
 class PoolTerminatedError(TaskCancelledError):
@@ -47,21 +47,20 @@ class PoolTerminatedError(TaskCancelledError):
 
 
 class BrokenPoolError(FtrayError, RuntimeError):
-    """No worker of the pool can start: its initializer raises, or its `ray_remote_args` cannot be met. See the
-    cause."""
+    """No pool worker can start: the initializer raises, or `ray_remote_args` cannot be met. See the cause."""
 
 
 class Pool:
-    """A pool of worker processes, as `multiprocessing.Pool`.
+    """A pool of worker processes, like `multiprocessing.Pool`.
 
-    `processes` is their number (default: the CPUs of the cluster). `initializer(*initargs)` runs in each when it
-    starts. `maxtasksperchild` is how many batches a worker does before another takes its place. `context` is accepted
-    and changes nothing. Without a session one is started as by `ftray.init`, at `ray_address` (or `ftray_address`) if
-    it is given. `ray_remote_args` are options of the workers' actors (`{"num_cpus": 1, "resources": {...}}`); without
-    any they reserve no CPU, so that there may be more of them than CPUs.
+    `processes` is the number of workers (default: the cluster's CPUs). Each runs `initializer(*initargs)` at startup,
+    and is replaced after `maxtasksperchild` batches. `context` is accepted and ignored. If no session is running, the
+    pool calls `ftray.init`, with `ray_address` (or `ftray_address`) if given. `ray_remote_args` are the workers' actor
+    options (`{"num_cpus": 1, "resources": {...}}`). By default workers reserve no CPU, so there may be more workers
+    than CPUs.
 
-    Raises ValueError and TypeError for wrong arguments, SerializationError for an initializer that cannot be pickled.
-    An error of the initializer is raised by the results.
+    Raises ValueError or TypeError for invalid arguments, SerializationError if the initializer cannot be pickled. An
+    exception in the initializer is raised by the results.
     """
 
     def __init__(
@@ -76,7 +75,7 @@ class Pool:
         *,
         ftray_address: str | None = None,
     ) -> None:
-        self._state = CLOSE  # until there is something to end
+        self._state = CLOSE  # until there is something to shut down
         if processes is not None:
             if isinstance(processes, bool) or not isinstance(processes, int):
                 raise TypeError(f"processes must be a whole number, not {processes!r}")
@@ -105,7 +104,7 @@ class Pool:
     # --- one call ----------------------------------------------------------------------------------------------------
 
     def apply(self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: dict[str, Any] | None = None) -> Any:
-        """`func(*args, **kwds)` in a worker; waits for the result. Raises what it raises."""
+        """Runs `func(*args, **kwds)` in a worker, and returns its result or raises its exception."""
         engine = self._check_running()
         _check_callable(func)
         items = (tuple(args or ()), dict(kwds or {}))
@@ -122,7 +121,7 @@ class Pool:
         callback: Callable[[Any], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """As `apply`, without waiting. `callback` is called with the result, or `error_callback` with the exception."""
+        """Like `apply`, without waiting. `callback` receives the result, or `error_callback` the exception."""
         engine = self._check_running()
         _check_callable(func)
         items = (tuple(args or ()), dict(kwds or {}))
@@ -133,12 +132,12 @@ class Pool:
     # --- many calls --------------------------------------------------------------------------------------------------
 
     def map(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """`func` of each item, as a list; batches of `chunksize` items go to a worker together. Raises what the first
-        batch that failed raised, once all are done."""
+        """Returns a list of `func(item)`, sending batches of `chunksize` items to workers. Once all are done, raises
+        the exception of the first batch that failed."""
         return self._map_async(func, iterable, MAP, chunksize).get()  # type: ignore[no-any-return]
 
     def starmap(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """As `map`, for `func(*item)`."""
+        """Like `map`, but calls `func(*item)`."""
         return self._map_async(func, iterable, STAR, chunksize).get()  # type: ignore[no-any-return]
 
     def map_async(
@@ -149,7 +148,7 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """As `map`, without waiting."""
+        """Like `map`, without waiting."""
         return self._map_async(func, iterable, MAP, chunksize, callback, error_callback)
 
     def starmap_async(
@@ -160,7 +159,7 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """As `starmap`, without waiting."""
+        """Like `starmap`, without waiting."""
         return self._map_async(func, iterable, STAR, chunksize, callback, error_callback)
 
     def _map_async(
@@ -188,7 +187,7 @@ class Pool:
     def _submit(self, engine: Engine, job: AsyncResult, kind: int, func: Any, batches: list[Any]) -> None:
         try:
             function = engine.function(func)
-        except Exception as error:  # it cannot be pickled: that is the job's result
+        except Exception as error:  # a pickling error becomes the job's result
             for index in range(len(batches)):
                 job.deliver(Batch(job, index, kind, Function(None, None), None), False, error)
             return
@@ -198,15 +197,15 @@ class Pool:
     # --- iterators ---------------------------------------------------------------------------------------------------
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
-        """`func` of each item, as an iterator in the order of the items.
+        """Returns an iterator over `func(item)`, in input order.
 
-        Items are taken from `iterable` in a thread of its own, a few for each worker ahead of what is done. An
-        exception that it raises comes in the place of the batch that was being filled, and ends the iteration.
+        A separate thread reads `iterable`, a limited number of items per worker ahead. If the iterable raises, that
+        exception replaces the batch being filled and ends the iteration.
         """
         return self._imap(func, iterable, chunksize, IMapIterator)
 
     def imap_unordered(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
-        """As `imap`, with the results in the order in which batches are done."""
+        """Like `imap`, but yields results in the order in which batches finish."""
         return self._imap(func, iterable, chunksize, IMapUnorderedIterator)
 
     def _imap(
@@ -242,13 +241,13 @@ class Pool:
         return engine
 
     def close(self) -> None:
-        """No more work is taken; workers exit when what there is has been done."""
+        """Stops accepting work. Workers exit when the submitted work is done."""
         if self._state == RUN:
             self._state = CLOSE
             self._engine.close()
 
     def terminate(self) -> None:
-        """Ends the workers at once; results that are not there yet fail with PoolTerminatedError."""
+        """Kills the workers. Pending results fail with PoolTerminatedError."""
         if self._state != TERMINATE or not self._engine.stopped:
             self._state = TERMINATE
             self._engine.terminate(PoolTerminatedError())
@@ -282,13 +281,12 @@ class Pool:
 
     @property
     def _pool(self) -> list[int]:
-        """One number for each worker; programs ask for its length."""
+        """One number per worker, for programs that read its length."""
         return list(self._engine.crew.members)
 
 
 def _begin_session(address: str | None, processes: int | None) -> None:
-    """Has this process join the cluster at `address`, or begins a session with as many CPUs as there are to be
-    processes, unless there is one."""
+    """If there is no session, joins the cluster at `address` or starts a session with one CPU per process."""
     if is_initialized():
         return
     if address:
@@ -307,7 +305,7 @@ def _feed(
     chunksize: int,
     ahead: threading.Semaphore,
 ) -> None:
-    """The thread behind an `imap`."""
+    """Reads an `imap`'s iterable and submits its batches, in a separate thread."""
     try:
         function = engine.function(func)
         while True:
@@ -325,7 +323,7 @@ def _feed(
 
 
 def _end_feed(engine: Engine, results: IMapIterator) -> None:
-    """No more items come for an `imap`."""
+    """Marks the end of an `imap`'s input."""
     with engine.lock:
         engine.crew.feed_ended()
     results.fed()

@@ -1,10 +1,10 @@
-"""What the asynchronous methods of a pool return: results to wait for, and iterators over results as they come.
+"""Results of a pool's asynchronous methods: `AsyncResult` and the `imap` iterators.
 
-Role: shell between the engine, which delivers the outcome of batches from any thread, and the user's threads that wait.
+Role: shell between the engine, which delivers batch outcomes from any thread, and the user's waiting threads.
 
-Rules: an outcome is delivered once for each batch; what comes after `abort` is ignored. Callbacks run in the pool's
-thread, before the result counts as ready, and one that raises is logged and hurts nobody. A job holds its pool until it
-is done, as in the standard library: a pool does not end under a result that somebody waits for.
+Rules: each batch delivers one outcome; outcomes after `abort` are ignored. Callbacks run in the pool's thread before
+the result counts as ready; their exceptions are only logged. As in the standard library, a job holds its pool until it
+is done, so a pool does not end while a result is pending.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class AsyncResult:
             self._engine.wait_until(self.ready, timeout)
 
     def get(self, timeout: float | None = None) -> Any:
-        """The result; waits for it. Raises the exception of the call (of the first batch that failed, for a map), or
-        `multiprocessing.TimeoutError` when it is not ready within `timeout` seconds."""
+        """Waits for the result and returns it. Raises the call's exception (for a map, that of the first failed batch),
+        or `multiprocessing.TimeoutError` after `timeout` seconds."""
         self.wait(timeout)
         if not self._done:
             raise TimeoutError(f"no result within {timeout:g} s")
@@ -85,7 +85,7 @@ class AsyncResult:
     # --- for the engine ----------------------------------------------------------------------------------------------
 
     def deliver(self, batch: Batch, ok: bool, value: Any) -> None:
-        """The outcome of a batch, from any thread."""
+        """Records a batch's outcome. Thread-safe."""
         with self._engine.lock:
             if self._left <= 0:
                 return
@@ -125,7 +125,7 @@ class AsyncResult:
         self._engine.job_done(self)
 
     def abort(self, error: BaseException) -> None:
-        """The pool was terminated. No callback is called."""
+        """Fails the result because the pool was terminated. No callback is called."""
         with self._engine.lock:
             if self._left <= 0:
                 return  # complete; its callback may still be waiting
@@ -135,14 +135,13 @@ class AsyncResult:
 
 
 class IMapIterator(Iterator[Any]):
-    """The results of `imap` in the order of the items. An exception takes the place of its batch; iteration can go
-    on."""
+    """The results of `imap`, in input order. An exception replaces its batch, and iteration can continue."""
 
     def __init__(self, pool: Any, engine: Engine) -> None:
         self._pool = pool
         self._engine = engine
         self._outcomes: dict[int, tuple[bool, Any]] = {}
-        """Delivered, and not taken: by number of the batch."""
+        """Outcomes delivered but not yet consumed, by batch number."""
         self._taken = 0
         self._submitted = 0
         self._delivered = 0
@@ -150,9 +149,9 @@ class IMapIterator(Iterator[Any]):
         self._ended = False
         """Nothing more will be delivered."""
         self._items: deque[Any] = deque()
-        """Of the batch that is being handed out."""
+        """Remaining results of the current batch."""
         self.on_delivery: Callable[[], Any] | None = None
-        """Tells a feed that there is room."""
+        """Notifies the feed that it may submit another batch."""
         engine.add_job(self)
 
     # --- for the user ------------------------------------------------------------------------------------------------
@@ -164,8 +163,8 @@ class IMapIterator(Iterator[Any]):
         return self.next()
 
     def next(self, timeout: float | None = None) -> Any:
-        """The next result; waits for it. Raises its exception, StopIteration after the last, or
-        `multiprocessing.TimeoutError` when there is none within `timeout` seconds."""
+        """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
+        `multiprocessing.TimeoutError` after `timeout` seconds."""
         while not self._items:
             if not self._there() and not self._engine.wait_until(self._there, timeout):
                 raise TimeoutError(f"no result within {timeout:g} s")
@@ -190,17 +189,17 @@ class IMapIterator(Iterator[Any]):
     # --- for the engine and the feed ---------------------------------------------------------------------------------
 
     def next_number(self) -> int:
-        """The number of a batch that is about to be submitted."""
+        """Allocates the next batch number."""
         with self._engine.lock:
             self._submitted += 1
             return self._submitted - 1
 
     def deliver(self, batch: Batch, ok: bool, value: Any) -> None:
-        """The outcome of a batch, from any thread."""
+        """Records a batch's outcome. Thread-safe."""
         self.put(batch.index, ok, value)
 
     def put(self, number: int, ok: bool, value: Any) -> None:
-        """An outcome: of a batch, or an exception in the place of one."""
+        """Records a batch's outcome, or an exception that replaces a batch."""
         with self._engine.lock:
             if self._ended:
                 return
@@ -211,7 +210,7 @@ class IMapIterator(Iterator[Any]):
         self._end_if_all()
 
     def fed(self) -> None:
-        """All batches are submitted."""
+        """Records that all batches are submitted."""
         self._fed = True
         self._end_if_all()
 
@@ -227,7 +226,7 @@ class IMapIterator(Iterator[Any]):
             self._engine.notify()
 
     def abort(self, error: BaseException) -> None:
-        """The pool was terminated: one exception takes the place of all that is left."""
+        """Replaces all remaining results with one exception, because the pool was terminated."""
         with self._engine.lock:
             if self._ended:
                 return
@@ -243,7 +242,7 @@ class IMapIterator(Iterator[Any]):
 
 
 class IMapUnorderedIterator(IMapIterator):
-    """The results of `imap_unordered`, as they come."""
+    """The results of `imap_unordered`, in completion order."""
 
     def _number(self) -> int:
         return next(iter(self._outcomes), -1)

@@ -1,18 +1,17 @@
-"""What runs in a pool's worker: an actor that calls functions, as a process of `multiprocessing.Pool` does.
+"""A pool's worker: an actor that calls functions, like a process of `multiprocessing.Pool`.
 
-Role: shell, in the worker. One call of `run` is one batch. An exception of the user's function is an answer like
-others: `(False, exception)`, with the remote traceback as its cause. A third field says how long it took.
+Role: shell, in the worker. Each `run` call is one batch. An exception in the user's function is a normal reply,
+`(False, exception)`, with the remote traceback as its cause. A third field holds the run time.
 
-Batches may queue behind the one that runs. When that takes longer than `LONG_S`, a second thread (`_Relief`) answers in
-their place that they have not begun, and the pool gives them to others.
+Batches may queue behind the running one. If that takes longer than `LONG_S`, a second thread (`_Relief`) returns them
+unstarted, and the pool reassigns them.
 
-Functions and classes of the program's `__main__` (and of whatever else cannot be imported) travel by value. Here they
-share one set of globals for each module they come from, for as long as the worker lives, as they would in a forked
-process: what the initializer has set is there for the tasks, and what a task has counted is there for the next. Names
-that are not yet there are taken from what arrives; functions, classes and modules always are, so that a function
-defined anew takes the place of the old.
+Functions and classes from `__main__` (or any other non-importable module) are sent by value. As in a forked process,
+they share one set of globals per source module for the worker's lifetime: tasks see the initializer's changes and those
+of earlier tasks. An arriving pickle adds only missing names, except that its functions, classes and modules always
+overwrite, so that a redefined function replaces the old one.
 
-Rejected: a set of globals for each pickle, which is what cloudpickle does: an initializer could then set nothing.
+Rejected: separate globals per pickle, as in cloudpickle. An initializer could then set nothing.
 """
 
 from __future__ import annotations
@@ -32,17 +31,17 @@ from ftray.worker.core import get_core
 from ftray.worker.serialization import deserialize, serialize
 
 CALL, MAP, STAR = 0, 1, 2
-"""What `items` of a batch is: `(args, kwargs)` of one call, a list of single arguments, or of tuples of arguments."""
+"""The form of a batch's `items`: `(args, kwargs)` of one call, a list of arguments, or a list of argument tuples."""
 PICKLED = 8
-"""Added to these: `items` is a pickle of them."""
+"""Flag added to the above: `items` is pickled."""
 KEPT_MAX = 256
-"""Functions that a worker keeps unpickled."""
+"""Size of a worker's cache of unpickled functions."""
 
 LONG_S = 0.004
-"""What runs longer than this has nothing queue behind it."""
+"""Batches queued behind one that runs longer than this are returned."""
 LOOK_MAX_S = 0.1
 HANDED_BACK = "ftray: not begun"
-"""The answer for a batch that was handed back."""
+"""The reply for a batch that is returned unstarted."""
 HANDED_BACK_PICKLED = serialize(HANDED_BACK).to_bytes()
 
 Answer = tuple[bool, Any, float]
@@ -50,7 +49,7 @@ Answer = tuple[bool, Any, float]
 
 
 class PoolWorker:
-    """See the module."""
+    """The actor that runs a pool's initializer and batches."""
 
     def __init__(self) -> None:
         self._kept: dict[bytes, Callable[..., Any]] = {}
@@ -58,7 +57,7 @@ class PoolWorker:
         share_globals()
 
     def setup(self, initializer: bytes | None) -> Answer:
-        """Runs the initializer; answers with the process id."""
+        """Runs the initializer and replies with the process id."""
         if initializer is not None:
             try:
                 function, args = deserialize(initializer)
@@ -70,7 +69,7 @@ class PoolWorker:
         return True, os.getpid(), 0.0
 
     def run(self, kind: int, function: Any, keep: bool | None, items: Any) -> Answer:
-        """Runs a batch. `function` is pickled; it is kept for later batches with `keep`, and is itself with None."""
+        """Runs a batch. `function` is a pickle, cached if `keep` is true, or the function itself if `keep` is None."""
         started = self._relief.begin()
         try:
             if keep is not None:
@@ -110,23 +109,23 @@ class PoolWorker:
 
 
 class _Relief(threading.Thread):
-    """Looks every few milliseconds, while batches run, whether one of them has become long."""
+    """Polls every few milliseconds while batches run, to detect a long one."""
 
     def __init__(self) -> None:
         super().__init__(name="ftray-pool-relief", daemon=True)
         self.started = 0.0
-        """When the batch began that runs; 0 between batches."""
+        """Start time of the running batch; 0 between batches."""
         self._wanted = threading.Event()
 
     def begin(self) -> float:
-        """A batch begins, in the main thread."""
+        """Records the start of a batch. Called in the main thread."""
         self.started = started = time.perf_counter()
         if not self._wanted.is_set():
             self._wanted.set()
             if self.ident is None:
                 try:
                     self.start()
-                except RuntimeError:  # there is no thread to be had: the next batch tries again
+                except RuntimeError:  # cannot start a thread: the next batch retries
                     self._wanted.clear()
         return started
 
@@ -155,7 +154,7 @@ class _Relief(threading.Thread):
 
 
 def hand_back() -> None:
-    """Answers batches that have arrived and not begun, in their place."""
+    """Replies to queued batches that they were not started."""
     executor = get_core().executor
     if executor is None:
         return
@@ -171,7 +170,7 @@ def hand_back() -> None:
             (found if queued else kept).append(item)
         executor.pending.extend(kept)
     if kept:
-        executor.wake()  # what was read here is not readable any more
+        executor.wake()  # the sockets no longer signal the messages read here
     for link, message, _ in found:
         executor.replies.succeed(link, message, HANDED_BACK, time.perf_counter(), False)
     if found:
@@ -180,7 +179,7 @@ def hand_back() -> None:
 
 
 def _carried(error: BaseException) -> Any:
-    if not isinstance(error, Exception):  # it would end the program that asks for the result
+    if not isinstance(error, Exception):  # it would end the program that reads the result
         name = type(error).__name__
         text = f"the function raised {name}({', '.join(map(repr, error.args))}) in a worker of the pool"
         stand_in = RuntimeError(text)
