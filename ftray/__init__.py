@@ -12,7 +12,7 @@
 
 Names are loaded when they are first used, so that importing ftray is cheap.
 
-PYTEST_DONT_REWRITE: since ftray comes with a plugin, pytest would warn in each program that has imported it first.
+PYTEST_DONT_REWRITE: ftray ships a pytest plugin, so pytest would otherwise warn if ftray was imported first.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import sys
 from importlib import import_module
 
 TYPE_CHECKING = False
-"""Type checkers take it for true. `typing` itself would be most of what this module imports."""
+"""Type checkers treat this as true. Importing `typing` would dominate this module's import time."""
 if TYPE_CHECKING:
     from typing import Any
 
@@ -78,7 +78,7 @@ def __dir__() -> list[str]:
 
 
 class _Absent:
-    """The last to be asked for a module: of Ray's that ftray has not, it says what to use meanwhile."""
+    """The last-resort module finder. For Ray modules that ftray lacks, it suggests an alternative."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> None:

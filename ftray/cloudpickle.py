@@ -1,8 +1,8 @@
-"""The pickler that ftray uses, under the module path that Ray's users know (`ray.cloudpickle`).
+"""ftray's pickler, under Ray's module path (`ray.cloudpickle`).
 
-What it writes are plain pickles, which `pickle.loads` reads where ftray is installed. Functions and classes of the main
-program travel by value, those of modules by name, unless `register_pickle_by_value(module)` says otherwise; that holds
-for tasks and actors, too. Other names are cloudpickle's own.
+It writes plain pickles, which `pickle.loads` reads wherever ftray is installed. Functions and classes of the main
+program are pickled by value, those of modules by name unless `register_pickle_by_value(module)` is called. The same
+holds for tasks and actors. Other names come from cloudpickle.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ def dump(
     protocol: int | None = None,
     buffer_callback: Callable[[PickleBuffer], Any] | None = None,
 ) -> None:
-    """Writes the pickle of `obj` to a file. The protocol is always 5, which every Python reads that ftray runs on."""
+    """Writes the pickle of `obj` to a file. The protocol is always 5, which every supported Python reads."""
     Pickler(file, buffer_callback).dump(obj)
 
 
 def dumps(
     obj: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None
 ) -> bytes:
-    """The pickle of `obj`. Raises what pickling raises: `ftray.put` says which part is at fault."""
+    """Returns the pickle of `obj`. Raises the raw pickling error; `ftray.put` names the part at fault."""
     file = io.BytesIO()
     dump(obj, file, protocol, buffer_callback)
     return file.getvalue()

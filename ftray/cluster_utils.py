@@ -1,21 +1,21 @@
-"""A cluster of several heads and nodes on one machine, for tests and to try things out.
+"""A cluster of several heads and nodes on one machine, for tests and experiments.
 
-Role: shell. Each head and each node is a real process with a session and a journal of its own, on ports of the loopback
-interface; all of them end with the process that has made the cluster.
+Role: shell. Each head and node is a real process with its own session and journal, on loopback ports. All of them end
+with the process that created the cluster.
 
     with Cluster(heads=3, nodes=1, num_cpus=2) as cluster:
         cluster.connect()
         cluster.kill_head(cluster.leader())
 
-Tests written for Ray's class of this name run on it, too: without arguments, or with Ray's, the first node that is
-added is the head, and programs run on it like on the others.
+Tests written for Ray's `Cluster` work too. With Ray's arguments, the first node added is the head, and it runs work
+like any other node.
 
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 2})
     cluster.add_node(num_cpus=1, resources={"disk": 1})
     ftray.init(address=cluster.address)
 
-Rules: a head keeps its port and its folder for as long as the cluster lives, so that it can be killed and come back.
-Heads offer no CPUs unless they are told to: programs run on the nodes, and a killed head takes no task with it.
+Rules: a head keeps its port and directory for the cluster's lifetime, so that it can be killed and restarted. Heads
+have no CPUs by default, so work runs on the nodes and killing a head kills no task.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ POLL_S = 0.005
 HEADS = 3
 NUM_CPUS = 2.0
 RAYS_NUM_CPUS = 1.0
-"""What a node of Ray's test clusters has, unless it is told."""
+"""The default for a node of Ray's test clusters."""
 RAYS_STORE_BYTES = 150 << 20
 
 
 class ClusterError(FtrayError):
-    """A process of a test cluster did not start, or did not do what it should."""
+    """A process of a test cluster failed to start or misbehaved."""
 
 
 class NodeProcess:
@@ -55,7 +55,7 @@ class NodeProcess:
     def __init__(self, spec: dict[str, Any], name: str = "") -> None:
         self.spec = spec
         self.name = name
-        """"head 0", "node 3": no other process of the cluster has had it, but for a former life of the same head."""
+        """"head 0", "node 3". Unique in the cluster, except that a restarted head keeps its name."""
         self.ready: dict[str, Any] = {}
         self._node = starting.NodeProcess()
         self.process = self._node.process
@@ -71,7 +71,7 @@ class NodeProcess:
 
     @property
     def unique_id(self) -> str:
-        """Ray's name for what tells nodes apart."""
+        """Ray's name for `node_id`."""
         return self.node_id
 
     @property
@@ -79,7 +79,7 @@ class NodeProcess:
         return str(self.ready.get("session_dir", ""))
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Waits until it is a member of its cluster. Raises ClusterError with what it said if it becomes none."""
+        """Waits until the process has joined. Raises ClusterError with its message if it fails to."""
         if not self.ready:
             try:
                 self.ready = self._node.ready(timeout_s)
@@ -87,30 +87,30 @@ class NodeProcess:
                 raise ClusterError(str(error)) from None
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Sends a signal, and waits for the end. What does not end in time is killed."""
+        """Sends a signal and waits for the process to exit. Kills it on timeout."""
         if self.process.poll() is None:
             signals.send(self.pid, signum)
         self.wait(timeout_s)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Waits for the end of one that has been told to end. What does not end in time is killed."""
+        """Waits for a process that was told to exit. Kills it on timeout."""
         self._node.wait(timeout_s)
 
 
 class Cluster:
-    """See the module. `heads` must be odd to be of use: three outlive the loss of one, five of two.
+    """A test cluster on this machine. Use an odd number of `heads`: three tolerate one failure, five tolerate two.
 
-    `num_cpus` is what each of the `nodes` offers (2 by default), `head_num_cpus` what each head does. `config` are
-    settings as of `_system_config`; with `fsync=False` writes survive the death of processes, not of the machine.
-    `hooks` gives those of a process by its name, as for `NodeSpec.hooks`. `node_args` are the defaults of `add_node`.
+    `num_cpus` is the CPUs of each of the `nodes` (default 2), `head_num_cpus` those of each head. `config` holds
+    settings, like `_system_config`. With `fsync=False` writes survive process crashes but not machine crashes. `hooks`
+    maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`.
 
-    Without arguments it has three heads, which run at once. With Ray's arguments nothing runs until `add_node` has
-    started the one head: at once with `initialize_head=True`, from `head_node_args`; `connect=True` then joins it.
-    What is `Cluster()` in Ray is `Cluster(initialize_head=False)` here. All ends with this process, whatever
-    `shutdown_at_exit` says.
+    Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
+    single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
+    Ray's `Cluster()` is `Cluster(initialize_head=False)` here. The cluster always ends with this process, regardless of
+    `shutdown_at_exit`.
 
-    Raises ClusterError if a process does not start; then nothing is left running. Raises TypeError for arguments of
-    both kinds, ValueError for what can't be.
+    Raises ClusterError if a process does not start, and leaves nothing running. Raises TypeError if ftray's and Ray's
+    arguments are mixed, ValueError for invalid values.
     """
 
     def __init__(
@@ -160,12 +160,12 @@ class Cluster:
         self._hooks = hooks
         self._node_args = {"num_cpus": cpus, **(node_args or {})}
         self.object_store_bytes: int = self._common["object_store_bytes"]
-        """Of each process."""
+        """Object store size of each process."""
         self._nodes_made = 0
         self.nodes: list[NodeProcess] = []
-        """Those that are no heads."""
+        """The non-head nodes."""
         self.heads: list[NodeProcess | None] = [None] * heads
-        """By index; None while that head does not run."""
+        """By index; None while that head is down."""
         self.endpoints = [f"tcp:{self.host_of(f'head {i}')}:{port}" for i, port in enumerate(free_ports(heads))]
         self._closed = False
         try:
@@ -183,10 +183,10 @@ class Cluster:
 
     @property
     def address(self) -> str:
-        """What `ftray.init(address=...)` takes: all heads, separated by commas, as `ftray start --address` does.
+        """The address for `ftray.init(address=...)`: all heads, comma-separated, as for `ftray start --address`.
 
-        With Ray's arguments it is the head's session, which any program of this user finds: tests rely on it that
-        they join the first node, and may then remove the others. Raises ClusterError if there is none."""
+        With Ray's arguments it is the head's session directory, which any program of this user can find. Ray tests rely
+        on joining the first node, so that they can remove the others. Raises ClusterError if there is no head."""
         if not self._as_rays:
             return self._heads_address
         if self.head_node is None:
@@ -196,12 +196,12 @@ class Cluster:
 
     @property
     def worker_nodes(self) -> set[NodeProcess]:
-        """`nodes`, as Ray has them."""
+        """`nodes` as a set, as in Ray."""
         return set(self.nodes)
 
     @property
     def gcs_address(self) -> str:
-        """`address`, by another name of Ray's."""
+        """Ray's alias of `address`."""
         return self.address
 
     @property
@@ -210,16 +210,16 @@ class Cluster:
 
     @property
     def head_node(self) -> NodeProcess | None:
-        """The head, or the first of several that runs."""
+        """The first running head."""
         return next((head for head in self.heads if head is not None), None)
 
     @property
     def environ(self) -> dict[str, str]:
-        """Environment variables with which another program, or the command line, finds this cluster."""
+        """Environment variables that point another program or the CLI at this cluster."""
         return {"FTRAY_SESSION_ROOT": self.session_root, "FTRAY_ADDRESS": self.address, "FTRAY_TOKEN": self.token}
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
-        """`ftray.init` for this process, with this cluster's address. `shutdown` ends that session, too."""
+        """Calls `ftray.init` with this cluster's address. `shutdown` ends that session too."""
         return self._join(self.address, namespace, arguments)
 
     def _join(self, address: str, namespace: str | None, arguments: Mapping[str, Any]) -> Any:
@@ -239,13 +239,12 @@ class Cluster:
     # --- nodes --------------------------------------------------------------------------------------------------------
 
     def add_node(self, num_cpus: float | None = None, wait: bool = True, **arguments: Any) -> NodeProcess:
-        """Starts a node that joins, and waits until it has; with `wait=False`, `wait_for_nodes` does.
+        """Starts a node and waits until it has joined. With `wait=False`, use `wait_for_nodes` to wait.
 
-        `arguments` are those of `init` for a new node (`num_gpus`, `resources`, `labels`, `object_store_memory`,
-        `memory`) or fields of its specification. Names of Ray's that concern ports, folders and processes of its own
-        are accepted and change nothing.
+        `arguments` are `init`'s for a new node (`num_gpus`, `resources`, `labels`, `object_store_memory`, `memory`) or
+        fields of the node specification. Ray's arguments for its ports, directories and processes are ignored.
 
-        Raises ClusterError if it does not start, TypeError or ValueError for arguments that no node can have.
+        Raises ClusterError if the node does not start, TypeError or ValueError for invalid arguments.
         """
         from ftray.api.cluster_arguments import node_fields
 
@@ -268,8 +267,8 @@ class Cluster:
         return node
 
     def remove_node(self, node: NodeProcess, signum: int = signal.SIGTERM, allow_graceful: bool = True) -> None:
-        """Ends a node, by SIGKILL unless `allow_graceful`. Raises ValueError if the cluster does not have it."""
-        if isinstance(signum, bool):  # by position, as Ray has it
+        """Stops a node, with SIGKILL unless `allow_graceful`. Raises ValueError if it is not in the cluster."""
+        if isinstance(signum, bool):  # Ray's positional `allow_graceful`
             allow_graceful = signum
             signum = signal.SIGTERM
         if not allow_graceful:
@@ -283,22 +282,21 @@ class Cluster:
         node.stop(signum)
 
     def list_all_nodes(self) -> list[NodeProcess]:
-        """All that run, heads first."""
+        """Returns all running processes, heads first."""
         return [head for head in self.heads if head is not None] + self.nodes
 
     def wait_for_nodes(self, timeout: float = 30.0) -> None:
-        """Waits until the cluster has exactly the nodes that were added and not removed: those have joined, and what
-        has ended is known to be dead.
+        """Waits until all added nodes have joined and all removed nodes are known to be dead.
 
-        Raises TimeoutError after `timeout` seconds, which says what is missing or too many; ClusterError if a node
-        has not started.
+        Raises TimeoutError after `timeout` seconds, listing missing and extra nodes; ClusterError if a node failed to
+        start.
         """
         deadline = time.monotonic() + timeout
         nodes = self.list_all_nodes()
         for node in nodes:
             node.wait_ready(max(0.0, deadline - time.monotonic()))
         expected = {node.pid for node in nodes}
-        # Whoever has just died may still be taken for alive.
+        # A node that has just died may still be reported as alive.
         while (alive := self._alive() - {node.pid for node in nodes if node.process.poll() is not None}) != expected:
             if time.monotonic() > deadline:
                 missing, left = sorted(expected - alive), sorted(alive - expected)
@@ -309,7 +307,7 @@ class Cluster:
             time.sleep(POLL_S)
 
     def _alive(self) -> set[int]:
-        """The process ids of the nodes that the cluster takes for alive; empty while no head answers."""
+        """Returns the pids of the nodes that the cluster considers alive; empty if no head responds."""
         from ftray.cli.tool import ToolClient
 
         for head in self.heads:
@@ -326,7 +324,7 @@ class Cluster:
     # --- heads --------------------------------------------------------------------------------------------------------
 
     def kill_head(self, index: int) -> None:
-        """SIGKILL: nobody is told anything. Returns when the process is gone."""
+        """Kills a head with SIGKILL, without notice. Returns when the process is gone."""
         self.stop_head(index, signal.SIGKILL)
 
     def stop_head(self, index: int, signum: int = signal.SIGTERM) -> None:
@@ -337,7 +335,7 @@ class Cluster:
         head.stop(signum)
 
     def restart_head(self, index: int, **spec: Any) -> NodeProcess:
-        """Starts a head again, in its folder. Returns when it is a member, for which a majority must run. Raises
+        """Restarts a head in its directory and waits until it has joined, which needs a majority. Raises
         ClusterError."""
         return self.restart_heads([index], **spec)[0]
 
@@ -364,30 +362,30 @@ class Cluster:
         return head
 
     def host_of(self, name: str) -> str:
-        """The address on which a process listens, by its name."""
+        """Returns the address on which the named process listens."""
         return "127.0.0.1"
 
     def inside(self, name: str) -> AbstractContextManager[None]:
-        """For a `with` block: what this thread starts is on the machine of that process."""
+        """Returns a context in which this thread starts processes on the named process's machine."""
         return nullcontext()
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
-        """Those of a process by its name."""
+        """Returns the hooks of the named process."""
         return self._hooks(name) if self._hooks is not None else []
 
     def gcs_dir(self, index: int) -> str:
-        """Where that head keeps the state of the cluster."""
+        """Returns the directory in which that head stores the cluster state."""
         return os.path.join(self.session_root, f"gcs-{self.endpoints[index].rpartition(':')[2]}")
 
     def ask_head(self, index: int, what: str = "heads", timeout_s: float = 5.0, **arguments: Any) -> Any:
-        """Asks one head as `ftray heads` does. Raises OSError or FtrayError if it does not answer."""
+        """Queries one head, as `ftray heads` does. Raises OSError or FtrayError if it does not respond."""
         from ftray.cli.tool import ToolClient
 
         with ToolClient(self.endpoints[index], bytes.fromhex(self.token), timeout_s=timeout_s) as client:
             return client.query(what, **arguments)
 
     def leader(self, timeout_s: float = 10.0) -> int:
-        """The index of the head that leads, as it says itself; waits for an election. Raises ClusterError."""
+        """Returns the index of the head that reports itself leader, waiting for an election. Raises ClusterError."""
         deadline = time.monotonic() + timeout_s
         while True:
             for index, head in enumerate(self.heads):
@@ -405,8 +403,7 @@ class Cluster:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def shutdown(self) -> None:
-        """Ends this process's session, if it is one of this cluster, and all processes; removes their files. May be
-        repeated."""
+        """Stops all processes, removes their files, and ends this process's session on this cluster. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -418,10 +415,10 @@ class Cluster:
             if session is not None and str(session.session_dir).startswith(self.session_root + os.sep):
                 ftray.shutdown()
         for node in self.nodes:
-            node.stop(signal.SIGINT)  # at once: there is nobody to hand anything on to
+            node.stop(signal.SIGINT)  # immediately: no node remains to drain to
         for head in self.heads:
             if head is not None:
-                head.stop(signal.SIGKILL)  # there is nothing to hand over to
+                head.stop(signal.SIGKILL)  # no head remains to take over
         scratch.remove(self.session_root)
 
     def __enter__(self) -> Cluster:
@@ -434,7 +431,7 @@ class Cluster:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface on which nobody listens now."""
+    """Returns loopback ports that are currently free."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for each in sockets:

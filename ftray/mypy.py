@@ -1,12 +1,12 @@
-"""A plugin for mypy: what Python's types cannot say of `.remote`.
+"""A mypy plugin that types `.remote` beyond what Python's types can express.
 
     [tool.mypy]
     plugins = ["ftray.mypy"]
 
-mypy ignores what the decorator of a class returns, so without this it reports `Class.remote`. With it, that and the
-methods of handles have exact types, and each argument of `.remote`, by position or by name, may be a reference.
+mypy ignores a class decorator's return type, so without the plugin it flags `Class.remote`. With it, `Class.remote` and
+handle methods have exact types, and any positional or keyword argument of `.remote` may be a reference.
 
-Role: hooks of mypy, which nothing calls when a program runs. Rule: where a type cannot be known, any is right.
+Role: mypy hooks, never called at run time. Rule: where a type is unknown, any type is accepted.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ METHOD = "ftray.api.actor_handles.ActorMethod"
 REFERENCE = "ftray.worker.refs.ObjectRef"
 
 MARK = "ftray"
-"""In the metadata of a decorated class."""
+"""Key in the metadata of a decorated class."""
 ADDED = ("remote", "options", "__wrapped__")
 EVERY_ACTORS = ("__ftray_", "__ray_")
-"""How the methods begin that every actor has."""
+"""Prefixes of the methods that every actor has."""
 
 
 def plugin(version: str) -> type[Plugin]:
-    """What mypy looks for."""
+    """The entry point for mypy."""
     return FtrayPlugin
 
 
@@ -79,14 +79,14 @@ class FtrayPlugin(Plugin):
     # --- what is decorated -------------------------------------------------------------------------------------------
 
     def _made_remote(self, context: FunctionContext) -> Type:
-        """`remote(function)`. Of an overloaded function mypy would take the first signature for the only one."""
+        """Types `remote(function)`. For an overloaded function, mypy would use only the first signature."""
         given = [get_proper_type(each) for each in context.arg_types[0]]
         if len(given) == 1 and isinstance(given[0], Overloaded) and not given[0].is_type_obj():
             return self._named(FUNCTION, [_whatever(), _any()])
         return context.default_return_type
 
     def _of_class(self, name: str, context: AttributeContext) -> Type:
-        """`Class.remote` and what else its decorator has added."""
+        """Types `Class.remote` and the other attributes that the decorator adds."""
         plain = context.type
         if name == "__wrapped__" or not isinstance(plain, FunctionLike) or not plain.is_type_obj():
             return plain
@@ -100,7 +100,7 @@ class FtrayPlugin(Plugin):
     # --- what is called ----------------------------------------------------------------------------------------------
 
     def _of_handle(self, name: str, context: AttributeContext) -> Type:
-        """`handle.name`"""
+        """Types `handle.name`."""
         handle = context.type
         if not isinstance(handle, Instance) or handle.type.get(name) or name.startswith(EVERY_ACTORS):
             return context.default_attr_type
@@ -119,7 +119,7 @@ class FtrayPlugin(Plugin):
         return self._named(METHOD, [_parameters(method), method.ret_type])
 
     def _call(self, context: AttributeContext) -> Type:
-        """`function.remote`, `method.remote` and `class.remote`, which has the type of the result already."""
+        """Types `function.remote`, `method.remote` and `class.remote`, whose result type is already known."""
         call = get_proper_type(context.default_attr_type)
         if isinstance(call, Instance):
             return self._function(context, "remote", call.args[0], call.args[1])
@@ -148,7 +148,7 @@ class FtrayPlugin(Plugin):
 
 
 def _decorated(context: ClassDefContext) -> None:
-    """Gives a class what its decorator adds to it; the types come when it is used."""
+    """Adds the decorator's attributes to a class. Their types are computed on use."""
     info = context.cls.info
     info.metadata[MARK] = {}
     for name in ADDED:
@@ -157,7 +157,7 @@ def _decorated(context: ClassDefContext) -> None:
 
 
 def _instance(context: FunctionContext) -> Type:
-    """`Class()`"""
+    """Rejects `Class()`."""
     context.api.fail("Actors are not made by calling the class: use its remote()", context.context, code=OPERATOR)
     return context.default_return_type
 

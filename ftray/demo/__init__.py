@@ -1,6 +1,5 @@
 """`python -m ftray.demo`: word counts over the standard library's source, exact while its processes are being killed.
 
-The parts: `counting` (pure: what is counted), `job` (the program that uses ftray, and knows nothing of any kills),
-`killer` (SIGKILLs on a schedule), `report` (what is shown), `command`. Which attempt ran where and when is in a trace
-(`ftray/chaos/trace.py`).
+Modules: `counting` (the pure computation), `job` (the ftray program, unaware of kills), `killer` (scheduled SIGKILLs),
+`report` (output), `command`. A trace records where and when each attempt ran (`ftray/chaos/trace.py`).
 """

@@ -1,9 +1,8 @@
-"""The demo's command line: computes in one plain process, then runs the same job with and against the killer.
+"""The demo's command line: computes the result in one process, then runs the same job while killing processes.
 
-Role: shell. The cluster is one of its own, three heads and three nodes, whatever FTRAY_ADDRESS says: the demo kills
-nothing that it did not start.
-The plain loop over the files comes first, so that neither disturbs the other, and tells how many of them this machine
-can count in the time that a demonstration may take: the job then has the same ones.
+Role: shell. The demo starts its own cluster of three heads and three nodes, regardless of FTRAY_ADDRESS, so it kills
+only processes that it started. The single-process run comes first, so that the two do not interfere. It also determines
+how many files this machine can count within the demo's time limit; the job uses the same files.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ from ftray.demo.report import Display, Outcome, killed_line, recovery_line, tabl
 from ftray.raylet.machine import usable_cpus
 
 TASKS_PER_KILL = 8
-"""So that each kind of victim has its turn in the smallest job, and the largest one is hit thirty times."""
+"""Chosen so that the smallest job loses each kind of victim, and the largest has thirty kills."""
 CHUNK_BYTES = 300_000
 PLAIN_S = 15.0
-"""How long one process may count; a fast machine has counted all files long before."""
+"""Time limit of the single-process run. A fast machine finishes all files much sooner."""
 WATCH_PERIOD_S = 0.005
 FILES_MIN = 50
 TOP_ROWS = 12
@@ -47,10 +46,10 @@ HEADS = NODES = 3
 KILLS_MIN = 4
 """One of each kind of victim."""
 NO_KILL_S = 30.0
-"""The job does not go on for kills any longer than this without one."""
+"""The job is no longer extended if no kill has happened for this long."""
 STORE_BYTES = 256 << 20
 INTERRUPTED = 130
-"""The exit code after Ctrl-C, as shells have it."""
+"""The shell's conventional exit code after Ctrl-C."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -100,7 +99,7 @@ def main(
 
 
 def show_verdict(console: Console, outcome: Outcome) -> None:
-    """Whether the results are the same, and else what differs."""
+    """Prints whether the results match, and any differences."""
     if not outcome.differences:
         console.print("[bold green]The results are the same[/], word for word.")
         return
@@ -111,7 +110,7 @@ def show_verdict(console: Console, outcome: Outcome) -> None:
 
 
 def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: int | None) -> Outcome:
-    """The whole demo but for its last words. Raises FtrayError, KeyboardInterrupt."""
+    """Runs the whole demo except the final report. Raises FtrayError, KeyboardInterrupt."""
     files = library_files(file_count)
     display.say(f"Words and identifiers in the standard library of Python {platform.python_version()}, in one process:")
     started = time.perf_counter()
@@ -129,7 +128,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
     started = time.perf_counter()
     with Cluster(heads=HEADS, nodes=NODES, num_cpus=-(-cpus // NODES), object_store_bytes=STORE_BYTES) as cluster:
         cluster.connect()
-        logging.getLogger("ftray.worker").setLevel(logging.ERROR)  # the demo reports the nodes that it kills itself
+        logging.getLogger("ftray.worker").setLevel(logging.ERROR)  # the demo reports its node kills itself
         outcome = Outcome(
             cpus=cpus,
             seed=seed,
@@ -146,7 +145,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
 
 
 def kills_text(kills: int) -> str:
-    """What is said about the kills beforehand."""
+    """Returns the announcement of the planned kills."""
     return f"while {kills} processes are killed" if kills else "undisturbed"
 
 
@@ -158,7 +157,7 @@ def run_job(
     trace: str,
     cluster: Cluster,
 ) -> None:
-    """Runs the job under watch; fills in the outcome."""
+    """Runs the job with the killer, and fills in the outcome."""
     history = History()
     reader = TraceReader(trace, history)
     rng = random.Random(outcome.seed)
@@ -185,7 +184,7 @@ def run_job(
     lengthened = threading.Event()
 
     def once_more() -> bool:
-        """Whether kills of the plan are left to be made, and will be."""
+        """Whether planned kills remain and are still possible."""
         last_ms = killer.kills[-1].at_ms if killer.kills else started_ms
         possible = watcher.runs and not leaders.failed + nodes.failed and clock_ms() - last_ms < NO_KILL_S * 1000
         if killer.left and not possible:
@@ -214,7 +213,7 @@ def run_job(
 
 
 class Watcher:
-    """Calls `step` every `WATCH_PERIOD_S` in a thread of its own, from enter to exit; exit raises what it raised."""
+    """A context manager that calls `step` every `WATCH_PERIOD_S` in a thread, and re-raises its error on exit."""
 
     def __init__(self, step: Callable[[], None]) -> None:
         self._step = step
@@ -246,9 +245,9 @@ class Watcher:
 
 
 def library_files(count: int | None) -> list[tuple[str, int]]:
-    """(path, size) of the source files of the standard library that runs this: `count` of them, spread evenly, or all.
+    """Returns (path, size) of this interpreter's standard library sources: `count` evenly spaced ones, or all.
 
-    Raises FtrayError when the interpreter came without them.
+    Raises FtrayError if the interpreter has no sources.
     """
     root = Path(sysconfig.get_path("stdlib"))
     others = {"site-packages", "dist-packages"}
@@ -258,13 +257,12 @@ def library_files(count: int | None) -> list[tuple[str, int]]:
         raise ftray.exceptions.FtrayError(f"this Python has no source of its standard library in {root}")
     if count is not None and count < len(files):
         return [files[index * len(files) // count] for index in range(count)]
-    random.Random(0).shuffle(files)  # whoever takes only the first ones has some of everything
+    random.Random(0).shuffle(files)  # any prefix is then a representative sample
     return files
 
 
 def count_plainly(display: Display, paths: Sequence[str], time_s: float) -> Counts:
-    """The same computation in this process, file by file: all of them, or those before `time_s` is over, and a few at
-    least."""
+    """Counts the files in this process, until all are done or `time_s` has passed, but at least `FILES_MIN`."""
     display.start("files", len(paths))
     counts = Counts()
     end = time.perf_counter() + time_s

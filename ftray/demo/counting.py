@@ -1,10 +1,9 @@
 """What the demo counts: words and identifiers of source files.
 
-Role: pure. The distributed job and the plain computation that checks it use these same functions; what differs is
-everything between them.
+Role: pure. The distributed job and the single-process check share these functions, and differ in everything else.
 
-Rules: results depend on the bytes alone, not on the process: words go to partitions by CRC, since `hash` of a string
-is another in each interpreter. A file that cannot be tokenised to its end counts up to the place where that shows.
+Rules: results depend only on the bytes, not on the process. Words are partitioned by CRC, because string hashes differ
+between interpreters. A file that fails to tokenize is counted up to the error.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _WORD = re.compile(r"[^\W\d_]+")
 
 
 class Counts:
-    """Words (lower case) and identifiers with how often they occur, and the size of what was counted."""
+    """Counts of words (lower case) and identifiers, and the size of the input."""
 
     __slots__ = ("files", "identifiers", "size_bytes", "words")
 
@@ -40,14 +39,14 @@ class Counts:
         self.size_bytes += len(source)
 
     def merge(self, other: Counts) -> None:
-        """Adds what another one has counted."""
+        """Adds another instance's counts."""
         self.words.update(other.words)
         self.identifiers.update(other.identifiers)
         self.files += other.files
         self.size_bytes += other.size_bytes
 
     def split(self, partitions: int) -> list[Counts]:
-        """The same in parts, each word in the part that is its own; the sizes stay with the first part."""
+        """Splits the counts by each word's partition. The sizes go to the first part."""
         parts = [Counts() for _ in range(partitions)]
         for word, count in self.words.items():
             parts[partition_of(word, partitions)].words[word] = count
@@ -75,13 +74,13 @@ def identifiers(source: bytes) -> list[str]:
     """The names in Python source that are not keywords, in the order of the text."""
     found = []
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # newer tokenisers warn of what they read
+        warnings.simplefilter("ignore")  # newer tokenizers warn about their input
         try:
             for token in tokenize.tokenize(io.BytesIO(source).readline):
                 if token.type == tokenize.NAME and not keyword.iskeyword(token.string):
                     found.append(token.string)
         except (tokenize.TokenError, SyntaxError, UnicodeError):
-            pass  # the library has files that are wrong on purpose
+            pass  # the library has deliberately invalid files
     return found
 
 
@@ -98,12 +97,12 @@ def partition_of(word: str, partitions: int) -> int:
 
 
 def top(counter: Counter[str], count: int) -> list[tuple[str, int]]:
-    """The most frequent entries; those that occur equally often by name."""
+    """The most frequent entries, with ties ordered by name."""
     return sorted(counter.items(), key=lambda item: (-item[1], item[0]))[:count]
 
 
 def differences(found: Counts, expected: Counts, most: int = 10) -> list[str]:
-    """What of `found` is not as in `expected`, one line each, `most` at the most and a line with how many more."""
+    """Returns one line per difference from `expected`: at most `most`, then a line that counts the rest."""
     lines = []
     for what, ours, plain in (
         ("word", found.words, expected.words),
@@ -124,7 +123,7 @@ def differences(found: Counts, expected: Counts, most: int = 10) -> list[str]:
 
 
 def chunks(files: Sequence[tuple[str, int]], size_bytes: int) -> list[list[str]]:
-    """Paths of (path, size) in groups of about `size_bytes`, in order; no group is empty."""
+    """Groups the paths of (path, size) pairs, in order, into non-empty groups of about `size_bytes`."""
     groups: list[list[str]] = []
     filled = size_bytes
     for path, size in files:

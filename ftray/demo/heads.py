@@ -1,8 +1,8 @@
-"""The demo's cluster of three heads, and the SIGKILL to the one that leads.
+"""Kills the leader among the demo's three heads.
 
-Role: shell around `cluster_utils.Cluster`. The recovery time is from just before the `kill` system call to the answer
-to the next write: one that was begun after the kill, through this program's own client, and that the new leader has
-acknowledged. The killed head is started again in its folder and catches up.
+Role: shell around `cluster_utils.Cluster`. Recovery time runs from just before the `kill` system call until the new
+leader acknowledges a write that this driver's own client began after the kill. The killed head is restarted in its
+directory and catches up.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from ftray.worker.core import get_core
 NAMESPACE = "ftray.demo"
 ASK_S = 0.3
 ANSWER_S = 30.0
-"""How long the end of the job waits for the answer to a write."""
+"""How long to wait for a write's acknowledgement at the end of the job."""
 
 
 class LeaderKiller:
-    """Kills the leading head, one at a time; `on_recovery` is told when a write has been answered again."""
+    """Kills the leader, one kill at a time. Calls `on_recovery` when a write succeeds again."""
 
     def __init__(self, cluster: Cluster, on_recovery: Callable[[Kill], None]) -> None:
         self._cluster = cluster
@@ -35,10 +35,10 @@ class LeaderKiller:
         self._restart: threading.Thread | None = None
         self._answered = threading.Event()
         self.failed: list[str] = []
-        """Why heads did not come back."""
+        """Errors from restarting heads."""
 
     def __call__(self) -> Kill | None:
-        """Kills the leader. None if that is not possible now: one is still coming back, or did not, or none leads."""
+        """Kills the leader. Returns None if a head is restarting or failed to restart, or if there is no leader."""
         if self.failed or (self._restart is not None and self._restart.is_alive()):
             return None
         try:
@@ -77,7 +77,7 @@ class LeaderKiller:
             self.failed.append(str(error))
 
     def wait(self) -> None:
-        """Until the last one that was killed is back, and the write that was begun then has been answered."""
+        """Waits until the last killed head has restarted and the write after that kill has been answered."""
         if self._restart is not None:
             self._restart.join()
             self._answered.wait(ANSWER_S)

@@ -1,14 +1,14 @@
 """The demo's job: map, shuffle, reduce, and an actor that gathers.
 
-Role: an ordinary program on ftray. Nothing here knows of kills; that tasks are repeated and the gatherer is restarted
-is said in their options. The files are counted in rounds, so that mapping, reducing and gathering go on side by side.
-Who runs the job may want it to last longer: then the files are counted once more, and each pass has a sum of its own.
+Role: an ordinary ftray program, unaware of kills. Its options enable task retries and gatherer restarts. Files are
+counted in rounds, so that mapping, reducing and gathering overlap. The caller can extend the job: the files are then
+counted again, and each pass has its own sum.
 
     count (map)  ──►  split (shuffle)  ──►  merge (reduce)  ──►  Gatherer.add, by round and partition
     one per chunk     one per chunk         one per partition
 
-Rules: the gatherer has its parts in memory and loses them when it is restarted. So adding a part twice is the same as
-adding it once, whoever asks for the sum says what must be in it, and what is missing is sent again.
+Rules: the gatherer keeps its parts in memory and loses them on restart. So adding a part is idempotent, a request for
+the sum lists the required parts, and missing parts are resent.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ROUNDS_AT_ONCE = 2
 GATHERER = "constructor"
 """The gatherer's constructor in the trace."""
 GATHER_PREFIX = "gather/"
-"""The beginning of the names of its calls."""
+"""Name prefix of the gatherer's calls."""
 
 PartKey = tuple[int, int]
 """Round and partition."""
@@ -66,7 +66,7 @@ def merge(trace: str, task: str, *parts: Counts) -> Counts:
 
 @ftray.remote(max_restarts=-1, max_task_retries=-1)
 class Gatherer:
-    """Has the parts that are done."""
+    """Collects the finished parts."""
 
     def __init__(self, trace: str, label: str) -> None:
         with traced(trace, label + GATHERER):
@@ -75,12 +75,12 @@ class Gatherer:
             self.parts: dict[PartKey, Counts] = {}
 
     def add(self, key: PartKey, part: Counts) -> None:
-        """Takes a part; once or several times makes no difference."""
+        """Stores a part. Idempotent."""
         with traced(self.trace, f"{self.label}{GATHER_PREFIX}{key[0]}/{key[1]}"):
             self.parts[key] = part
 
     def collect(self, keys: Sequence[PartKey]) -> tuple[list[PartKey], Counts | None]:
-        """The keys that are missing here, and the sum of all parts if none is."""
+        """Returns the missing keys and, if there are none, the sum of the parts."""
         missing = [key for key in keys if key not in self.parts]
         return missing, None if missing else merged(self.parts[key] for key in keys)
 
@@ -90,9 +90,9 @@ def run(
 ) -> list[Counts]:
     """Counts all files of all chunks, on the cluster; returns the sum.
 
-    Behind the last round `once_more` is asked whether to go on with the first one again. What is counted then makes
-    further sums, which are the same if all is well; rounds that the last pass has not come to are those of the first.
-    All names in the trace begin with `label`.
+    After the last round, `once_more` decides whether to continue from the first. Extra passes give further sums, which
+    should all be equal; an incomplete last pass takes its remaining rounds from the first pass. All names in the trace
+    begin with `label`.
     """
     gatherer = Gatherer.remote(trace, label)  # type: ignore[attr-defined]  # checkers do not apply class decorators
     rounds = [chunks[start : start + CHUNKS_PER_ROUND] for start in range(0, len(chunks), CHUNKS_PER_ROUND)]
@@ -119,7 +119,7 @@ def run(
 
 
 def _collect(gatherer: Any, keys: list[PartKey], parts: dict[PartKey, ftray.ObjectRef[Counts]]) -> Counts:
-    """The gatherer's sum of these parts; what it has lost is sent again."""
+    """Returns the gatherer's sum of these parts, resending any that it has lost."""
     while True:
         missing, total = ftray.get(gatherer.collect.remote(keys))
         if total is not None:
@@ -131,7 +131,7 @@ def _collect(gatherer: Any, keys: list[PartKey], parts: dict[PartKey, ftray.Obje
 def _submit_round(
     number: int, chunks: Sequence[Sequence[str]], trace: str, label: str
 ) -> list[ftray.ObjectRef[Counts]]:
-    """The reduced partitions of some chunks."""
+    """Submits one round and returns its reduced partitions."""
     rows = []
     for index, paths in enumerate(chunks):
         counts = count.remote(trace, f"{label}count/{number}/{index}", paths)
@@ -143,6 +143,6 @@ def _submit_round(
 
 
 def tasks_in(chunk_count: int) -> int:
-    """How many tasks and calls one pass has in the trace, the gatherer's constructor not among them."""
+    """Returns the number of tasks and calls that one pass traces, excluding the gatherer's constructor."""
     rounds = -(-chunk_count // CHUNKS_PER_ROUND)
     return 2 * chunk_count + 2 * PARTITIONS * rounds

@@ -1,18 +1,17 @@
-"""SIGKILLs to processes of the demo's session, drawn from a seed, and how long each one was felt.
+"""Sends seeded random SIGKILLs to the demo's processes, and measures each recovery.
 
-Role: shell around a pure schedule. Victims are worker processes that the nodes' own status lists, so nothing else can
-be hit: one that is in a task according to the trace, or the one that hosts the gatherer. Heads and whole nodes are
-others' to kill (`heads.py`, `nodes.py`).
+Role: shell around a pure schedule. Victims come only from the nodes' own worker lists, so no other process can be hit.
+A victim is running a task according to the trace, or hosts the gatherer. `heads.py` and `nodes.py` kill heads and whole
+nodes.
 
-Rules: what is due depends on the tasks that have ended, not on the time. So the kills are spread over the whole job,
-each kind happens as often on a slow machine as on a fast one, and something gets done between any two: the job ends.
-Victims are not always there when a kill is due, and what was killed takes its time to come back. So the job can be over
-first: who runs it asks for `left`, and has it go on.
+Rules: kills are scheduled by the number of finished tasks, not by time. So they are spread over the whole job, each
+kind happens equally often on slow and fast machines, and the job makes progress between any two and terminates. A
+victim may be unavailable when a kill is due, and restarts take time, so the job can finish first. The caller then
+checks `left` and extends the job.
 
-A recovery time is honest if it says from what to what: it is the time from just before the `kill` system call to the
-moment another process begins the task that was interrupted (for the gatherer: its constructor). Detection, choosing or
-forking a process and sending it the task are all in it; running the task is not. A kill that hits between two tasks
-interrupts nothing, and has no recovery time.
+Recovery time runs from just before the `kill` system call until another process starts the interrupted task (for the
+gatherer, its constructor). It includes detection, choosing or forking a process and sending the task, but not running
+the task. A kill between two tasks interrupts nothing and has no recovery time.
 """
 
 from __future__ import annotations
@@ -40,17 +39,17 @@ class Kill:
     """WORKER, GATHERER, LEADER (of the heads) or NODE."""
     pid: int
     at_ms: float
-    """On the clock of the trace."""
+    """On the trace's clock."""
     task: str = ""
-    """What was interrupted; empty if it was nothing."""
+    """The interrupted task; empty if none."""
     worker: int = 0
-    """Of a node: the process that was in that task."""
+    """For a node kill: the process that was running that task."""
     recovery_ms: float | None = None
 
 
 def victims(kills: int) -> list[str]:
-    """Whom to kill, in order. The second and every fifth after it are the leading head, the third and every tenth after
-    it a node, the fourth and the ninth the gatherer, all others workers."""
+    """Returns the victims in order. The second and every fifth after it are the leader, the third and every tenth after
+    it a node, the fourth and the ninth the gatherer, and all others workers."""
     return [
         LEADER if number % 5 == 1 else NODE if number % 10 == 2 else GATHERER if number in (3, 8) else WORKER
         for number in range(kills)
@@ -58,17 +57,17 @@ def victims(kills: int) -> list[str]:
 
 
 def due_at(rng: random.Random, ended: int, tasks: int, left: int) -> int:
-    """How many tasks will have ended when the next kill is due, now that `ended` of `tasks` have, and `left` kills are
-    left: the rest in even parts, give or take a half, and at least one more than now."""
+    """Returns the finished-task count at which the next kill is due, given `ended` of `tasks` and `left` kills. The
+    remaining tasks are split evenly, plus or minus half, and the result is at least `ended` + 1."""
     return ended + max(1, round((tasks - ended) / (left + 1) * rng.uniform(0.5, 1.5)))
 
 
 class Killer:
-    """`step` is called every few milliseconds while the job runs, after the trace has been read.
+    """Executes a kill plan. Call `step` every few milliseconds during the job, after reading the trace.
 
-    `plan` says whom to kill, one after the other, while `tasks` tasks come to their end. `workers` lists the worker
-    processes of all nodes; `on_kill` and `on_recovery` are told what happens. `kill_leader` kills the leading head, and
-    sees to its recovery itself; `kill_node` kills a node.
+    `plan` lists the victims, to be killed in order over the course of `tasks` tasks. `workers` lists the worker
+    processes of all nodes; `on_kill` and `on_recovery` report events. `kill_leader` kills the leader and tracks its
+    recovery itself; `kill_node` kills a node.
     """
 
     def __init__(
@@ -100,7 +99,7 @@ class Killer:
         return len(self._plan) - len(self.kills)
 
     def step(self) -> None:
-        """Does what is due."""
+        """Records recoveries, and makes the next kill if it is due."""
         self.look()
         done, ended = len(self.kills), len(self._history.ended)
         if done < len(self._plan) and ended >= self._due:
@@ -109,7 +108,7 @@ class Killer:
                 self._due = due_at(self._rng, ended, self._tasks, len(self._plan) - done - 1)
 
     def look(self) -> None:
-        """Looks which of the interrupted tasks have begun again."""
+        """Records which interrupted tasks have restarted."""
         for kill in self.kills:
             if kill.recovery_ms is None and kill.victim != LEADER:
                 task, pid = CONSTRUCTOR, kill.worker or kill.pid
@@ -123,12 +122,12 @@ class Killer:
                     self._on_recovery(kill)
 
     def _waiting(self, victim: str) -> bool:
-        """Whether the last victim of this kind has not been replaced yet: one fault at a time, to tell them apart."""
+        """Whether the last victim of this kind is still unreplaced. One fault at a time keeps them distinguishable."""
         last = next((kill for kill in reversed(self.kills) if kill.victim == victim), None)
         return last is not None and last.recovery_ms is None and last.task != ""
 
     def _kill(self, victim: str) -> bool:
-        """False if there is no fitting victim at the moment."""
+        """Kills a victim of this kind. Returns False if none is available now."""
         if victim in self._others:
             killed = self._others[victim]()
             if killed is not None:

@@ -1,10 +1,10 @@
-"""The demo's three nodes: what runs on them, and the SIGKILL to one of them with all that it has.
+"""Lists the workers of the demo's three nodes, and kills a whole node.
 
-Role: shell around `cluster_utils.Cluster`. The program's own node is spared, since a program ends with it. A new node
-takes the place of the killed one.
+Role: shell around `cluster_utils.Cluster`. The driver's own node is spared, because the driver would end with it. A new
+node replaces the killed one.
 
-The recovery time is from just before the `kill` system call to the moment another node begins a task that was
-interrupted. Results that were only on the dead node are made again as the job needs them.
+Recovery time runs from just before the `kill` system call until another node starts an interrupted task. Results that
+existed only on the dead node are reconstructed on demand.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ASK_S = 2.0
 
 
 class Nodes:
-    """See the module. `own` is the id of the program's node."""
+    """Lists workers, and kills and replaces nodes. `own` is the id of the driver's node."""
 
     def __init__(self, cluster: Cluster, own: str, history: History, rng: random.Random) -> None:
         self._cluster = cluster
@@ -34,15 +34,15 @@ class Nodes:
         self._rng = rng
         self._restart: threading.Thread | None = None
         self.failed: list[str] = []
-        """Why no new node came."""
+        """Errors from starting replacement nodes."""
 
     def workers(self) -> list[dict[str, Any]]:
-        """The worker processes of all nodes, as these say."""
+        """Returns the worker processes that the nodes report."""
         return [row for node in self._cluster.nodes for row in self._workers_of(node)]
 
     def _workers_of(self, node: NodeProcess) -> list[dict[str, Any]]:
         if not node.ready:
-            return []  # it is about to come
+            return []  # still starting
         token = bytes.fromhex(self._cluster.token)
         try:
             with ToolClient(node.ready["raylet_endpoint"], token, timeout_s=ASK_S) as tool:
@@ -52,7 +52,7 @@ class Nodes:
             return []
 
     def __call__(self) -> Kill | None:
-        """Kills a node in the middle of a task. None if there is none now, or the last one has no successor yet."""
+        """Kills a node that is running a task. Returns None if there is none, or the last one is not yet replaced."""
         if self.failed or (self._restart is not None and self._restart.is_alive()):
             return None
         running = self._history.running()
@@ -78,6 +78,6 @@ class Nodes:
             self.failed.append(str(error))
 
     def wait(self) -> None:
-        """Until the successor of the last one is there."""
+        """Waits until the last killed node has been replaced."""
         if self._restart is not None:
             self._restart.join()

@@ -1,6 +1,6 @@
-"""What the demo shows: progress while it runs, then tables; or one JSON object.
+"""The demo's output: progress and then tables, or one JSON object.
 
-Role: shell. On a terminal a progress bar that kills and recoveries scroll above; elsewhere (a pipe, a file) lines.
+Role: shell. A terminal shows a progress bar with kills and recoveries above it; a pipe or file gets plain lines.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from ftray.demo.counting import Counts, top
 from ftray.demo.killer import GATHERER, LEADER, NODE, WORKER, Kill
 
 PLAIN_STEP = 0.1
-"""Without a terminal, progress is a line for each such part of the whole."""
+"""Without a terminal, a progress line is printed after each such fraction of the work."""
 
 
 class Display:
-    """Progress, and lines beside it. `quiet` shows nothing."""
+    """Shows progress and messages. `quiet` shows nothing."""
 
     def __init__(self, console: Console, quiet: bool) -> None:
         self._console = console
@@ -33,13 +33,13 @@ class Display:
         self._shown = 0
 
     def say(self, text: str) -> None:
-        """A line."""
+        """Prints a line."""
         if not self._quiet:
             console = self._console if self._progress is None else self._progress.console
             console.print(text, highlight=False, soft_wrap=True)
 
     def start(self, title: str, total: int) -> None:
-        """A new bar; the one before it is ended."""
+        """Starts a new progress bar and ends the previous one."""
         self.stop()
         self._title, self._total, self._shown = title, total, 0
         if not self._quiet and self._console.is_terminal:
@@ -49,7 +49,7 @@ class Display:
             self._progress.start()
 
     def update(self, done: int) -> None:
-        """How many of the total are done."""
+        """Sets the number of finished items."""
         if self._progress is not None:
             self._progress.update(self._progress.task_ids[0], completed=done)
         elif self._total and done // max(1, round(self._total * PLAIN_STEP)) > self._shown:
@@ -63,14 +63,14 @@ class Display:
 
 
 def killed_line(kill: Kill, number: int) -> str:
-    """What is said at a kill."""
+    """Returns the message for a kill."""
     who = {WORKER: "a worker", LEADER: "the leading head", NODE: "a whole node"}.get(kill.victim, "the gatherer")
     doing = f" in the middle of {kill.task}" if kill.victim in (WORKER, NODE) and kill.task else ""
     return f"[red]SIGKILL[/] {number} to {who} (pid {kill.pid}){doing}"
 
 
 def recovery_line(kill: Kill) -> str:
-    """What is said when the victim's work goes on."""
+    """Returns the message for a recovery."""
     what = "the gatherer was restarted"
     if kill.victim in (WORKER, NODE):
         what = f"{kill.task} began again{' elsewhere' if kill.victim == NODE else ''}"
@@ -81,7 +81,7 @@ def recovery_line(kill: Kill) -> str:
 
 @dataclass(slots=True)
 class Outcome:
-    """All that a run has shown."""
+    """The results and measurements of a run."""
 
     cpus: float
     seed: int
@@ -96,7 +96,7 @@ class Outcome:
     sent_again: int = 0
     kills: list[Kill] = field(default_factory=list)
     results: list[Counts] = field(default_factory=list)
-    """One for each pass: the files are counted once more while kills are left to be made."""
+    """One per pass: the files are counted again while kills remain."""
     differences: list[str] = field(default_factory=list)
 
     def recoveries_ms(self) -> list[float]:
