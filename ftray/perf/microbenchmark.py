@@ -23,7 +23,7 @@ from ftray.perf.figures import Figures, shown
 from ftray.perf.growth import GROWTH, Growth
 from ftray.perf.page import update, write
 from ftray.perf.pools import PEERS
-from ftray.perf.results import OURS, GrowthRow, Row, as_object
+from ftray.perf.results import OURS, GrowthRow, Profile, Row, as_object
 from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
 
 QUICK_ROUNDS, QUICK_SIZES = 2, 2
@@ -32,6 +32,8 @@ SMALL_ROUNDS = 3
 """So often the smaller sizes are measured, which are over soon; the median counts."""
 OTHERS_SIZES = 2
 """Another system is measured at so many sizes: the largest would take Ray many minutes."""
+PROCESSES_SHOWN, FUNCTIONS_SHOWN, FEWEST_SAMPLES = 3, 6, 20
+"""Limits on a printed profile."""
 
 Say = Callable[[str], None]
 
@@ -80,6 +82,9 @@ def main(
         growth = [measured_growth(each, other, QUICK_SIZES if quick else len(each.sizes), step) for each in grown]
         if page is not None:
             _profile_what_fell_short(rows, step)
+    for row in rows:
+        if row.profile is not None:
+            err.print(_profile_text(row.benchmark.name, row.profile), markup=False, highlight=False)
     errors = [(row.benchmark.name, row.errors) for row in rows] + [(row.growth.name, row.errors) for row in growth]
     failed = any(OURS in each for _, each in errors)
     if page is not None:
@@ -191,6 +196,17 @@ def _profile_what_fell_short(rows: Iterable[Row], step: Say) -> None:
                 row.profile = profiled(row.benchmark)
             except BenchmarkError as error:
                 row.errors[OURS] = f"its profile: {error}"
+
+
+def _profile_text(name: str, profile: Profile) -> str:
+    """CPU use per process, then the functions with the largest share of each process's samples, excluding callees."""
+    used = ", ".join(f"{each.name} {each.share * 100:.0f} %" for each in profile.used)
+    lines = [f"{name} missed its target." + (f" CPU use, of one core: {used}." if used else "")]
+    names = {each.pid: each.name for each in profile.used}
+    for each in [each for each in profile.sampled if each.samples >= FEWEST_SAMPLES][:PROCESSES_SHOWN]:
+        lines.append(f"{names.get(each.pid, 'process')}, {each.samples} samples")
+        lines += [f"  {hot.share * 100:5.1f} %  {hot.where}" for hot in each.hottest[:FUNCTIONS_SHOWN]]
+    return "\n".join(lines)
 
 
 # --- showing --------------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
-"""The page of benchmarks: one run, as Markdown, with a plot beside it.
+"""Renders a benchmark run as a Markdown page with a plot.
 
-Role: `page` and `growth_plot` are pure, `write` writes both files. Nothing on the page is written by hand: what fell
-short is on it because the run says so, with the profile of that run.
+Role: `page` and `growth_plot` are pure; `write` and `update` write the files. The page is generated from the run, so
+it cannot omit a missed target. Only the last section, `OTHER_MEASUREMENTS`, is edited directly; both writers keep it.
 """
 
 from __future__ import annotations
@@ -16,19 +16,13 @@ from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
 from ftray.perf.figures import Figures, shown
 from ftray.perf.growth import MAY_GROW
 from ftray.perf.plot import Series, log_log
-from ftray.perf.results import OURS, GrowthRow, Profile, Row
+from ftray.perf.results import OURS, GrowthRow, Row
 from ftray.perf.runner import OTHERS_BUDGET_S, OTHERS_ROUNDS
 
 NAMES = {"ray": "Ray"}
-PROCESSES_SHOWN, FUNCTIONS_SHOWN = 3, 6
-"""Of a profile."""
-FEWEST_SAMPLES = 20
 VERDICTS = {"ok": "reached", "short": "**short**", "": ""}
 SEPARATE_RUN = "## Separate run of "
-ONE_MACHINE = (
-    "Benchmarks of several nodes have them all on this machine, where ftray copies objects from memory to memory. Only "
-    "those of TCP and of a power loss give each node a network namespace; no network card is involved."
-)
+OTHER_MEASUREMENTS = "## Other measurements\n"
 
 
 def write(
@@ -37,7 +31,8 @@ def write(
     """Writes the page, and the plot as `<name>-growth.svg` beside it. Raises OSError."""
     plot = path.with_name(f"{path.stem}-growth.svg")
     drawn = growth_plot(growth)
-    path.write_text(page(about, rows, growth, against, plot.name if drawn else None), encoding="utf-8")
+    _, kept = _read(path) if path.is_file() else ("", "")
+    path.write_text(page(about, rows, growth, against, plot.name if drawn else None) + kept, encoding="utf-8")
     if drawn:
         plot.write_text(drawn, encoding="utf-8")
 
@@ -45,7 +40,7 @@ def write(
 def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: str | None) -> None:
     """Replaces some benchmarks in an existing page. They move to a section with their own date, machine and commit, so
     that no figure stands under the facts of another run. Raises OSError."""
-    text = path.read_text(encoding="utf-8", errors="replace")
+    text, kept = _read(path)
     for benchmark in (row.benchmark for row in rows):
         title, unit = re.escape(benchmark.title), re.escape(benchmark.unit)
         table_row = rf"\| {title}( \({unit}\))? \|.*\n"
@@ -61,7 +56,13 @@ def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: s
     head = [SEPARATE_RUN + about["date"], f"Measured by `{command} --update`.", "", *_facts(about)]
     parts = [_main_table(rows, against), _peers(rows), _short(rows, [], against), _errors(rows, [])]
     subsections = [re.sub(r"(?m)^#", "##", "\n".join(part)) for part in parts if part]
-    path.write_text("\n\n".join([*sections, "\n".join(head), *subsections]) + "\n", encoding="utf-8")
+    path.write_text("\n\n".join([*sections, "\n".join(head), *subsections]) + "\n" + kept, encoding="utf-8")
+
+
+def _read(path: Path) -> tuple[str, str]:
+    """Splits an existing page into its generated part and the section that is edited directly."""
+    generated, heading, rest = path.read_text(encoding="utf-8", errors="replace").partition("\n" + OTHER_MEASUREMENTS)
+    return generated, heading + rest
 
 
 def page(
@@ -74,8 +75,6 @@ def page(
         _peers(rows),
         _short(rows, growth, against),
         _growth(growth, plot),
-        _pipelining(rows),
-        _at_rest(rows),
         _how(against),
         _errors(rows, growth),
     ]
@@ -117,22 +116,23 @@ def _facts(about: Mapping[str, str]) -> list[str]:
 
 def _head(about: Mapping[str, str], against: str | None) -> list[str]:
     intro = (
-        f"One run of `{_command([], against)}`, which is what `make bench` does, and which has written this page, "
-        "except for any separate runs at its end. Absolute figures are this machine's, and drift; what counts are "
-        "ratios, of figures that were taken in turn in the same run. The targets were set before anything was measured."
+        f"`{_command([], against)}` (`make bench`) generated this page from one run, except for any separate runs and "
+        "other measurements at its end. Absolute figures depend on the machine and drift over time, so compare the "
+        "ratios, whose two sides were measured alternately in the same run. The targets were set before any "
+        "measurement."
     )
     return ["# Benchmarks", _prose(intro), "", *_facts(about)]
 
 
 def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
     """Ours and the other system's; a limit is in the row's own unit."""
-    text = "Median, with the smallest and the largest measurement in brackets."
+    text = "Each figure is the median, with the minimum and maximum in brackets."
     if against:
-        text += f' "Ratio" is how many times better than {_name(against)} ours is.'
+        text += f' "Ratio" is how many times better ftray is than {_name(against)}.'
         head = ["", "unit", "ftray", _name(against), "ratio", "target", "limit", ""]
     else:
         head = ["", "unit", "ftray", "limit", ""]
-    lines = ["## The table", _prose(text), "", _cells(*head)]
+    lines = ["## Results", _prose(text), "", _cells(*head)]
     lines.append(_cells("---", "---", *["---:"] * (len(head) - 3), "---"))
     for row in rows:
         benchmark, limit = row.benchmark, row.benchmark.limit
@@ -149,7 +149,7 @@ def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
         cells.append("" if limit is None else f"{sign} {shown(limit.value)}")
         cells.append(VERDICTS[next((each for each in ("short", "ok") if each in verdicts), "")])
         lines.append(_cells(*cells))
-    return [*lines, "", _prose(ONE_MACHINE)]
+    return lines
 
 
 def _peers(rows: Sequence[Row]) -> list[str]:
@@ -165,55 +165,30 @@ def _peers(rows: Sequence[Row]) -> list[str]:
             lines.append(_cells(title, system, theirs, f"{shown(reached)}×", f"≥ {target:g}×", verdict))
     if not lines:
         return []
-    text = (
-        "The pools have two processes, as our session has. `memcpy` is a plain copy into shared memory that was "
-        "written before."
-    )
+    text = "The pools have two processes, like ftray's session. `memcpy` is a plain copy into warm shared memory."
     return [
-        "## Against the standard library, and the hardware",
+        "## Against the standard library and the hardware",
         _prose(text),
         "",
-        _cells("", "", "theirs", "ratio", "target", ""),
+        _cells("", "baseline", "result", "ratio", "target", ""),
         _cells("---", "---", "---:", "---:", "---:", "---"),
         *lines,
     ]
 
 
-# --- what fell short ------------------------------------------------------------------------------------------------
+# --- missed targets -------------------------------------------------------------------------------------------------
 
 
 def _short(rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None) -> list[str]:
-    lines = ["## What fell short"]
-    short = [(row.benchmark.title, row.shortfalls(), row.profile) for row in rows]
-    short += [(row.growth.title, row.shortfalls(), None) for row in growth]
+    lines = ["## Missed targets"]
+    short = [(row.benchmark.title, row.shortfalls()) for row in rows]
+    short += [(row.growth.title, row.shortfalls()) for row in growth]
     short = [each for each in short if each[1]]
     if not short:
-        return [*lines, "Nothing in this run." + ("" if against else " Ratios to Ray were not tested in it.")]
-    text = (
-        'Each of these benchmarks was run once more under a sampling profiler. "Of a core" is processor time by '
-        "process, over the time that the benchmark took; functions are given with their share of the samples of their "
-        "process, without what they call."
-    )
-    lines.append(_prose(text))
-    for title, found, profile in short:
+        return [*lines, "None in this run." + ("" if against else " Ratios to Ray were not tested in it.")]
+    for title, found in short:
         lines += ["", f"### {title}", _prose("; ".join(found) + ".")]
-        if profile is not None:
-            lines += _profile(profile)
     return lines
-
-
-def _profile(profile: Profile) -> list[str]:
-    used = ", ".join(f"{each.name} {each.share * 100:.0f} %" for each in profile.used)
-    lines = ["", _prose(f"Of a core: {used}.")] if used else []
-    names = {each.pid: each.name for each in profile.used}
-    sampled = [each for each in profile.sampled if each.samples >= FEWEST_SAMPLES][:PROCESSES_SHOWN]
-    if not sampled:
-        return lines
-    lines += ["", "```text"]
-    for each in sampled:
-        lines.append(f"{names.get(each.pid, 'process')}, {each.samples} samples")
-        lines += [f"  {hot.share * 100:5.1f} %  {hot.where}" for hot in each.hottest[:FUNCTIONS_SHOWN]]
-    return [*lines, "```"]
 
 
 # --- sections -------------------------------------------------------------------------------------------------------
@@ -223,15 +198,15 @@ def _growth(growth: Sequence[GrowthRow], plot: str | None) -> list[str]:
     if not growth:
         return []
     text = (
-        "The same at several sizes, each in a new session. All of them exist at the same time: tasks wait at a gate "
-        "that opens when the last has been submitted, objects are kept until all are read, actors until all have "
-        "answered. The time is that of making, using and releasing one; the memory is what one adds to the driver "
-        f"while all are there. One may cost {MAY_GROW:g} times as much at the largest size as at the smallest."
+        "Each size runs in a new session, with all items alive at once: tasks wait until the last is submitted, "
+        "objects are kept until all are read, and actors until all have answered. Time covers creating, using and "
+        "releasing one item. Memory is what one item adds to the driver. The target is that an item costs at most "
+        f"{MAY_GROW:g} times as much at the largest size as at the smallest."
     )
     lines = ["## Growth", _prose(text), ""]
     if plot:
-        lines += [f"![Time of one, by how many there are; both axes are logarithmic]({plot})", ""]
-    lines.append(_cells("", "", "how many", "time of one", "memory of one", ""))
+        lines += [f"![Time per item by item count; both axes are logarithmic]({plot})", ""]
+    lines.append(_cells("", "", "items", "time per item", "memory per item", ""))
     lines.append(_cells("---", "---", "---:", "---:", "---:", "---"))
     for row in growth:
         verdict = VERDICTS["short" if row.shortfalls() else "ok"]
@@ -259,54 +234,35 @@ def growth_plot(growth: Sequence[GrowthRow]) -> str:
     ]
     if not series:
         return ""
-    return log_log("Time of one, by how many there are", "how many exist at the same time", "µs each", series)
-
-
-def _pipelining(rows: Sequence[Row]) -> list[str]:
-    row = next((each for each in rows if each.benchmark.name == "mixed"), None)
-    if row is None:
-        return []
-    theirs = [f" {_name(system)}: {_spread(each)}." for system, each in row.figures.items() if system != OURS]
-    text = (
-        "Short tasks are pushed to a worker several at a time, long ones are not; what waits behind a task that turns "
-        f"out to be long is called back and given to another worker. {m.LONG_TASKS} tasks of {m.LONG_S:g} s and "
-        f"{m.SHORT_TASKS:,} of {m.SHORT_S * 1e3:g} ms, all of one function and shuffled, on two workers: the whole "
-        f"takes {_spread(row.figures.get(OURS))} times the ideal, which is that of two workers that take the next task "
-        f"as soon as they have ended one, for the times that the tasks really took.{''.join(theirs)}"
-    )
-    return ["## Pipelining", _prose(text)]
-
-
-def _at_rest(rows: Sequence[Row]) -> list[str]:
-    by_name = {row.benchmark.name: row for row in rows}
-    lines = []
-    for name, what in (
-        ("idle", "Driver, node and workers together, while nothing happens, of a core"),
-        ("import", "`import`, with the names that a program uses"),
-    ):
-        if name in by_name:
-            row = by_name[name]
-            each = [f"{_name(system)} {_spread(it)} {row.benchmark.unit}" for system, it in row.figures.items()]
-            lines.append(f"- {what}: {', '.join(each)}")
-    return ["## At rest", *lines] if lines else []
+    return log_log("Time per item by item count", "items alive at once", "µs each", series)
 
 
 def _how(against: str | None) -> list[str]:
     other = ""
     if against:
         other = (
-            f"{_name(against)} runs the very same code with another module, is measured {OTHERS_ROUNDS} times at most, "
-            f"and is cut off after {OTHERS_BUDGET_S:g} s; ours is measured half before and half after it. "
+            f" {_name(against)} runs the same code with a different import. It is measured at most {OTHERS_ROUNDS} "
+            f"times and stopped after {OTHERS_BUDGET_S:g} s. Half of ftray's measurements come before it and half "
+            "after."
         )
-    text = (
-        "Each benchmark runs in processes of its own, one at a time, on two CPUs, after a warm-up. A rate is that of "
-        f"{m.SLICE_S:g} s. {other}Numbers and shapes are those of Ray's own microbenchmark where it has the same one: "
-        f"{m.IN_FLIGHT:,} in flight; {m.SUBMITTERS} actors that submit {m.TASKS_PER_SUBMITTER:,} tasks each; "
-        f"{m.SUBMITTERS} pairs of actors with {m.CALLS_PER_SUBMITTER:,} calls each. How each measures is in "
-        "[measures.py](../ftray/perf/measures.py), what it should reach in "
-        "[definitions.py](../ftray/perf/definitions.py)."
-    )
-    return ["## How it is measured", _prose(text)]
+    paragraphs = [
+        "Each benchmark runs alone in its own processes, on two CPUs, after a warm-up. Rates are measured over "
+        f"{m.SLICE_S:g} s.{other}",
+        f"Sizes follow Ray's microbenchmark where it has the same case: {m.IN_FLIGHT:,} in flight; {m.SUBMITTERS} "
+        f"actors that submit {m.TASKS_PER_SUBMITTER:,} tasks each; {m.SUBMITTERS} pairs of actors with "
+        f"{m.CALLS_PER_SUBMITTER:,} calls each. The idle session counts driver, node and workers together. The import "
+        "row includes loading the names that a program uses.",
+        f"The mixed row tests pipelining and task recall. It shuffles {m.LONG_TASKS} tasks of {m.LONG_S:g} s and "
+        f"{m.SHORT_TASKS:,} of {m.SHORT_S * 1e3:g} ms, all of one function, over two workers. The ideal is two workers "
+        "that each take the next task as soon as they are free, computed from the measured task times.",
+        "Multi-node benchmarks run all nodes on one machine, where ftray copies objects from memory to memory. Only "
+        "the TCP and power loss benchmarks give each node a network namespace; no network card is involved.",
+        "Head benchmarks run three head processes that fsync each acknowledged batch, with the clients in a fourth "
+        "process. A killed head restarts and catches up before the next kill.",
+        "[measures.py](../ftray/perf/measures.py) has the measurements, and "
+        "[definitions.py](../ftray/perf/definitions.py) the targets.",
+    ]
+    return ["## Method", "\n\n".join(map(_prose, paragraphs))]
 
 
 def _first_and_last(text: str) -> list[str]:

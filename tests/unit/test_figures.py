@@ -251,10 +251,9 @@ def test_the_list_names_all(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def some_rows() -> tuple[list[Row], list[GrowthRow]]:
-    profile = Profile((Used(7, "ftray:worker", 0.91),), (Sampled(7, 500, (Hot("ftray/worker/a.py f", 0.4),)),))
     rows = [
         Row(fake("good", limit_value=3.0), {"ftray": Figures((2.0,)), "memcpy": Figures((8.0,))}),
-        Row(fake("slow", limit_value=1.0), {"ftray": Figures((2.0,))}, profile=profile),
+        Row(fake("slow", limit_value=1.0), {"ftray": Figures((2.0,))}),
         Row(fake("far", targets={"ray": 5.0}), {"ftray": Figures((2.0, 3.0, 4.0)), "ray": Figures((9.0,))}),
         Row(fake("bad"), errors={"ftray": "it broke\nTraceback\nValueError: no"}),
     ]
@@ -306,8 +305,7 @@ def test_the_page_is_honest_about_what_fell_short(tmp_path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert "| title of good | ms | 2.00 (once) | – |  |  | ≤ 3.00 | reached |" in text
     assert "| title of far | ms | 3.00 (2.00 – 4.00) | 9.00 (once) | 3.00× | ≥ 5× |  | **short** |" in text
-    assert "### title of slow\n2.00 ms instead of ≤ 1.00 ms.\n\nOf a core: ftray:worker 91 %." in text
-    assert "ftray:worker, 500 samples\n   40.0 %  ftray/worker/a.py f" in text
+    assert "### title of slow\n2.00 ms instead of ≤ 1.00 ms.\n" in text
     assert "## Not measured\n- bad, ftray: it broke: ValueError: no\n" in text
     assert "| things | ftray | 100 | 2.50 µs | 510 bytes | reached |" in text
     assert "(benchmarks-growth.svg)" in text
@@ -318,7 +316,7 @@ def test_the_page_is_honest_about_what_fell_short(tmp_path: Path) -> None:
 def test_a_page_without_another_system_says_that_ratios_were_not_tested() -> None:
     (row, *_), _ = some_rows()
     text = page(ABOUT, [row], [], None, None)
-    assert "Nothing in this run. Ratios to Ray were not tested in it." in text
+    assert "None in this run. Ratios to Ray were not tested in it." in text
     assert "| title of good | ms | 2.00 (once) | ≤ 3.00 | reached |" in text
     assert "## Growth" not in text
 
@@ -336,6 +334,32 @@ def test_an_update_moves_its_benchmarks_under_the_facts_of_their_own_run(tmp_pat
     assert first.count("8.88") == 4 and "7.77" not in first and "1.11" not in first
     assert tuesday.startswith("Tuesday") and "| title of c | ms | 1.22 (once) |" in tuesday
     assert "microbenchmark a --against ray" in friday and "| title of a | ms | 2.22 (once) |" in friday
+
+
+def test_profiles_go_to_stderr_and_not_to_the_page(
+    asked: list[tuple[str, str, int]], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+) -> None:
+    profile = Profile((Used(7, "ftray:worker", 0.91),), (Sampled(7, 500, (Hot("ftray/worker/a.py f", 0.4),)),))
+    monkeypatch.setattr(microbenchmark, "profiled", lambda benchmark: profile)
+    monkeypatch.setattr(microbenchmark, "BENCHMARKS", (fake("slow", limit_value=1.0),))
+    assert microbenchmark.main(("slow",), as_json=True, page=tmp_path / "page.md") == 0
+    printed = capsys.readouterr()
+    assert json.loads(printed.out)["ok"]
+    assert "ftray:worker 91 %.\nftray:worker, 500 samples\n   40.0 %  ftray/worker/a.py f" in printed.err
+    assert "ftray:worker" not in (tmp_path / "page.md").read_text(encoding="utf-8")
+
+
+def test_other_measurements_survive_a_new_run_and_an_update(tmp_path: Path) -> None:
+    rows, _ = some_rows()
+    path = tmp_path / "page.md"
+    kept = "\n## Other measurements\n\n### title of good\n| title of good | 7 ms |\n"
+    path.write_text("# Old page\n" + kept, encoding="utf-8")
+    write(path, ABOUT, rows, [], "ray")
+    assert path.read_text(encoding="utf-8") == page(ABOUT, rows, [], "ray", None) + kept
+    update(path, ABOUT, rows[:1], "ray")
+    text = path.read_text(encoding="utf-8")
+    assert text.endswith(kept) and text.count("## Other measurements") == 1 and "## Separate run of " in text
 
 
 def test_an_update_without_a_page_measures_nothing(asked: list[tuple[str, str, int]], tmp_path: Path) -> None:
