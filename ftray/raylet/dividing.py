@@ -95,6 +95,12 @@ class Dividing:
         for lease_id, other in away:
             self.cluster.pass_on(other, client, ReturnLeases((lease_id,)))
 
+    def ended_here(self, client_id: bytes, class_id: int) -> None:
+        """A lease of this node has ended without being returned."""
+        if (client_id, class_id) in self._demands:
+            self._demands.ended_here((client_id, class_id))
+            self.soon()
+
     def knows(self, client: Client, class_id: int) -> bool:
         """Whether a demand has come here before."""
         return bool(self._demands) and (client.worker_id, class_id) in self._demands

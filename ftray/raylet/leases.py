@@ -302,13 +302,19 @@ class Leases:
         if client is not None and client.lease_id:
             lease = self.given.pop(client.lease_id, None)
             if lease is not None:
-                self.raylet.visitors.lease_over(lease)
+                self._announce_end(lease)
             self.scheduler.end_lease(client.lease_id)
             client.lease_id = 0
         if client is not None:
             self.raylet.setups.worker_gone(client)
         self.settle_soon()
         return failing
+
+    def _announce_end(self, lease: GivenLease) -> None:
+        """A lease has ended without being returned. This node may have no room to replace it, so the owner's node must
+        divide the demand again."""
+        self.raylet.visitors.lease_over(lease)
+        self.raylet.cluster.dividing.ended_here(lease.client_id, lease.class_id)
 
     def start_failed(self, process: Process | None, error: str) -> None:
         """Worker after worker dies before it registers: drivers are told, who would wait for ever without a word."""
@@ -483,7 +489,7 @@ class Leases:
         """What this lease holds is free, while its worker goes on: with what it owns, or with its environment."""
         del self.given[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
-        self.raylet.visitors.lease_over(lease)
+        self._announce_end(lease)
         client.lease_id = 0
 
     def set_up_for_nobody(self, worker_id: bytes, error: str) -> None:

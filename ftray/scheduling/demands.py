@@ -174,7 +174,7 @@ class Demands:
         return nodes
 
     def ended_here(self, key: Key) -> None:
-        """A local lease was returned."""
+        """A local lease has ended."""
         if key in self._demands:
             self._had_turn(key, self.view.own)
             self._unmet[key] = None

@@ -31,6 +31,29 @@ def test_a_spread_task_leaves_a_node_whose_lent_cpu_an_actor_has_taken(cluster):
     assert ftray.get(blocked) != id_of(node)
 
 
+@simulated(nodes=1, cpus=1, driver_cpus=1)
+def test_a_task_leaves_the_drivers_node_when_its_lease_there_cannot_be_replaced(cluster):
+    here = ftray.get_runtime_context().get_node_id()
+
+    @ftray.remote(num_cpus=1, scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=False))
+    class Hog:
+        def ping(self):
+            return True
+
+    @ftray.remote(max_calls=1, scheduling_strategy="SPREAD")
+    def run(*after):
+        time.sleep(0.2)
+        ftray.get(ftray.get_actor("hog").ping.remote())  # The actor takes the CPU that this task lends.
+        return ftray.get_runtime_context().get_node_id()
+
+    first = run.remote()
+    second = run.remote(first)
+    time.sleep(0.1)
+    hog = Hog.options(name="hog").remote()
+    assert ftray.get(first) == here != ftray.get(second)
+    ftray.kill(hog)
+
+
 def _cores(cluster, host):
     return [core for process, core in cluster.world.cluster.cores() if process.machine is host.machine]
 
