@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from random import Random
 
 from chaos.checkers.exactly_once import check_counter
@@ -13,7 +13,7 @@ from chaos.checkers.history import History, HistoryError, Operation
 from chaos.checkers.linearizability import check
 from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.api.ignoring import Rules, left_out, lines_of
-from ftray.chaos import suite
+from ftray.chaos import SHIPPED, suite
 from ftray.raylet.spec import SpecError, goes_on, parse_spec
 from ftray.sim import schedules as s
 from ftray.sim.faults import Fault
@@ -95,7 +95,7 @@ def suites(data: bytes) -> None:
 
 
 def suites_seeds() -> list[bytes]:
-    folder = Path(suite.__file__).parent / "suites"
+    folder = SHIPPED / "suites"
     ours = [file.read_bytes() for file in sorted(folder.glob("*.toml"))]
     return [*ours, ours[0].decode().encode("utf-16"), b'[workload]\nscript = "a.py"\narguments = ["x"]\n']
 

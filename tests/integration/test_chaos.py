@@ -39,10 +39,12 @@ class Chaos:
         self.report = folder / "report.json"
         self.out = folder / "out"
         (folder / "suite.toml").write_text(suite)
+        # A user's own module in the working directory must not break the command, its drivers or its workers.
+        (folder / "chaos.py").write_text("raise SystemExit('imported the chaos.py of the user')")
         with self.out.open("wb") as out:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "ftray.cli", "chaos", "run", folder / "suite.toml", "--report", self.report],
-                stdin=subprocess.DEVNULL, stdout=out, stderr=out,
+                stdin=subprocess.DEVNULL, stdout=out, stderr=out, cwd=folder,
                 env={**os.environ, MARK: self.mark, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"},
             )  # fmt: skip
 

@@ -181,7 +181,9 @@ def violations(module: str, source: str, known: frozenset[str], *, is_package: b
 def project_modules() -> dict[str, Path]:
     """Path of each module of the packages, by its dotted name."""
     paths = sorted(path for tree in ("ftray", "chaos") for path in (ROOT / tree).rglob("*.py"))
-    return {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
+    named = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
+    # The shipped workloads are loaded as modules of ftray.chaos.workloads.
+    return {f"ftray.{name}" if name.startswith("chaos.workloads.") else name: path for name, path in named.items()}
 
 
 MODULES = project_modules()
@@ -259,6 +261,7 @@ def test_every_room_of_the_architecture_page_is_in_the_table() -> None:
         ("ftray.ids", "from . import config", "ftray.config"),
         ("ftray.exceptions", "from .wire.messages import Hello", "ftray.wire.messages"),
         ("ftray.worker.core", "import ftray.chaos.suites", "ftray.chaos.suites"),
+        ("ftray.chaos.workloads.tree", "import chaos.workloads.base", "chaos.workloads.base"),
         ("ftray.chaos.checkers.history", "import time", "time"),
         ("ftray.chaos.checkers.history", "from ftray import exceptions", "ftray.exceptions"),
         ("ftray.chaos.checkers.history", "from ftray.chaos import suites", "ftray.chaos"),

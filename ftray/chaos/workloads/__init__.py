@@ -1,11 +1,16 @@
-"""Programs that run while a cluster is being broken, and know what must come out.
+"""The table of workloads: programs that run under faults and verify their own results.
 
-Role: pure table; each module below has one workload. `program.py` runs them, in a process of their own.
+Role: pure table. The workloads are in the top-level `chaos/workloads/`, which is on this package's search path; this
+directory has their shared code. `program.py` runs each in a process of its own.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
+
+from ftray.chaos import SHIPPED
+
+__path__.append(str(SHIPPED / "workloads"))
 
 
 class Offered(NamedTuple):

@@ -9,7 +9,8 @@ from random import Random
 
 import ftray
 from ftray.chaos.workloads.base import Place, Workload
-from ftray.chaos.workloads.journaled import Call, use
+
+from .journaled import Call, use
 
 CALLS = 25
 KEYS = 3

@@ -8,7 +8,8 @@ from __future__ import annotations
 from random import Random
 
 from ftray.chaos.workloads.base import Place, Workload
-from ftray.chaos.workloads.journaled import Call, use
+
+from .journaled import Call, use
 
 CALLS = 25
 

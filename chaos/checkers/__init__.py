@@ -1,1 +1,0 @@
-"""`ftray.chaos.checkers` under its first name."""
