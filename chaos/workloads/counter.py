@@ -1,9 +1,9 @@
-"""Clients that count on one actor at the same time. A call may be repeated, and counts once.
+"""Concurrent clients increment a counter actor. A retried call counts once.
 
-Role: an ordinary program on ftray. The actor writes down what it has counted before it answers, and reads that when it
-is constructed again: that is how an actor keeps its state over the death of its process, and its node.
+Role: an ordinary program on ftray. The actor writes each increment to a file before it replies, and reads the file on
+restart. Its state thus survives the death of its process or node.
 
-The history of each round must be linearizable. If a process of a former incarnation went on counting, it would not be.
+Each round's history must be linearizable, which fails if an old incarnation keeps counting.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Counter:
                         self.totals[client, sequence] = self.total
 
     def increment(self, client: str, sequence: int, amount: int) -> int:
-        """The total after it."""
+        """Returns the new total."""
         with traced(self.trace, f"{self.name}/{client}/{sequence}"):
             time.sleep(CALL_S)
             if (client, sequence) not in self.totals:
@@ -58,7 +58,7 @@ class Counter:
 
 
 class Counting:
-    """See the module."""
+    """Increments a new counter in each round and checks the history."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,4 +1,4 @@
-"""A placement group with an actor in one bundle and tasks in all: they go on when it loses a node.
+"""A placement group with an actor in one bundle and tasks in all. They must survive the loss of a node.
 
 Role: an ordinary program on ftray. Bundles are small, so that the groups of several drivers fit beside other work.
 """
@@ -16,14 +16,14 @@ from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 BUNDLES = 3
 CPUS = 0.05
-"""Of a task or actor; a bundle has room for two."""
+"""Per task or actor; a bundle fits two."""
 TASKS = 18
 WORK_S = 0.1
 
 
 @ftray.remote(num_cpus=CPUS, max_retries=-1)
 def square(trace: str, name: str, number: int) -> tuple[int, Any]:
-    """And the group in which it was computed."""
+    """Returns the square and the task's placement group."""
     with traced(trace, name):
         time.sleep(WORK_S)
         return number * number, get_current_placement_group()
@@ -31,19 +31,19 @@ def square(trace: str, name: str, number: int) -> tuple[int, Any]:
 
 @ftray.remote(num_cpus=CPUS, max_restarts=-1, max_task_retries=-1)
 class Adder:
-    """Keeps nothing, so it can begin anew at any time."""
+    """Stateless, so it can restart at any time."""
 
     def __init__(self, trace: str, name: str) -> None:
         with traced(trace, f"{name}/constructor"):
             self.group = get_current_placement_group()
 
     def add(self, *squares: tuple[int, Any]) -> tuple[int, set[Any]]:
-        """The sum, and the groups of all who had a part in it."""
+        """The sum, and the groups of all contributors."""
         return sum(value for value, _ in squares), {self.group, *(group for _, group in squares)}
 
 
 class Groups:
-    """See the module."""
+    """Sums squares in a new placement group in each round."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,7 +1,7 @@
-"""An actor that is an object as the checkers know it, a queue say, with clients that use it at the same time.
+"""An actor that implements a checker model, such as a queue, and its concurrent clients.
 
-Role: an ordinary program on ftray, for workloads. The actor writes each call and its result down before it answers, and
-reads that when it is constructed again. A call that is repeated gets its first answer.
+Role: an ordinary program on ftray, for workloads. The actor journals each call before it replies, and replays the
+journal on restart. A retried call gets its original result.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Call = tuple[str, tuple[Value, ...]]
 
 @ftray.remote(max_restarts=-1, max_task_retries=-1)
 class Journaled:
-    """See the module. `model` is the name of a class of `checkers/models.py`."""
+    """Implements `model`, the name of a class in `checkers/models.py`, with a journal."""
 
     def __init__(self, trace: str, name: str, path: str, model: str) -> None:
         with traced(trace, f"{name}/constructor"):
@@ -50,7 +50,7 @@ class Journaled:
         self.state, self.answers[client, sequence] = self.model.apply(self.state, action, tuple(arguments))
 
     def call(self, client: str, sequence: int, action: str, arguments: Sequence[Value]) -> Value:
-        """What comes of it."""
+        """Applies the call at most once and returns its result."""
         with traced(self.trace, f"{self.name}/{client}/{sequence}"):
             time.sleep(CALL_S)
             if (client, sequence) not in self.answers:
@@ -64,8 +64,8 @@ def use(
     place: Place, title: str, model: str, draw: Callable[[Random, str, int], Call], calls: int,
     find: Callable[[Any], Any] = lambda actor: actor, **options: Any,
 ) -> None:  # fmt: skip
-    """A round: clients make calls that `draw` chooses, with their names and the calls' numbers. `find` says before each
-    call how the actor is reached. Raises WrongError if what they saw is impossible for one such object."""
+    """Runs a round. `draw` chooses each call from the client's name and sequence number. `find` returns the actor
+    handle before each call. Raises WrongError if the history is not linearizable."""
     path = place.file_of(title)
     actor = Journaled.options(**options).remote(place.trace, title, path, model)  # type: ignore[attr-defined]
     clients = Clients(place, title)

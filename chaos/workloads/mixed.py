@@ -15,7 +15,7 @@ SIZE_MB = 32
 
 
 class Mixed:
-    """See the module."""
+    """Runs one round of each other workload, in random order."""
 
     def __init__(self, place: Place) -> None:
         self._rng = place.rng

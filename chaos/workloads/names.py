@@ -1,4 +1,4 @@
-"""Clients of a table that is an actor with a name: they look it up anew for each call.
+"""Clients use a named actor as a key-value table, and look it up before each call.
 
 Role: an ordinary program on ftray.
 """
@@ -17,7 +17,7 @@ KEYS = 3
 
 
 class Names:
-    """See the module."""
+    """Checks the history of a new named actor in each round."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,6 +1,6 @@
-"""Objects that an actor owns and others read. When it dies they are told so at once, or have the right value.
+"""Tasks read objects that an actor owns. If it dies, they get the correct value or a prompt error.
 
-Role: an ordinary program on ftray. Who is told that an owner died, though it lives, is told something wrong.
+Role: an ordinary program on ftray. An OwnerDiedError for a live owner fails the round.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ def value(name: str, step: int, index: int) -> bytes:
 
 @ftray.remote(max_restarts=-1, max_task_retries=-1)
 class Keeper:
-    """Owns what it has put."""
+    """Owns the objects that it puts."""
 
     def __init__(self, trace: str, name: str) -> None:
         with traced(trace, f"{name}/{OWNER}/constructor"):
             self.name = name
 
     def keep(self, step: int) -> tuple[int, list[Any]]:
-        """Its process, and references."""
+        """Returns its pid and new references."""
         return os.getpid(), [ftray.put(value(self.name, step, index)) for index in range(KEPT)]
 
     def process(self) -> int:
@@ -45,14 +45,14 @@ class Keeper:
 
 @ftray.remote(max_retries=-1, scheduling_strategy="SPREAD")
 def read(trace: str, name: str, refs: list[Any]) -> list[int]:
-    """The checksums of all."""
+    """The checksum of each object."""
     with traced(trace, name):
         time.sleep(PAUSE_S)
         return [zlib.crc32(each) for each in ftray.get(refs)]
 
 
 class Owners:
-    """See the module."""
+    """Reads an actor's objects in a task and in the driver, and compares them."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,4 +1,4 @@
-"""Clients that put values into a queue, which is an actor, and take them out: each comes out once, the oldest first.
+"""Clients use a queue actor. Each value must come out once, in FIFO order.
 
 Role: an ordinary program on ftray.
 """
@@ -15,7 +15,7 @@ CALLS = 25
 
 
 class Queueing:
-    """See the module."""
+    """Checks the history of a new queue in each round."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,6 +1,6 @@
-"""Clients that read and write keys of the control service at the same time: what they see must be linearizable.
+"""Concurrent clients read and write keys of the control service. The history must be linearizable.
 
-Role: a program that uses the control service as ftray's own processes do. Each round has keys of its own.
+Role: a program that uses the control service as ftray's own processes do. Each round has its own keys.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ANSWER_S = 20.0
 
 
 class Registry:
-    """See the module."""
+    """Checks the history of a few new keys in each round."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -58,7 +58,7 @@ class Registry:
 
 
 def ask(service: Client, action: str, key: str, value: str = "") -> Value:
-    """One operation, in the language of `KeyValue`. Raises NoAnswerError."""
+    """Runs one action of the `KeyValue` model. Raises NoAnswerError."""
     if action == "get":
         found = service.read(NAMESPACE, key.encode(), ANSWER_S)
         return None if found is None else found.decode()

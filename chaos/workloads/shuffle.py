@@ -1,7 +1,7 @@
-"""Large objects: each part of the first stage is cut up for all tasks of the second, which name what they got.
+"""An all-to-all shuffle of large objects. The second stage returns checksums of its inputs.
 
-Role: an ordinary program on ftray. The pieces are over 100 KB, so they lie in the object stores of nodes, and die with
-these.
+Role: an ordinary program on ftray. The chunks are over 100 KB, so they live in object stores and are lost with their
+nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def piece(seed: str, part: int, index: int) -> bytes:
 
 @ftray.remote(max_retries=-1, num_returns=PARTS, scheduling_strategy="SPREAD")
 def cut(trace: str, seed: str, part: int) -> list[bytes]:
-    """All pieces of a part."""
+    """All chunks of a partition."""
     with traced(trace, f"{seed}/cut/{part}"):
         time.sleep(WORK_S)
         return [piece(seed, part, index) for index in range(PARTS)]
@@ -34,14 +34,14 @@ def cut(trace: str, seed: str, part: int) -> list[bytes]:
 
 @ftray.remote(max_retries=-1, scheduling_strategy="SPREAD")
 def join(trace: str, seed: str, index: int, *pieces: bytes) -> int:
-    """The checksum of one piece of each part."""
+    """The checksum of one chunk from each partition."""
     with traced(trace, f"{seed}/join/{index}"):
         time.sleep(WORK_S)
         return zlib.crc32(b"".join(pieces))
 
 
 class Shuffle:
-    """See the module."""
+    """Runs both stages and verifies the checksums."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -1,13 +1,11 @@
-"""Sorts more data than one object store holds: each part of the keys is cut up by range, each range is put together.
+"""Sorts more data than one object store holds: splits each partition by key range, then merges each range.
 
-Role: an ordinary program on ftray, with numpy. `size_mb` is how much it sorts. Between its two stages all data lies in
-the object stores of the nodes; what dies with one is made again. Sorted ranges are written to files that outlive nodes,
-as such jobs do: a range that is done stays done. Then their order is checked, the number of keys, and their sum, which
-is known beforehand.
+Role: an ordinary program on ftray, with numpy. `size_mb` sets the size. Between the stages all data is in object
+stores, and lost chunks are reconstructed. Sorted ranges go to files that outlive nodes, so a finished range stays
+finished. The round then checks the order, number and known sum of the keys.
 
-Rejected: sorted ranges that stay in the object stores as well (one that is lost needs a piece of each part, most of
-which are gone by then: the first stage runs again for it as a whole, and a job that lasts longer than nodes live never
-ends).
+Rejected: keeping sorted ranges in the object stores (a lost range needs a chunk of every partition, mostly freed by
+then, so the whole first stage reruns, and a job that outlasts its nodes never finishes).
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
 SIZE_MB = 64
 PART_MB = 32
 PARTS_MIN, PARTS_MAX = 4, 128
-"""Beyond that parts grow: the pieces are as many as the square of this."""
+"""Beyond the maximum, partitions grow instead, because the number of chunks is its square."""
 KEY_BYTES = 8
 FACTOR = 0x9E3779B97F4A7C15
 """Odd, so the keys are all different; and they are spread evenly, as multiples of the golden ratio are."""
@@ -38,7 +36,7 @@ ALL = 1 << 64
 
 
 class Range(NamedTuple):
-    """What is known of a sorted range."""
+    """The summary of a sorted range."""
 
     first: int
     last: int
@@ -75,7 +73,7 @@ def merge(trace: str, name: str, path: str, *pieces: Keys) -> None:
 
 @ftray.remote(max_retries=-1)
 def look(trace: str, name: str, path: str) -> Range:
-    """What came of a range."""
+    """Summarizes a sorted range."""
     import numpy
 
     with traced(trace, name):
@@ -85,7 +83,7 @@ def look(trace: str, name: str, path: str) -> Range:
 
 
 class Sort:
-    """See the module."""
+    """Sorts the keys and verifies the output in each round."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
@@ -93,7 +91,7 @@ class Sort:
         self._count = (size << 20) // KEY_BYTES
         self._parts = min(max(PARTS_MIN, size // PART_MB), PARTS_MAX)
         free_mb = shutil.disk_usage(place.folder).free >> 20
-        if free_mb < 2 * size:  # what is spilled, and what is sorted
+        if free_mb < 2 * size:  # spilled objects plus sorted output
             raise OSError(f"sorting {size:,} MB takes twice as much disk, and {place.folder} has {free_mb:,} MB free")
 
     def round(self, number: int) -> None:
@@ -120,7 +118,7 @@ class Sort:
 
 
 def differences(found: list[Range], count: int) -> list[str]:
-    """What is wrong with the ranges of so many keys."""
+    """The errors in the sorted ranges of `count` keys."""
     wrong = [f"range {index} is not in order" for index, each in enumerate(found) if not each.ordered]
     wrong += [
         f"range {index} ends with {before.last}, and the next one begins with {after.first}"

@@ -1,6 +1,6 @@
-"""Generators whose items are read while they are made: each arrives once, in order, whatever is repeated.
+"""Streaming generators. Each item must arrive once and in order, despite retries.
 
-Role: an ordinary program on ftray. Some items are small, others lie in the object stores and die with their nodes.
+Role: an ordinary program on ftray. Some items are small; others live in object stores and are lost with their nodes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def item(name: str, index: int) -> bytes:
 
 @ftray.remote(max_retries=-1, num_returns="streaming", scheduling_strategy="SPREAD")
 def items(trace: str, name: str) -> Iterator[bytes]:
-    """All of a stream."""
+    """Yields the items of one stream."""
     with traced(trace, name):
         for index in range(ITEMS):
             time.sleep(ITEM_S)
@@ -35,7 +35,7 @@ def items(trace: str, name: str) -> Iterator[bytes]:
 
 
 class Streams:
-    """See the module."""
+    """Reads several generators and verifies their items."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

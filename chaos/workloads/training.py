@@ -1,7 +1,7 @@
-"""A parameter server: workers compute gradients, an actor has the weights. Each step counts once.
+"""A parameter server: workers compute gradients, and an actor holds the weights. Each step counts once.
 
-Role: an ordinary program on ftray, with numpy. The server writes its weights down after each step and reads them when
-it is constructed again.
+Role: an ordinary program on ftray, with numpy. The server checkpoints its weights after each step and loads them on
+restart.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def shard(seed: int, index: int) -> tuple[Array, Array]:
 
 
 def gradient_of(weights: Array, seed: int, index: int) -> Array:
-    """Of the squared error over a shard."""
+    """The gradient of the squared error over a shard."""
     inputs, targets = shard(seed, index)
     gradient: Array = inputs.T @ (inputs @ weights - targets) / ROWS
     return gradient
@@ -51,7 +51,7 @@ def gradient(trace: str, name: str, weights: Array, seed: int, index: int) -> Ar
 
 @ftray.remote(max_restarts=-1, max_task_retries=-1)
 class Server:
-    """The weights, and how many steps are in them."""
+    """Holds the weights and the number of applied steps."""
 
     def __init__(self, trace: str, name: str, path: str) -> None:
         import numpy
@@ -89,7 +89,7 @@ def stepped(weights: Array, gradients: list[Array]) -> Array:
 
 
 class Training:
-    """See the module."""
+    """Trains for a few steps and compares the weights with a local computation."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

@@ -27,7 +27,7 @@ def branch(trace: str, name: str, depth: int) -> int:
 
 
 class Tree:
-    """See the module."""
+    """Runs a tree of tasks and verifies its sum."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

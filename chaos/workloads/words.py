@@ -17,7 +17,7 @@ FILE_BYTES_MAX = 60_000
 
 
 class Words:
-    """See the module."""
+    """Runs the word count and compares it with a local count."""
 
     def __init__(self, place: Place) -> None:
         self._place = place

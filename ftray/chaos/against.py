@@ -1,13 +1,13 @@
-"""A cluster that somebody else has started, and that may be broken all the same: because it was started with consent.
+"""Lets the harness inject faults into an existing cluster that has opted in.
 
-Role: shell. `Target` stands in for the cluster that the harness starts otherwise. Its nodes are found by their
-sessions, as the command line finds them, so they are on this machine and of this user.
+Role: shell. `Target` replaces the cluster that the harness would start. Its nodes are found through their sessions, as
+in the CLI, so they are on this machine and belong to this user.
 
 Rules
-- Without the setting `chaos_allowed` in the cluster's own settings nothing is done to it. These are read from its
-  control service: neither an environment variable here nor a slip in an address can stand in for them.
-- It stays as large as it was: only faults are made after which the cluster helps itself, or that end. What else a suite
-  asks for is refused before anything happens.
+- The cluster must have the setting `chaos_allowed`. The setting is read from its control service, so neither a local
+  environment variable nor a mistyped address can grant permission.
+- The cluster keeps its size: only temporary faults and faults that it repairs itself are allowed. A suite with other
+  faults is rejected before anything happens.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ftray.raylet.session import default_root
 
 ANSWER_S = 10.0
 STORE_BYTES = 128 << 20
-"""How large the object store of its nodes is taken to be."""
+"""The assumed size of each node's object store."""
 POSSIBLE = frozenset((
     ("kill", "worker"), ("kill", "actor"), ("kill", "driver"), ("freeze", "worker"), ("freeze", "actor"),
     ("kill", "process"), ("freeze", "node"), ("fill-store", "node"), ("damage", "spilled"),
@@ -37,11 +37,11 @@ POSSIBLE = frozenset((
 
 
 class RefusedError(FtrayError):
-    """That cluster is not to be broken, or not so."""
+    """The cluster does not allow faults, or not these faults."""
 
 
 class Neighbour(NodeProcess):
-    """A node that runs."""
+    """A running node that the harness did not start."""
 
     def __init__(self, session: Mapping[str, Any], name: str) -> None:
         self.ready = dict(session)
@@ -53,7 +53,7 @@ class Neighbour(NodeProcess):
 
 
 class Target(Cluster):
-    """See the module. Raises RefusedError."""
+    """An existing cluster, with the interface of `Cluster`. Raises RefusedError."""
 
     def __init__(self, address: str, suite: Suite) -> None:
         try:
@@ -70,7 +70,7 @@ class Target(Cluster):
                 able = ", ".join(sorted(" ".join(each) for each in POSSIBLE))
                 what = f"{fault.kind} {fault.target}"
                 raise RefusedError(f"{what!r} needs a cluster that ftray chaos has started; possible here are: {able}")
-        # Heads are spared, as is the workload's own node, the first one.
+        # Heads are spared, and so is the driver's node, which comes first.
         sessions.sort(key=lambda session: not session["head"])
         hit = [sessions[0], *(session for session in sessions[1:] if not session["head"])]
         self.nodes = [Neighbour(session, f"node {index}") for index, session in enumerate(hit)]
@@ -89,7 +89,7 @@ class Target(Cluster):
         return {"FTRAY_ADDRESS": self._address, "FTRAY_TOKEN": self.token}
 
     def shutdown(self) -> None:
-        """The cluster runs on."""
+        """Leaves the cluster running."""
         scratch.remove(self.session_root)
 
 

@@ -1,10 +1,9 @@
-"""Runs all suites, or some: `python -m ftray.chaos.batch [SUITE ...]`.
+"""Runs all suites or the named ones: `python -m ftray.chaos.batch [SUITE ...]`.
 
-Role: shell. Each suite is a process of its own, `ftray chaos run`, and as many run side by side as there are
-processors: most of their time is waiting. A line says what came of each; of one that did not hold, all that it has
-said. The exit code is the worst of theirs.
+Role: shell. Each suite is a `ftray chaos run` process. One runs per CPU, since they mostly wait. The batch prints each
+outcome, and the full output of a suite that did not pass. It exits with the worst exit code.
 
-Rule: a run ends with this process, however that ends, and cleans up.
+Rule: however this process exits, its runs stop and clean up.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ OUTCOMES = {code: outcome for outcome, code in EXIT_CODES.items()}
 
 
 class Running(NamedTuple):
-    """A run under way."""
+    """A run in progress."""
 
     name: str
     process: subprocess.Popen[bytes]
@@ -42,20 +41,20 @@ class Running(NamedTuple):
 
 
 def start(name: str, seed: int, reports: Path | None) -> Running:
-    """Begins to run a suite."""
+    """Starts a suite."""
     said = tempfile.TemporaryFile()
     command = [sys.executable, "-m", "ftray.cli", "chaos", "run", name, "--seed", str(seed)]
     if reports is not None:
         command += ["--report", os.fspath(reports / f"{name}.json")]
     process = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=said, stderr=said, preexec_fn=signals.tied(signal.SIGINT),
-        process_group=0,  # Ctrl-C is ours, and told once: a second one would interrupt their cleaning up
+        process_group=0,  # we forward Ctrl-C once: a second signal would interrupt the cleanup
     )  # fmt: skip
     return Running(name, process, said, time.monotonic())
 
 
 def tell(run: Running) -> None:
-    """What came of one that has ended."""
+    """Prints the outcome of a finished run."""
     code = run.process.returncode
     took_s = time.monotonic() - run.begun
     click.echo(f"{run.name:12}{OUTCOMES.get(code, f'ended with {code}'):12}{took_s:5.0f} s")
@@ -74,14 +73,14 @@ def tell(run: Running) -> None:
     help="Write what happened in each to a file there, as JSON.",
 )  # fmt: skip
 def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: Path | None) -> None:
-    """Run all suites that come with ftray but the long ones, or those that are named."""
+    """Run the named suites, or all shipped suites except the long ones."""
     known = names()
     for name in suites:
         if name not in known:
             raise click.UsageError(f"there is no suite {name!r}{known_are(name, known)}")
     if reports is not None:
         reports.mkdir(parents=True, exist_ok=True)
-    # The longest first: then none runs on alone at the end.
+    # Longest first, so that no suite runs alone at the end.
     chosen = suites or sorted(
         (name for name in known if not read_named(name).long), key=lambda name: -read_named(name).duration_s
     )

@@ -1,13 +1,13 @@
-"""A notice board: the harness writes what is wrong now, and the processes of the cluster read it.
+"""Shared files through which the harness publishes the active faults to the cluster's processes.
 
-Role: shell around `conditions.py`. `Board` is the harness's end, `Reader` that of a process.
+Role: shell around `conditions.py`. The harness uses `Board`; a process uses `Reader`.
 
-- `conditions` has the conditions as JSON and is replaced as a whole; a number in `edition` grows with each change. That
-  is a mapped page, so that looking whether anything is new costs no system call.
-- `ports` says which member has which TCP address, a line for each. The newest line of an address counts.
+- `conditions` holds the conditions as JSON and is replaced atomically. Each change increments the number in `edition`,
+  a mapped page, so polling needs no system call.
+- `ports` maps TCP addresses to members, one per line. The last line for an address wins.
 
-Rejected: a socket to the harness (a process that stands still, or is cut off, would not hear it; and what hangs on it
-would have to be told from the cluster's own connections).
+Rejected: a socket to the harness (a frozen or partitioned process would not receive from it, and it would have to be
+distinguished from the cluster's own connections).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _BYTES = 8
 
 
 class Board:
-    """See the module."""
+    """Publishes the active conditions."""
 
     def __init__(self, folder: str) -> None:
         self.folder = folder
@@ -36,18 +36,18 @@ class Board:
         self._write()
 
     def hold(self, key: object, held: list[Condition]) -> None:
-        """From now on these hold, in place of what held under that key; an empty list ends it."""
+        """Replaces the conditions under `key`. An empty list ends them."""
         with self._lock:
             self._held[key] = held
             self._write()
 
     def renew(self) -> None:
-        """Says again what holds."""
+        """Publishes the current conditions again."""
         with self._lock:
             self._write()
 
     def clear(self) -> None:
-        """Nothing is wrong any more."""
+        """Ends all conditions."""
         with self._lock:
             self._held.clear()
             self._write()
@@ -63,12 +63,12 @@ class Board:
             file.write(self._edition.to_bytes(_BYTES, "little"))
 
     def left(self, held: list[Condition]) -> list[Condition]:
-        """What the processes are to do of all that holds; for who does some of it by other means."""
+        """The conditions that the processes must emulate. A subclass may implement some by other means."""
         return held
 
 
 class Reader:
-    """See the module. May be used by several threads at once."""
+    """Reads the active conditions and the table of addresses. Thread-safe."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -81,17 +81,17 @@ class Reader:
         self._lock = threading.Lock()
 
     def conditions(self) -> Conditions:
-        """What is wrong now."""
+        """The active conditions."""
         edition = self._page[:]
         if edition != self._edition:
-            # What is read may be newer than the number: then it is read once more.
+            # The file may be newer than the number. The next call then reads it again.
             with open(_path(self._folder, "conditions"), "rb") as file:
                 self._conditions = Conditions(msgspec.json.decode(file.read(), type=list[Condition]))
             self._edition = edition
         return self._conditions
 
     def enter(self, address: tuple[str, int], member: str) -> None:
-        """Says whose host and port that are."""
+        """Registers the member that owns an address."""
         fd = os.open(_path(self._folder, "ports"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.write(fd, f"{address[0]} {address[1]} {member}\n".encode())
@@ -99,7 +99,7 @@ class Reader:
             os.close(fd)
 
     def member_at(self, address: tuple[str, int]) -> str:
-        """Who has that host and port; empty if nobody has entered them."""
+        """The member that owns an address, or '' if none is registered."""
         with self._lock:
             try:
                 with open(_path(self._folder, "ports"), "rb") as file:

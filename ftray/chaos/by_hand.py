@@ -1,14 +1,13 @@
-"""Faults that a program makes itself, in the middle of what it does: for tests.
+"""Lets a test inject faults while its own code runs.
 
     chaos = Chaos(cluster)
     chaos.kill("worker")
     with chaos.repeatedly("kill worker", "kill leader", every_s=0.5):
         assert ftray.get(job.remote()) == 42
 
-Role: shell. The program is a driver of the cluster, which `cluster_utils.Cluster.connect` has made it; its own node is
-spared.
+Role: shell. The test is a driver, connected with `cluster_utils.Cluster.connect`. Its node is spared.
 
-Rule: what was to happen has happened, or there is an error: a test whose fault never came would show nothing.
+Rule: a fault that cannot be injected raises an error, because the test would otherwise prove nothing.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ POLL_S = 0.005
 
 
 class NotHitError(FtrayError, AssertionError):
-    """A fault that could not be made: there was nobody to hit."""
+    """A fault could not be injected because it found no victim."""
 
 
 class Chaos:
-    """See the module. The session must be one of this cluster's."""
+    """Injects faults into a cluster. This process must be connected to that cluster."""
 
     def __init__(self, cluster: Cluster, seed: int = 0) -> None:
         import ftray
@@ -53,20 +52,20 @@ class Chaos:
         self._scene = Scene(cluster, trace, beat, [], random.Random(seed), home, traced=False)
         self._lock = threading.Lock()
         self.made: list[Made] = []
-        """All faults, in order."""
+        """All injected faults, in order."""
 
     def kill(self, target: str = "worker", within_s: float = WITHIN_S) -> Made:
-        """SIGKILL. Waits until there is somebody to hit; a worker or node must be at work. What is killed comes back:
-        `wait` until then. Raises NotHitError."""
+        """Waits for a victim and sends it SIGKILL. A worker or node must be running a task. The victim is replaced;
+        `wait` blocks until then. Raises NotHitError."""
         return self.hit("kill", target, within_s)
 
     def frozen(self, target: str, within_s: float = WITHIN_S) -> AbstractContextManager[Made]:
-        """For a `with` block, somebody stands still. Raises as `kill`."""
+        """Freezes a victim during a `with` block. Raises NotHitError."""
         return self.during("freeze", target, within_s)
 
     @contextmanager
     def during(self, kind: str, target: str, within_s: float = WITHIN_S) -> Iterator[Made]:
-        """For a `with` block, any fault that lasts. Raises as `kill`."""
+        """Keeps a lasting fault active during a `with` block. Raises NotHitError."""
         made = self.hit(kind, target, within_s)
         try:
             yield made
@@ -75,7 +74,7 @@ class Chaos:
                 made.end()
 
     def hit(self, kind: str, target: str, within_s: float = WITHIN_S) -> Made:
-        """A fault of `ftray chaos list`. One that lasts ends with `end()` of the answer. Raises as `kill`."""
+        """Injects a fault of `ftray chaos list`. `end()` on the result ends a lasting one. Raises NotHitError."""
         self._check(kind, target)
         deadline = time.monotonic() + within_s
         while True:
@@ -98,8 +97,8 @@ class Chaos:
 
     @contextmanager
     def repeatedly(self, *faults: str, every_s: float = 1.0) -> Iterator[None]:
-        """For a `with` block, makes these faults by turns, as "kill worker". Raises NotHitError at its end if there was
-        none."""
+        """Injects these faults, such as "kill worker", in turn during a `with` block. Raises NotHitError at the end if
+        none was injected."""
         pairs = [each.split() for each in faults or [""]]
         for pair in pairs:
             if len(pair) != 2 or (pair[0], pair[1]) not in HITS or HITS[pair[0], pair[1]].lasts:
@@ -131,7 +130,7 @@ class Chaos:
             raise NotHitError(f"{', '.join(faults)}: nobody was hit in that time")
 
     def wait(self) -> None:
-        """Until all that was killed has successors. Raises FtrayError if some did not come."""
+        """Waits until all killed processes are replaced. Raises FtrayError if a replacement failed."""
         for made in list(self.made):
             if made.comes_back is not None:
                 made.comes_back.join()
@@ -139,7 +138,7 @@ class Chaos:
             raise FtrayError(f"what was killed did not come back: {self._scene.failed[0]}")
 
     def close(self) -> None:
-        """What was stopped goes on; see `wait`."""
+        """Resumes frozen processes, then calls `wait`."""
         try:
             self._scene.let_all_go_on()
             self.wait()

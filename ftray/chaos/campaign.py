@@ -1,13 +1,13 @@
-"""Makes the faults of a schedule, one after the other, and sees to their ends and to the recoveries.
+"""Injects the faults of a schedule, ends them, and times the recoveries.
 
 Role: shell. `step` is called every few milliseconds, after the trace has been read.
 
 Rules
-- A fault that can't be made when it is due, since nobody is in a task just then, say, is tried again until it can be.
-  Those that are late keep half of their distance: all at once they would use up the retries of one task.
-- What hits heads waits until the last such fault is over, and the same goes for nodes and workers: so a recovery
-  belongs to one fault, and a majority of heads is there again. Heads, the driver's node and the other nodes are hit
-  side by side.
+- A due fault that cannot be injected, for example because no task is running, is retried. Late faults keep half of
+  their spacing, because a burst would use up the retries of one task.
+- A fault on heads waits until the previous one is over, and likewise for nodes and workers. Each recovery thus belongs
+  to one fault, and the heads regain their majority. Faults on heads, on the driver's node and on the other nodes may
+  overlap.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from ftray.chaos.suite import Planned
 from ftray.chaos.trace import clock_ms
 
 FELT_MS_MAX = 10_000.0
-"""The next fault waits no longer for what the last one interrupted: it may never go on."""
+"""The longest that the next fault waits for interrupted work, which may never resume."""
 FELT_MS_MAX_UNTRACED = 2_000.0
-"""The same for tasks of programs that are not ours, which may well do without them."""
+"""The same for tasks of user scripts, which may no longer need them."""
 AGAIN_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
 
@@ -41,8 +41,8 @@ def _parts(target: str) -> set[str]:
 
 
 class Campaign:
-    """See the module. `faults` has a record of each, in the order of the schedule; `tell` is told the number of one
-    that was made, or recovered from. `zero_ms` is when the run began, `begin_ms` when the first fault may come."""
+    """Executes a schedule. `faults` has a record of each fault, in schedule order. `tell` receives a fault's number on
+    injection and on recovery. `zero_ms` is the start of the run, `begin_ms` that of the fault phase."""
 
     def __init__(
         self,
@@ -60,11 +60,11 @@ class Campaign:
         self._waiting: deque[int] = deque(range(len(schedule)))
         self._lasting = [each.for_ms for each in schedule]
         self._active: dict[int, Made] = {}
-        """Those that are not over."""
+        """Faults that are not over."""
         self._again_ms: dict[int, float] = {}
-        """By `[[fault]]`, when the next one may be tried."""
+        """The earliest next attempt for each `[[fault]]`."""
         self.busy_ms = begin_ms
-        """Until when those last that were made."""
+        """When the last injected fault is due to end."""
         self.faults = [
             Fault(
                 number, each.line, each.kind, each.target, each.at_ms, budget_ms=HITS[each.kind, each.target].budget_ms
@@ -74,24 +74,24 @@ class Campaign:
 
     @property
     def over(self) -> bool:
-        """Whether all faults were made, and have ended."""
+        """Whether all faults were injected and are over."""
         return not self._waiting and not self._active
 
     @property
     def done(self) -> bool:
-        """Whether none is left to be made, and all that last have had their time."""
+        """Whether all faults were injected and the lasting ones have ended."""
         return not self._waiting and not any(
             made.end is not None and self.faults[number].until_ms is None for number, made in self._active.items()
         )
 
     @property
     def finds_nobody(self) -> bool:
-        """Whether none is under way, and all kinds that are left have been tried in vain."""
+        """Whether no fault is active and every remaining kind has failed to find a victim."""
         waiting = [self.faults[number] for number in self._waiting]
         return not self._active and {each.line for each in waiting} == {each.line for each in waiting if each.why_not}
 
     def step(self) -> None:
-        """Does what is due."""
+        """Injects and ends the faults that are due."""
         self._look()
         now = clock_ms()
         for number in list(itertools.takewhile(lambda number: self._due[number] <= now, self._waiting)):
@@ -99,13 +99,13 @@ class Campaign:
                 self._make(number)
 
     def shorten(self) -> None:
-        """The faults' phase ends early, as the suite has said: those that are not due yet were never planned."""
+        """Ends the fault phase early, as the suite asks. Faults that are not yet due are dropped from the plan."""
         now = clock_ms()
         while self._waiting and self._due[self._waiting[-1]] > now:
             del self.faults[self._waiting.pop()]
 
     def stop(self) -> None:
-        """No more faults; those that last end now."""
+        """Cancels the remaining faults and ends the lasting ones."""
         self._waiting.clear()
         for number in self._active:
             self._lasting[number] = 0.0
@@ -139,7 +139,7 @@ class Campaign:
         return bool(made.workers) and not self._scene.tasks_of(made.workers)
 
     def _look(self) -> None:
-        """What has ended, and what goes on."""
+        """Ends expired faults and records recoveries."""
         now = clock_ms()
         for number, made in list(self._active.items()):
             fault = self.faults[number]

@@ -1,9 +1,9 @@
-"""What is wrong with the network and the disks of a cluster now: who can't hear whom, whose disk is full.
+"""The active network, disk and memory faults of a cluster.
 
-Role: pure. A run has a list of `Condition`s; `Conditions` answers what they come to for two members, or for one.
+Role: pure. A run has a list of `Condition`s; `Conditions` computes their effect on one member or a pair.
 
-Members are heads and nodes, by name ("head 0", "node 2"); a process is of its node. Whoever has no name (a program of
-the user's, the harness) is nobody's member, and is met only by what holds towards everybody.
+Members are heads and nodes, by name ("head 0", "node 2"). A process belongs to its node. An unnamed process (a user's
+script, the harness) is affected only by conditions that apply to all peers.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ What = Literal["cut", "late", "lossy", "full-disk", "short-memory"]
 
 
 class Condition(msgspec.Struct, frozen=True):
-    """One thing that is wrong."""
+    """One active fault."""
 
     what: What
     member: str
     other: str = ANYBODY
-    """Of a connection: the other end."""
+    """The peer, for a connection fault."""
     leaving: bool = True
-    """It holds for what the member sends."""
+    """Applies to data that the member sends."""
     arriving: bool = True
-    """It holds for what is sent to it."""
+    """Applies to data that the member receives."""
     amount: float = 0.0
-    """`late`: milliseconds. `lossy`: the share of what is written."""
+    """`late`: milliseconds. `lossy`: the fraction of writes."""
     icmp: str = ""
     """`cut`: the ICMP error that senders get, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
 
 
 class Way(NamedTuple):
-    """What happens to bytes on their way from one to another."""
+    """The effect on data sent from one member to another."""
 
     cut: bool = False
     late_ms: float = 0.0
@@ -48,7 +48,7 @@ CLEAR = Way()
 
 
 class Conditions:
-    """See the module."""
+    """Evaluates a list of conditions."""
 
     def __init__(self, held: Sequence[Condition] = ()) -> None:
         self._held = held
@@ -57,7 +57,7 @@ class Conditions:
         return bool(self._held)
 
     def way(self, sender: str, receiver: str) -> Way:
-        """From a member to another."""
+        """The effect on data from `sender` to `receiver`."""
         if sender == receiver:
             return CLEAR
         found = CLEAR
@@ -73,7 +73,7 @@ class Conditions:
         return found
 
     def holds(self, what: What, member: str) -> bool:
-        """Whether this is wrong with a member itself."""
+        """Whether the member has this condition."""
         return any(each.what == what and each.member == member for each in self._held)
 
 

@@ -1,10 +1,10 @@
-"""Clients of a cluster's control service, and the one that writes to it throughout a run.
+"""A blocking client of the control service, and a background writer that monitors it during a run.
 
-Role: shell. A `Client` does one thing at a time in the thread that asks, over a reactor of its own.
+Role: shell. A `Client` runs one request at a time in the calling thread, on its own reactor.
 
-`Beat` writes a number that only grows. So it is known how long a fault of a head was felt, by a write that was begun
-after it; and at the end, that nothing acknowledged was lost. It also hears which nodes are declared dead: one that only
-stood still is alive again later, and nothing would be left to see. The same goes for workers that die, and actors.
+`Beat` writes an increasing number. The first write started after a head fault gives the recovery time, and the final
+value shows whether an acknowledged write was lost. `Beat` also records the deaths of nodes, workers and actors as they
+happen, because a node that was only frozen may be alive again by the end.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ UNWANTED = (
     OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life",
     "cancelled with force", "its job finished",
 )  # fmt: skip
-"""Words in the reasons for which the cluster itself ends workers that are well."""
+"""Substrings of the reasons for which the cluster itself stops healthy workers."""
 
 
 class NoAnswerError(Exception):
@@ -58,20 +58,20 @@ class NoAnswerError(Exception):
 
 
 def how_it_died(cause: DeathCauseRecord) -> str:
-    """On one line: the signal or exit code, what the cluster says of it, and the last thing that the process said."""
+    """One line: the signal or exit code, the cluster's reason, and the last line of stderr."""
     known = DeathCause(signal=cause.signal)
     status = f"killed by {known.signal_name()}" if cause.signal else f"exit code {cause.exit_code}"
     return ": ".join(filter(None, (status, cause.reason, *cause.stderr_tail[-1:])))
 
 
 def ended_in_order(cause: DeathCauseRecord) -> bool:
-    """Whether a worker left by itself, or was asked to by its node, which says why; or had nobody to work for."""
+    """Whether a worker exited by itself, was stopped by its node with a reason, or was no longer needed."""
     asked = cause.signal == signal.SIGTERM and bool(cause.reason)
     return asked or any(each in cause.reason for each in UNWANTED) or not (cause.signal or cause.exit_code)
 
 
 class Client:
-    """See the module. `token` is in hex."""
+    """A blocking client of the control service. `token` is in hex."""
 
     def __init__(self, endpoints: Sequence[str], token: str) -> None:
         secret = bytes.fromhex(token)
@@ -79,14 +79,14 @@ class Client:
         self._gcs = GcsClient(self._reactor, list(endpoints), os.urandom(16))
 
     def command(self, command: AnyCommand, timeout_s: float) -> Result:
-        """Raises NoAnswerError; then nobody knows whether it will have an effect."""
+        """Raises NoAnswerError; the command may then still take effect."""
         answers: list[Result] = []
         self._gcs.command(command, answers.append)
         self._until(answers, timeout_s)
         return answers[0]
 
     def read(self, namespace: str, key: bytes, timeout_s: float) -> bytes | None:
-        """The value that is there now. Raises NoAnswerError."""
+        """The current value. Raises NoAnswerError."""
         answers: list[Record | None] = []
         errors: list[str] = []
         self._gcs.read(Table.KV, kv_key(namespace, key), answers.append, on_error=lambda _, text: errors.append(text))
@@ -95,8 +95,8 @@ class Client:
         return record.value if isinstance(record, KvRecord) else None
 
     def watch_lives(self, after: int, told: Callable[[Record], None]) -> None:
-        """`told` hears of each change of a node or actor, and of each worker that has ended, after that revision;
-        while this client waits."""
+        """Calls `told` for each node change, actor change and worker exit after that revision. Calls happen only while
+        this client waits."""
 
         def changed(change: Change) -> None:
             if change.revision > after and change.record is not None:
@@ -105,7 +105,7 @@ class Client:
         self._gcs.watch([Table.NODES, Table.WORKER_FAILURES, Table.ACTORS], None, changed)
 
     def pause(self, length_s: float) -> None:
-        """Lets so much time pass, and hears what is watched."""
+        """Sleeps while processing watch events."""
         with suppress(NoAnswerError):
             self._until([], length_s)
 
@@ -125,7 +125,7 @@ class Client:
 
 
 class Beat:
-    """See the module. `start`, then `stop`, which raises nothing."""
+    """Writes a counter continuously and records deaths. Call `start`, then `stop`, which never raises."""
 
     def __init__(self, endpoints: Sequence[str], token: str, clock: Callable[[], float] = clock_ms) -> None:
         self._client = Client(endpoints, token)
@@ -134,14 +134,14 @@ class Beat:
         self._thread = threading.Thread(target=self._run, name="chaos-beat", daemon=True)
         self._answered: deque[tuple[float, float]] = deque(maxlen=REMEMBERED)
         self.acknowledged = 0
-        """The last number that was, and so how many writes."""
+        """The last acknowledged number, which is also the number of writes."""
         self.tried = 0
         self.given_up: list[tuple[float, NodeRecord]] = []
-        """Nodes that were declared dead, and when that was heard."""
+        """Nodes that were declared dead, with the time of the notification."""
         self._died: deque[tuple[float, DeathCauseRecord]] = deque()
         self._dead: set[bytes] = set()
         self.actors: dict[str, tuple[float, ActorRecord]] = {}
-        """By their ids in hex, the newest ones: what was heard last of each, and when."""
+        """The latest record of each recent actor and its arrival time, by hex id."""
 
     def _heard(self, record: Record) -> None:
         if isinstance(record, NodeRecord):
@@ -172,12 +172,12 @@ class Beat:
             self.tried += 1
             while not self._stop.is_set():
                 try:
-                    # A command that was not answered in time is still under way, and answered before any later one.
+                    # A command that timed out is still in flight, and is answered before any later one.
                     result = self._client.command(KvPut(NAMESPACE, KEY, b"%d" % self.tried), 1.0)
                 except NoAnswerError:
                     continue
                 if result.ok:
-                    if not self.acknowledged:  # a cluster that others have started may have lost some before
+                    if not self.acknowledged:  # an existing cluster may have had earlier deaths
                         self._client.watch_lives(result.revision, self._heard)
                     self.acknowledged = self.tried
                     self._answered.append((begun, self._clock()))
@@ -185,26 +185,26 @@ class Beat:
             self._client.pause(PERIOD_S - (self._clock() - begun) / 1000)
 
     def answered_after(self, at_ms: float) -> float | None:
-        """When the first write was answered that was begun after that time."""
+        """When the first write started after that time was acknowledged."""
         answered = list(self._answered)
         index = bisect_left(answered, (at_ms,))
         return answered[index][1] if index < len(answered) else None
 
     def lost_workers(self, zero_ms: float, nodes: Mapping[str, int]) -> Iterator[Death]:
-        """Those that have not ended in order, each once. Times are since `zero_ms`; `nodes` has their processes."""
+        """Yields each worker that exited abnormally, once. Times are relative to `zero_ms`; `nodes` has node pids."""
         while self._died:
             at_ms, cause = self._died.popleft()
             what = f"worker in {cause.what}" if cause.what else "worker"
             yield Death(at_ms - zero_ms, what, cause.pid, how_it_died(cause), nodes.get(cause.node_id, 0))
 
     def stop(self) -> None:
-        """Ends it; `lost` can be asked then."""
+        """Stops writing. `lost` may be called afterwards."""
         self._stop.set()
         if self._thread.ident is not None:
             self._thread.join()
 
     def lost(self, timeout_s: float) -> str:
-        """What is wrong with the number that the cluster has, or ''. Raises NoAnswerError."""
+        """Describes the error in the stored number, or returns ''. Raises NoAnswerError."""
         value = self._client.read(NAMESPACE, KEY, timeout_s)
         found = int(value) if value else 0
         if self.acknowledged <= found <= self.tried:

@@ -1,13 +1,13 @@
-"""Runs a suite: a cluster, a workload, faults, and then the checks.
+"""Runs a suite: starts a cluster and a workload, injects faults, and runs the checks.
 
-Role: shell. The phases are those of `record.PHASES`. All of it happens in the caller's thread but for what waits for
-successors and what writes to the control service (`control.Beat`).
+Role: shell. The phases are `record.PHASES`. Everything runs in the caller's thread, except waiting for replacements and
+writing to the control service (`control.Beat`).
 
 Rules
-- A workload that fails before the first fault has shown nothing about faults: the run is broken, not failed.
-- The faults' phase is as long as the suite says, and longer if faults are still to be made: on a slow machine the same
-  happens, only later.
-- However a run ends, what was stopped goes on, and all that it has started ends.
+- A workload that fails before the first fault says nothing about faults: the run is broken, not failed.
+- The fault phase lasts as long as the suite says, or longer if faults remain. A slow machine gets the same faults, only
+  later.
+- However a run ends, frozen processes are resumed and all started processes are stopped.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ from ftray.raylet.machine import usable_cpus
 STEP_S = 0.005
 SAMPLE_MS = 100.0
 SAMPLES_MAX = 20_000
-"""Beyond that every other one goes, and they are taken half as often: a week fits into a report, too."""
+"""Beyond this, every other sample is dropped and the sampling rate is halved, so a week fits into a report."""
 CONVERGE_S, CONVERGE_ROUNDS = 60.0, 4
-"""After the last fault the workload has this time, and that of so many rounds."""
+"""After the last fault, the workload has this long plus the time of this many rounds."""
 S_PER_MB = 0.1
-"""How much longer a round may take for each megabyte: a small machine sorts 2 GB in minutes."""
+"""Extra time for a round, per megabyte. A small machine needs minutes to sort 2 GB."""
 GRACE_S = 30.0
-"""How long faults are still tried after their time, and after the last one that could be made."""
+"""How long faults are retried after the planned end and after the last injected fault."""
 GONE_S = 5.0
 USAGES = 200
-"""So often during the faults it is looked at how much memory and how many open files the processes have."""
+"""How many times memory and open files are sampled during the fault phase."""
 USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
-"""What is older in the trace is of no use to any fault."""
+"""No fault needs trace entries older than this."""
 PRETENDED = {
     "delay": "connections are delayed by the processes themselves, not by a network",
     "fill-disk": "no disk is really full: writes of the node that is hit fail as if it were",
     "fill-memory": "memory is not really short: the node that is hit reads that it is",
 }
-"""What a run says of faults that are made inside of the processes."""
+"""Report notes for faults that are emulated inside the processes."""
 WITHOUT_FIREWALL = {
     "lose": "no packet is really lost: the processes hold back what they send, for as long as TCP would take",
     "reject": "no ICMP error is sent: packets are dropped silently",
@@ -71,15 +71,15 @@ WITHOUT_FIREWALL = {
 
 
 class BrokenError(Exception):
-    """The run can't go on, and that is not the cluster's fault. `details` are lines."""
+    """The run cannot continue, and the cluster is not to blame. `details` are lines."""
 
     def __init__(self, text: str, details: Sequence[str] = ()) -> None:
         super().__init__("\n".join([text, *details]))
 
 
 class Engine:
-    """One run. `name` and `command` are for the report. `hooks` are called in all processes of the cluster, as those of
-    `NodeSpec`: tests plant defects by them. `against`: the address of a cluster that runs, in place of a new one."""
+    """One run. `name` and `command` go into the report. `hooks` run in all cluster processes, like those of `NodeSpec`;
+    tests plant defects with them. `against` is the address of an existing cluster to use."""
 
     def __init__(
         self, suite: Suite, name: str, seed: int, command: str, watchers: Sequence[Watcher] = (),
@@ -109,7 +109,7 @@ class Engine:
         self._mark = secrets.token_hex(8)
         self._drivers: list[Program] = []
         self._killed: list[Program] = []
-        """Drivers that others have taken the place of."""
+        """Drivers that were killed and replaced."""
         self._node_pids: dict[str, int] = {}
         self._used: dict[str, list[judging.Usage]] = {}
         self._used_ms = self._forgotten_ms = self._zero_ms
@@ -117,7 +117,7 @@ class Engine:
         self._campaign: Campaign | None = None
 
     def go(self) -> Run:
-        """Does all of it."""
+        """Executes the run and returns its record."""
         run = self.run
         former = os.environ.get(leftovers.MARK)
         os.environ[leftovers.MARK] = self._mark
@@ -139,7 +139,7 @@ class Engine:
             run.outcome = "interrupted"
         except (BrokenError, FtrayError, OSError) as error:
             run.outcome, run.error = "broken", str(error)
-        except Exception:  # it must not look like a check that has failed
+        except Exception:  # must not look like a failed check
             run.outcome, run.error = "broken", f"the harness has a defect\n{traceback.format_exc()}"
         if run.phases:
             run.phases[-1].end_ms = self._now()
@@ -187,7 +187,7 @@ class Engine:
         return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
 
     def _machines(self) -> Machines | None:
-        """Where they can be had, if the suite breaks the network."""
+        """Network namespaces, if the suite has network faults and namespaces are available."""
         kinds = {fault.kind for fault in self.suite.fault}.intersection(BETWEEN_MACHINES)
         if not kinds:
             return None
@@ -212,7 +212,7 @@ class Engine:
         return Program(orders, environ, log, scene.cluster.inside(scene.home.name))
 
     def _calibrate(self, scene: Scene) -> None:
-        """Each driver does a round, undisturbed."""
+        """Each driver runs one round without faults."""
         self._phase("calibrate")
         begun, limit_s = time.monotonic(), self.suite.workload.round_s + self._more_s
         while not all(driver.rounds for driver in self._drivers):
@@ -253,7 +253,7 @@ class Engine:
         campaign.stop()
 
     def _converge(self, scene: Scene) -> None:
-        """The faults have ended: the drivers get on, and do one more round, which shows that the cluster works."""
+        """After the faults, each driver runs one more round to show that the cluster works."""
         self._phase("converge")
         deadline = time.monotonic() + self._converge_s
         assert self._campaign is not None
@@ -297,7 +297,7 @@ class Engine:
             driver.leave(GONE_S)
 
     def _clean(self) -> None:
-        """After the cluster's end."""
+        """Checks for leftover processes after shutdown, and kills them."""
         left = leftovers.waited(lambda: list(leftovers.processes(self._mark).values()), GONE_S)
         leftovers.end_processes(self._mark)
         if self.run.phases and self.run.phases[-1].name == "check":
@@ -333,7 +333,7 @@ class Engine:
         time.sleep(STEP_S)
 
     def _measure(self, scene: Scene) -> None:
-        """Of those that were there before the first fault: who comes later begins with nothing, and may well grow."""
+        """Samples the processes that existed before the first fault. Later ones start empty and may grow."""
         first, self._used_ms = not self._used, clock_ms()
         for pid, name in scene.roots().items():
             key = f"{name} (process {pid})"
@@ -379,7 +379,7 @@ class Engine:
 
 
 def about_machine() -> dict[str, str]:
-    """What the run's figures depend on."""
+    """The environment that the run's figures depend on."""
     return {
         "ftray": __version__,
         "python": platform.python_version(),

@@ -1,6 +1,6 @@
-"""The checks at the end of a run that ask its drivers and its cluster.
+"""The final checks that query the drivers and the cluster.
 
-Role: shell. Those that need nothing but the record are in `judging.py`.
+Role: shell. Checks that need only the record are in `judging.py`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _WORDS = {
     LINEARIZABLE: ("{:,} operations, all possible in one order", "clients saw what is impossible"),
     EXACTLY_ONCE: ("{:,} increments, each counted once", "a counter has missed a call, or counted one twice"),
 }
-"""What a check says when it holds, and when it fails."""
+"""The text of each check when it passes and when it fails."""
 
 
 def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
-    """What the workload has found: of its results, and of histories if it has any. `drivers` are all that there have
-    been; they have had `limit_s` to come to their ends."""
+    """The workload's checks of its results and histories. `drivers` includes the killed ones. They had `limit_s` to
+    finish."""
     counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
     problems: dict[str, list[str]] = {}
     for driver in drivers:
@@ -46,7 +46,7 @@ def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
 
 
 def writes(scene: Scene) -> Check:
-    """Whether the control service has all that it has acknowledged. Nothing is written from now on."""
+    """Stops the writer and checks that the control service kept all acknowledged writes."""
     scene.beat.stop()
     try:
         lost = scene.beat.lost(ANSWER_S)
@@ -57,7 +57,7 @@ def writes(scene: Scene) -> Check:
 
 
 def leaks(scene: Scene, in_nodes: bool) -> Check:
-    """What is left while the drivers are there, and hold nothing. `in_nodes`: all that those have is the workload's."""
+    """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
     if not all(driver.rests and driver.problem is None for driver in scene.drivers):
         return Check("leaks", "undecided", "not looked for: the workload has not come to its end")
     held = [f"driver {driver.orders.driver}: {line}" for driver in scene.drivers for line in driver.left or ()]

@@ -1,7 +1,7 @@
-"""A program that takes room in the object store of its node, and keeps it: `python -m ftray.chaos.filler BYTES`.
+"""A driver that occupies space in its node's object store: `python -m ftray.chaos.filler BYTES`.
 
-Role: shell. It reads what it has put there, so that the node can't write it to the disk instead. It ends with its
-standard input, or is killed.
+Role: shell. It reads the objects that it puts, so the node cannot spill them. It runs until its stdin closes or it is
+killed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ PIECE_BYTES = 1 << 20
 
 
 class Piece:
-    """Bytes that are read where they lie."""
+    """Bytes that are deserialized without a copy."""
 
     def __init__(self, data: pickle.PickleBuffer) -> None:
         self.data = data
@@ -24,7 +24,7 @@ class Piece:
 
 
 def main() -> None:
-    """See the module."""
+    """Fills the store and holds the objects until stdin closes."""
     import ftray
 
     held = []

@@ -1,6 +1,6 @@
-"""What a driver still holds, when it should hold nothing: references, pins, tasks.
+"""Finds the references, pins and tasks that a driver has leaked.
 
-Role: shell. Asked in the driver itself, after its workload is over.
+Role: shell. Runs in the driver, after its workload has finished.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from ftray.worker.core import get_core
 
 
 def held() -> list[str]:
-    """What is left now, a line for each kind."""
+    """One line for each kind of leak."""
     core = get_core()
     gc.collect()
     with core.lock:
         core.drain()
         core.settle()
-        # What was pickled out of band is pinned for good, and no leak.
+        # Objects pickled out of band are pinned permanently and are not leaks.
         entries = [row.object_id.hex() for row in core.table.snapshot() if not core.entries[row.object_id].pinned]
         pins = len(core.objects.pins)
         unfinished = len(core.submitter.unfinished)

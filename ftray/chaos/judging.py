@@ -1,4 +1,4 @@
-"""The checks of a run that need nothing but what was written down during it.
+"""The checks that need only the record of a run.
 
 Role: pure.
 """
@@ -15,21 +15,21 @@ from ftray.config import config_from
 
 SHOWN_MAX = 10
 BEGUN_MS = 1_000.0
-"""A round that began so shortly before the faults counts as one under them: the first one begins when the last one has
-ended, and the faults when the harness has heard of that."""
+"""A round that starts this shortly before the faults counts as under faults. It starts when the previous round ends,
+but the fault phase starts only when the harness is notified of that."""
 DESCRIPTORS_MORE = 50
-"""How many more open files a process may have at the end: connections to workers come and go."""
+"""The allowed growth in open files. Connections to workers come and go."""
 
 
 class Usage(NamedTuple):
-    """What a process had at some time."""
+    """One sample of a process's resource usage."""
 
     memory_bytes: int
     descriptors: int
 
 
 def hits(suite: Suite, run: Run) -> Check:
-    """A run that did not break what it was to break has shown nothing; unless it did not get so far."""
+    """Fails if planned faults were not injected, unless the workload failed first."""
     missing = []
     for line, spec in enumerate(suite.fault):
         faults = [fault for fault in run.faults if fault.line == line]
@@ -49,9 +49,9 @@ def hits(suite: Suite, run: Run) -> Check:
 
 
 def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, end_ms: float) -> Check | None:
-    """How much longer rounds take under faults, which have lasted from `begin_ms` to `end_ms`. `rounds_ms` are the
-    beginning and end of each. The measure are those before the faults or those after, whichever are faster: the first
-    round of a cluster is a slow one. None if no round was under faults throughout, and the suite does not ask."""
+    """The slowdown of rounds under the faults from `begin_ms` to `end_ms`. `rounds_ms` has each round's start and end.
+    The baseline is the faster of the rounds before and after the faults, because a cluster's first round is slow. None
+    if no round ran entirely under faults and the suite sets no limit."""
     before = [end - begin for begin, end in rounds_ms if end <= begin_ms]
     after = [end - begin for begin, end in rounds_ms if begin >= end_ms - BEGUN_MS and end > end_ms]
     under = [end - begin for begin, end in rounds_ms if begin >= begin_ms - BEGUN_MS and begin_ms < end <= end_ms]
@@ -70,8 +70,8 @@ def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, en
 
 
 def recoveries(suite: Suite, run: Run) -> Check:
-    """How long faults were felt, beside their budgets. These are for a machine that is not busy: what is over one fails
-    only by what the suite says."""
+    """Compares recovery times with their budgets. Budgets assume an idle machine, so only a limit in the suite fails
+    the check."""
     felt: dict[tuple[str, float | None], list[float]] = {}
     for fault in run.faults:
         if fault.recovery_ms is not None:
@@ -100,7 +100,7 @@ def recoveries(suite: Suite, run: Run) -> Check:
 
 
 def deaths(suite: Suite, run: Run) -> Check:
-    """Who was given up, though no fault had hit it; and whether as many were as the suite says."""
+    """Checks that only fault victims were declared dead, and as many as the suite expects."""
     least, most, count = suite.checks.given_up_min, suite.checks.given_up_max, len(run.deaths)
     lines = [f"{death.what} (process {death.pid}): {death.cause}" for death in run.deaths]
     if count + _survivable_cuts(suite, run) < least:
@@ -128,7 +128,7 @@ def _survivable_cuts(suite: Suite, run: Run) -> int:
 
 
 def memory(suite: Suite, used: Mapping[str, Sequence[Usage]]) -> Check:
-    """Whether it piles up in a process. `used` has what each had from time to time, since before the first fault."""
+    """Checks for memory growth. `used` has each process's samples, starting before the first fault."""
     grown = {name: _growth([each.memory_bytes for each in series]) / (1 << 20) for name, series in used.items()}
     return _piled_up("memory", "MB", grown, suite.checks.memory_growth_mb)
 
@@ -147,7 +147,7 @@ def _piled_up(check: str, unit: str, grown: Mapping[str, float], limit: float) -
 
 
 def _growth(series: Sequence[int]) -> int:
-    """From the most in the first quarter to the least in the last one: neither warming up counts, nor a peak."""
+    """The last quarter's minimum minus the first quarter's maximum, which ignores warm-up and peaks."""
     quarter = max(1, len(series) // 4)
     return min(series[-quarter:]) - max(series[:quarter])
 

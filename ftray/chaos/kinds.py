@@ -1,8 +1,7 @@
-"""What can be broken: each kind of fault with those whom it can hit, and how long that should be felt.
+"""The table of faults: each kind, its targets and its recovery budget.
 
-Role: pure. A table, which suites are checked against and `ftray chaos list` shows. `nemeses.py` has what does it.
-
-Budgets are for a machine that has nothing else to do; the task that was interrupted is not in them.
+Role: pure. Suites are validated against it, and `ftray chaos list` prints it. `nemeses.py` implements the faults.
+Budgets assume an idle machine and exclude the run time of the interrupted task.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ class Hit(NamedTuple):
 
     about: str
     budget_ms: float | None = None
-    """How long it should be felt at most; None if it should not be felt, or nothing says how long."""
+    """The target recovery time; None if the fault should interrupt nothing or has no target time."""
     lasts: bool = False
     """Whether it has a duration, `for_s`."""
     layered: bool = False
@@ -79,11 +78,11 @@ HITS: dict[tuple[str, str], Hit] = {
     ("damage", "journal"): Hit("a head that does not lead dies, and a byte of its journal changes; it is replaced"),
     ("erase", "journal"): Hit("a head that does not lead dies, and its disk is lost; it is replaced"),
 }
-"""(kind, target) -> what it is."""
+"""The faults, by (kind, target)."""
 
 KINDS = tuple(dict.fromkeys(kind for kind, _ in HITS))
 
 
 def targets_of(kind: str) -> tuple[str, ...]:
-    """Whom a kind can hit."""
+    """The valid targets of a kind."""
     return tuple(target for each, target in HITS if each == kind)

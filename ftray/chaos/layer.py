@@ -1,14 +1,13 @@
-"""Faults in the connections and on the disk of a process, as the notice board says (`board.py`).
+"""Emulates network and disk faults inside a process, as published on the board (`board.py`).
 
-Role: shell, in the processes of a cluster that is broken on purpose. `install` is called in a node before it makes
-anything (`NodeSpec.hooks`), so its workers have it as well; programs of the harness call it themselves.
+Role: shell, in the processes of a cluster under test. A node calls `install` before it creates anything
+(`NodeSpec.hooks`), so its workers inherit it. The harness's drivers call it themselves.
 
-The members then live on machines of their own, as far as they can tell: no process takes the short way through a socket
-file or the shared memory of another node, and each TCP connection between them is a `Wire` (`wires.py`). Who does not
-install this behaves as always.
+Members then behave as if on separate machines: no process uses another node's Unix socket or shared memory, and each
+TCP connection between them is a `Wire` (`wires.py`). Processes without the layer are unaffected.
 
-Rejected: forwarding all connections through the harness (it would see neither who calls nor a connection that the
-kernel gives up); a C library that replaces `send` (needs a compiler, or a binary for each platform).
+Rejected: proxying all connections through the harness (it would see neither the caller nor a connection that the kernel
+times out); a C library that replaces `send` (needs a compiler, or a binary for each platform).
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ _undo: list[Callable[[], None]] = []
 
 
 def argument(folder: str, member: str) -> str:
-    """What `install` is called with: the folder of the board, and of which member the process is."""
+    """The argument for `install`: the board's folder and the process's member."""
     return json.dumps([folder, member])
 
 
 def install(text: str) -> None:
-    """See the module. Once in a process, until `uninstall`."""
+    """Patches this process to emulate faults. Call it only once until `uninstall`."""
     layer = Layer(*json.loads(text))
     _undo.append(layer.close)
     _patch_reactor(layer)
@@ -47,7 +46,7 @@ def install(text: str) -> None:
 
 
 def uninstall() -> None:
-    """For a process that outlives its cluster, after its session there has ended: that of a test."""
+    """Removes the patches from a process that outlives its cluster, such as a test, after its session ends."""
     while _undo:
         _undo.pop()()
 
@@ -122,7 +121,7 @@ def _patch_ways(layer: Layer) -> None:
 
 
 def _patch_transfers(layer: Layer) -> None:
-    """Objects travel by the network, and wait while there is no way."""
+    """Objects are transferred over the network, and transfers wait during a cut."""
     from ftray.raylet import streams, transfers
 
     serve = transfers.Transfers.serve
@@ -142,7 +141,7 @@ def _patch_transfers(layer: Layer) -> None:
         try:
             there = layer.board.member_at(sock.getpeername()[:2])
         except OSError:
-            return  # the call itself will say why
+            return  # the call itself will report the error
         deadline = trio.current_time() + streams.SILENCE_S
         while any(conditions.way(*ends).cut for ends in ((layer.member, there), (there, layer.member))):
             if trio.current_time() > deadline:
@@ -165,7 +164,7 @@ def _patch_transfers(layer: Layer) -> None:
 
 
 def _patch_disk(layer: Layer) -> None:
-    """A full disk takes neither spilled objects nor records of the control service."""
+    """A full disk rejects spilled objects and the control service's records."""
     from ftray.gcs.files import OsFiles
     from ftray.store import spill_io
 

@@ -1,7 +1,7 @@
-"""A cluster whose connections and disks can be broken: its processes have the layer of `layer.py`.
+"""A cluster that supports network and disk faults, because its processes install `layer.py`.
 
-Role: shell. Where there may be machines (`machines.py`), each member is on one of its own, and cuts are made between
-those, as are ICMP errors and packet loss if they have a firewall; all else is the layer's.
+Role: shell. With network namespaces (`machines.py`), each member has its own, and cuts are real. With a firewall, so
+are ICMP errors and packet loss. The layer emulates everything else.
 
     with LayeredCluster(heads=3, nodes=2) as cluster:
         cluster.board.hold("a cut", [Condition("cut", "head 0")])
@@ -23,7 +23,7 @@ from ftray.raylet import scratch
 
 
 class CuttingBoard(Board):
-    """Has machines cut off from each other, in place of their processes."""
+    """Applies cuts between namespaces instead of inside the processes."""
 
     def __init__(self, folder: str, machines: Machines) -> None:
         self._machines = machines
@@ -46,8 +46,8 @@ def _action(way: Way) -> str:
 
 
 class LayeredCluster(Cluster):
-    """See the module. `hooks` are more of them, for all processes; the rest is as for `Cluster`. With `machines`, which
-    the cluster closes, this thread is on their switch for as long as the cluster lives."""
+    """A `Cluster` with the fault layer. `hooks` are extra hooks for all processes. With `machines`, which the cluster
+    closes, this thread stays in the switch's namespace until shutdown."""
 
     def __init__(
         self, heads: int = 3, nodes: int = 0, *, hooks: Sequence[tuple[str, str]] = (),
@@ -70,21 +70,21 @@ class LayeredCluster(Cluster):
         if self._machines is None:
             return super().inside(name)
         self._machines.address(name)
-        self.board.renew()  # what is cut off from all is so from a new machine, too
+        self.board.renew()  # a member that is cut off from all must be cut off from a new machine too
         return self._machines.inside(name)
 
     def remove_node(self, node: NodeProcess, signum: int = signal.SIGTERM, allow_graceful: bool = True) -> None:
-        leaves = node in self.nodes  # a head comes back under its name
+        leaves = node in self.nodes  # a head restarts under the same name
         super().remove_node(node, signum, allow_graceful)
         if leaves and self._machines is not None:
             self._machines.vacate(node.name)
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
-        """Those of a member's processes; programs that run on its node need them, too."""
+        """The hooks for a member's processes, including the drivers on its node."""
         return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._more]
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
-        """As of `Cluster`, without machines. This process is one of the first node, and has its faults."""
+        """Like `Cluster.connect`, but not with machines. This process shares the faults of the first node."""
         if self._machines is not None or not self.nodes:
             raise ValueError("a program can only connect to such a cluster if that has a node, and no machines")
         layer.uninstall()
@@ -92,7 +92,7 @@ class LayeredCluster(Cluster):
         return self._join(self.nodes[0].session_dir, namespace, arguments)
 
     def shutdown(self) -> None:
-        """As of `Cluster`."""
+        """Shuts down the cluster and removes the layer."""
         super().shutdown()
         self._tidy()
 

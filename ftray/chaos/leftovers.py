@@ -1,4 +1,4 @@
-"""What a run has left: in the nodes that still live, and on the machine after their end.
+"""Finds leaks in live nodes, and processes that outlive the cluster.
 
 Role: shell.
 """
@@ -22,7 +22,7 @@ POLL_S = 0.02
 
 
 def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
-    """What `look` still finds after that time; as soon as it finds nothing, nothing."""
+    """Polls `look` until it finds nothing or the timeout expires, and returns its last result."""
     deadline = time.monotonic() + timeout_s
     while (found := look()) and time.monotonic() < deadline:
         time.sleep(POLL_S)
@@ -30,7 +30,7 @@ def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
 
 
 def in_nodes(scene: Scene) -> list[str]:
-    """Leases, allotted resources, actors and objects, when no driver holds anything."""
+    """The leases, allocated resources, actors and objects that remain when no driver holds anything."""
     found = []
     for node in list(scene.cluster.nodes):
         name = f"node {node.node_id[:6]}"
@@ -52,7 +52,7 @@ def in_nodes(scene: Scene) -> list[str]:
 
 
 def usage(pid: int) -> Usage | None:
-    """What a process has now; None if it is gone. Shared memory is the store's, and not counted."""
+    """A process's current usage, or None if it has exited. Shared memory belongs to the store and is excluded."""
     try:
         _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()
         descriptors = len(os.listdir(f"/proc/{pid}/fd"))
@@ -62,7 +62,7 @@ def usage(pid: int) -> Usage | None:
 
 
 def processes(mark: str) -> dict[int, str]:
-    """Running processes of the run, but for this one: id -> command."""
+    """The command of each live process of the run, by pid, except this process."""
     wanted = f"{MARK}={mark}".encode()
     found = {}
     for name in os.listdir("/proc"):
@@ -78,6 +78,6 @@ def processes(mark: str) -> dict[int, str]:
 
 
 def end_processes(mark: str) -> None:
-    """Ends those that a run has left, so that the machine is clean."""
+    """Kills the run's leftover processes."""
     for pid in processes(mark):
         signals.kill(pid)

@@ -1,6 +1,6 @@
-"""Exceptions inside of heads and nodes: they cost a connection, or nothing that is seen, and are defects all the same.
+"""Finds exceptions in the logs of heads and nodes. They are defects even if they have no visible effect.
 
-Role: shell. Logs are read while the run goes on, since those of dead nodes are swept away.
+Role: shell. Logs are read during the run, because those of dead nodes get deleted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _TRACEBACK = re.compile(r"^Traceback \(most recent call last\):\n(?: .*\n)*  Fil
 
 
 class Logs:
-    """Those of all sessions in a folder."""
+    """The logs of all sessions in a folder."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -22,7 +22,7 @@ class Logs:
         self._found: Counter[str] = Counter()
 
     def exceptions(self) -> list[str]:
-        """All that were logged so far, a line for each kind and place."""
+        """The exceptions logged so far, one line per type and location."""
         former, self._read = self._read, {}
         for path in map(Path, glob.glob(f"{glob.escape(self._folder)}/session_*_*/logs/raylet.log")):
             try:

@@ -1,15 +1,13 @@
-"""Machines made of network namespaces: each member of a cluster has an address of its own, and all hang on one switch.
+"""Emulates machines with network namespaces: each cluster member has its own address on one switch.
 
-Role: shell. Takes root; `why_not` says whether it can be had. The thread that makes `Machines` moves to the switch, and
-so do the threads and processes that it starts; `close` brings it back. What is started `inside` a machine is on that
-one.
+Role: shell. Needs root; `why_not` checks the requirements. The thread that creates `Machines` moves to the switch's
+namespace, with the threads and processes that it starts, until `close`. Processes started `inside` a machine run there.
 
-A cut is made for real: the sender takes a wrong hardware address for the receiver's, so that what it sends reaches
-nobody, and nobody is told. It works for one direction and for one pair, and needs neither a firewall nor modules of the
-kernel. ICMP errors and packet loss need `nft`.
+Cuts are real: the sender gets a wrong MAC address for the receiver, so its packets are dropped silently. This works per
+direction and per pair, without a firewall or kernel modules. ICMP errors and packet loss need `nft`.
 
-Rule: nothing here has a name outside. The kernel removes all of it with the last process and descriptor, however the
-program ends, and the network of this machine never hears of it.
+Rule: the namespaces are anonymous. The kernel removes them with the last process and descriptor, however the program
+exits, and the host's network is unaffected.
 
 Rejected: `tc netem` and `nft` for cuts (many systems lack one or the other).
 """
@@ -32,21 +30,21 @@ from ftray.exceptions import FtrayError
 CLONE_NEWNET = 0x40000000
 SUBNET = "10.77.0"
 OWN = 254
-"""The switch's own address, at which the harness is."""
+"""The switch's address, which the harness uses."""
 NOBODY = "02:00:00:00:00:01"
 """A hardware address that no machine has."""
 SWITCH = "02:00:00:00:00:02"
-"""Without one of its own it would take that of a port, and another one when a machine is added."""
+"""Without a fixed MAC address the switch takes a port's, which changes when a machine is added."""
 VACANT = 3
-"""So many machines stay without a member before one is used again: whoever looks for a dead node finds its machine."""
+"""This many machines stay vacant before one is reused, so that a probe of a dead node still reaches its machine."""
 
 
 class MachinesError(FtrayError):
-    """The system has refused something."""
+    """An operation on namespaces failed."""
 
 
 def why_not() -> str:
-    """Why machines can't be made here, or ''."""
+    """Why namespaces are unavailable here, or ''."""
     if os.geteuid() != 0:
         return "that takes root"
     for tool in ("ip", "unshare"):
@@ -70,7 +68,7 @@ def why_no_firewall() -> str:
 
 
 class Machines:
-    """See the module. Raises MachinesError."""
+    """A set of network namespaces on one bridge. Raises MachinesError."""
 
     def __init__(self) -> None:
         self._home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -94,7 +92,7 @@ class Machines:
             raise
 
     def address(self, name: str) -> str:
-        """That of a machine, which is made if it is new. An empty name is the switch."""
+        """The address of a machine, which is created on first use. An empty name means the switch."""
         if not name:
             return f"{SUBNET}.{OWN}"
         with self._lock:
@@ -105,7 +103,7 @@ class Machines:
             return f"{SUBNET}.{self._numbers[name]}"
 
     def vacate(self, name: str) -> None:
-        """Its member is gone for good: later another one gets the machine."""
+        """Marks a machine for reuse after its member has left permanently."""
         self._vacant.append(name)
 
     def _rename(self, former: str, name: str) -> None:
@@ -149,7 +147,7 @@ class Machines:
             enter_network(self._switch)
 
     def cut(self, is_cut: Callable[[str, str], bool]) -> None:
-        """From now on, what a machine sends does not reach another one if `is_cut(sender, receiver)`."""
+        """Drops packets between the pairs for which `is_cut(sender, receiver)` is true, replacing earlier cuts."""
         orders: dict[str, list[str]] = {}
         with self._lock:
             if self._closed:
@@ -158,7 +156,7 @@ class Machines:
             wanted = {(sender, receiver) for sender in names for receiver in names if is_cut(sender, receiver)}
             for sender, receiver in wanted ^ self._cut:
                 entry = f"{SUBNET}.{self._numbers.get(receiver, OWN)} dev {'eth0' if sender else 'switch'}"
-                # Also before it is removed: the kernel may have dropped it, and `ip` gives up at the first failure.
+                # Also before a delete: the kernel may have dropped the entry, and `ip` stops at the first failure.
                 orders.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {NOBODY} nud permanent")
                 if (sender, receiver) not in wanted:
                     orders[sender].append(f"neighbour del {entry}")
@@ -182,7 +180,7 @@ class Machines:
                     self._rules[space] = rules
 
     def close(self) -> None:
-        """This thread is where it came from. May be repeated."""
+        """Returns this thread to its original namespace. Idempotent."""
         with self._lock:
             if self._closed:
                 return

@@ -1,10 +1,10 @@
-"""What all faults that are made have in common: how it is known that one is over, and whom they can hit.
+"""Shared parts of the fault injectors: choosing victims and detecting recovery.
 
 Role: shell.
 
-A recovery time is from just before the fault to the moment when what it interrupted goes on: a task begins again in
-another process, a write that was begun after the fault is answered. Detection, a new process and sending it the work
-are in it; the work itself is not. A fault that hits between two tasks interrupts nothing, and has no recovery time.
+A recovery time runs from just before the fault until the interrupted work resumes: a task restarts in another process,
+or a write started after the fault is acknowledged. It includes detection, process startup and dispatch, but not the
+work itself. A fault between two tasks interrupts nothing and has no recovery time.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ from ftray.chaos.scene import Scene
 from ftray.cluster_utils import NodeProcess
 
 Recovered = Callable[[], "tuple[float, str] | None"]
-"""When what was interrupted went on, and what that was; None as long as it has not."""
+"""Returns when the interrupted work resumed and a description of it, or None until then."""
 
 
 @dataclass(slots=True)
 class Made:
-    """A fault that was made."""
+    """An injected fault."""
 
     victim: str
     pids: list[int]
     at_ms: float
     end: Callable[[], None] | None = None
-    """Ends it, when its time has come. Without it, it ends by itself."""
+    """Ends the fault. None if it ends by itself."""
     comes_back: threading.Thread | None = None
-    """Ends when what was killed has a successor."""
+    """Exits when the victim has been replaced."""
     recovered: Recovered | None = None
     """None if it interrupted nothing."""
     workers: list[int] = field(default_factory=list)
-    """Processes that died of it: if none was in a task, it interrupted nothing."""
+    """The workers that it killed. If none was running a task, it interrupted nothing."""
     is_moot: Callable[[], bool] = lambda: False
-    """Whether what it hit was over, it turns out: an actor that is not started again."""
+    """Whether no recovery is to be expected after all, as for an actor that is not restarted."""
 
 
 Nemesis = Callable[[Scene], "Made | str"]
 
 
 def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = False) -> Recovered:
-    """When the first of the tasks begins again in which these processes were. What that was is seen in the trace, which
-    is read anew after the kill: the task that was seen before it may have ended. `unheard`: they were cut
-    off first, so that counts as well."""
+    """Detects the first retry of the tasks that these processes were running. The trace is reread after the kill,
+    because the task seen earlier may have finished. `unheard`: the processes were cut off first, so a task that
+    finished counts too."""
     history = scene.history
 
     def look() -> tuple[float, str] | None:
@@ -57,12 +57,12 @@ def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = Fal
 
 
 def other_nodes(scene: Scene) -> list[NodeProcess]:
-    """All but the workload's own."""
+    """All nodes except the driver's."""
     return [node for node in list(scene.cluster.nodes) if node is not scene.home and node.ready]
 
 
 def busy_node(scene: Scene) -> tuple[NodeProcess, list[int]] | str:
-    """A node with workers that are in tasks, and these. The workload's own is spared."""
+    """A node other than the driver's that is running tasks, and the workers that run them."""
     others = {node.pid: node for node in other_nodes(scene)}
     rows = scene.workers()
     running = scene.running()
@@ -77,7 +77,7 @@ def busy_node(scene: Scene) -> tuple[NodeProcess, list[int]] | str:
 
 
 def written_again(scene: Scene, at_ms: float) -> Recovered:
-    """When the control service answers a write that was begun after the fault."""
+    """Detects the first acknowledged write that started after the fault."""
 
     def look() -> tuple[float, str] | None:
         answered_ms = scene.beat.answered_after(at_ms)
@@ -87,7 +87,7 @@ def written_again(scene: Scene, at_ms: float) -> Recovered:
 
 
 def head_of(scene: Scene, leads: bool) -> tuple[int, NodeProcess] | str:
-    """The head that leads, or another one, with its index."""
+    """The leader or a follower, with its index."""
     leader = scene.leader()
     if leader is None:
         return "no head led"

@@ -1,10 +1,10 @@
-"""Which task each worker is in, for programs that write no trace: so their recoveries are timed, too.
+"""Records each worker's current task, so that recoveries are timed for programs that write no trace.
 
-Role: shell. `install` is called in nodes (`NodeSpec.hooks`), and workers inherit it. Each has a place in a sparse file
-beside the trace, by its process id, where the id of its task stays when it is killed. Only a task that is repeated gets
-a line in the trace.
+Role: shell. Nodes call `install` (`NodeSpec.hooks`) and workers inherit it. Each worker has a slot, indexed by pid, in
+a sparse file next to the trace. The task id stays there when the worker is killed. Only retries are written to the
+trace.
 
-Rejected: lines for all tasks (programs have millions, which the harness would have to read).
+Rejected: tracing all tasks (the harness would have to read millions of lines).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def _name(task_id: bytes) -> str:
 
 
 def install(trace: str) -> None:
-    """See the module."""
+    """Patches the executor to record the id of each task that it runs."""
     from ftray.worker.execution import Executor
 
     run = Executor.run
@@ -44,14 +44,14 @@ def install(trace: str) -> None:
             execute(link, message, payload)
             os.pwrite(fd, _IDLE, place)
 
-        executor.execute = marked  # not in the class: by the code of that one a cancellation finds its task
+        executor.execute = marked  # not on the class: cancellation finds its task by that method's code
         run(executor)
 
     Executor.run = run_marked  # type: ignore[method-assign, assignment]
 
 
 def tasks_of(trace: str, pids: Iterable[int]) -> dict[int, str]:
-    """Those of these processes that are in a task, or died in one, with its name in the trace."""
+    """The trace name of the task that each of these processes is running or died in. Idle ones are omitted."""
     fd = _open(trace)
     try:
         found = {pid: os.pread(fd, TASK_ID_BYTES, pid * TASK_ID_BYTES) for pid in pids}

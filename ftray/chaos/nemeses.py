@@ -1,9 +1,9 @@
-"""What each kind of fault does, to whom, and how it is known that it is over.
+"""The fault injectors.
 
-Role: shell; the table at the end has one function for each row of `kinds.py`. A function makes its fault and returns
-what it has `Made`, or says why that is not possible now.
+Role: shell. The table at the end has one function per row of `kinds.py`. Each injects its fault and returns a `Made`,
+or returns the reason why it cannot do so now.
 
-`making.py` has what they share, `network.py` the faults between machines, `spoiling.py` those of disks and memory.
+`making.py` has the shared parts, `network.py` the network faults, and `spoiling.py` the disk and memory faults.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ftray.gcs.state.tables import ActorState
 CLEANED_MS = 20_000.0
 POLL_S = 0.005
 DRAIN_S, DRAINED_S = 2.0, 30.0
-"""How long tasks on a node that is drained may take, and how long all of it."""
+"""The deadline for tasks on a draining node, and the timeout for the whole drain."""
 
 
 def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | str:
@@ -52,7 +52,7 @@ def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | s
 
 
 def _alive_again(scene: Scene, actor_id: str, pid: int, at_ms: float) -> Recovered:
-    """When the actor of a process is constructed in another one; of one that is not in the trace, when that is over."""
+    """Detects the actor's restart: when its constructor starts, or when it finishes if the actor is not traced."""
     history = scene.history
 
     def look() -> tuple[float, str] | None:
@@ -114,7 +114,7 @@ def _kill_owner(scene: Scene) -> Made | str:
         return None if told_ms is None else (told_ms, "its readers were told")
 
     made = Made(name_of(pid, row, node), [pid], at_ms, recovered=look)
-    made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # nobody was reading
+    made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # no task was reading
     return made
 
 
@@ -152,7 +152,7 @@ def _drain_node(scene: Scene) -> Made | str:
     node = found[0]
 
     def drain() -> None:
-        scene.cluster.add_node()  # first: what runs there may need all the room that it had
+        scene.cluster.add_node()  # first, because the node's work may need all of its resources
         scene.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
         node.wait(DRAINED_S)
         scene.cluster.remove_node(node)

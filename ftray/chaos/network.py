@@ -1,8 +1,7 @@
-"""Faults of the network: members of the cluster that can't hear each other, or hear each other late; lost machines.
+"""Network faults: partitions, delay, packet loss and vanished machines.
 
-Role: shell. What is wrong is written on the notice board of the run (`board.py`), and the connections of the cluster's
-processes do it (`layer.py`), or the network between machines that are made for the run (`layered.py`). Nothing of this
-machine's own network is touched.
+Role: shell. Faults are published on the board (`board.py`). The processes emulate them (`layer.py`), or they are
+applied between the run's namespaces (`layered.py`). The host's network is not touched.
 """
 
 from __future__ import annotations
@@ -24,15 +23,14 @@ LATE_MS = 50.0
 LOST = 0.1
 FLAP_MS = 200.0
 SILENT_MS = 2_500.0
-"""A machine that has vanished stays away for so long at least: whoever could be told by its start would not have
-noticed."""
+"""The minimum absence of a vanished machine. An earlier return would reveal the death before peers detect it."""
 SILENT_MS_MAX = 12_000.0
 """A node's machine stays away until its tasks have started elsewhere, or for so long. Its return proves the node's
 death, which would hide a recovery that waits for the heartbeat timeout."""
 POLL_S = 0.1
 
 Conditions = Callable[[str, str], list[Condition]]
-"""What is wrong when a member is hit, and another one is the nearest to it."""
+"""Returns the conditions for a victim and its peer."""
 
 FAULTS: dict[str, Conditions] = {
     "cut": lambda name, other: [Condition("cut", name)],
@@ -44,7 +42,7 @@ FAULTS: dict[str, Conditions] = {
     "lose": lambda name, other: [Condition("lossy", name, amount=LOST)],
 }
 BETWEEN_MACHINES = ("cut", "mute", "deafen", "part", "flap", "vanish", "reject", "lose")
-"""What can be done between machines, too."""
+"""The kinds that can be applied between namespaces."""
 GROUPS: dict[str, Callable[[Scene], list[NodeProcess]]] = {
     "driver-node": lambda scene: [scene.home],
     "heads": lambda scene: [head for head in scene.cluster.heads if head is not None],
@@ -72,7 +70,7 @@ def _head(scene: Scene, conditions: Conditions, leads: bool) -> Made | str:
     assert nearest is not None
     made = _held(scene, head, nearest, conditions, f"head {index}")
     if leads and not isinstance(made, str):
-        made.recovered = written_again(scene, clock_ms())  # until now there was a way
+        made.recovered = written_again(scene, clock_ms())  # the head was reachable until now
     return made
 
 
@@ -81,7 +79,7 @@ def _held(scene: Scene, process: NodeProcess, nearest: NodeProcess, conditions: 
     if board is None:
         return NO_BOARD
     held = conditions(process.name, nearest.name)
-    hit = [process.pid, *(nearest.pid for each in held if each.other)]  # either may be given up for that
+    hit = [process.pid, *(nearest.pid for each in held if each.other)]  # either may be declared dead
     at_ms = clock_ms()
     board.hold(process.name, held)
     hold = partial(board.hold, process.name)
@@ -108,7 +106,7 @@ def _reject(hit: Callable[[Scene, Conditions], Made | str], scene: Scene) -> Mad
 
 
 def _flapping(scene: Scene, hold: Callable[[list[Condition]], None], held: list[Condition]) -> Callable[[], None]:
-    """Ends what is held, and holds it again, by turns. Returns what ends that."""
+    """Turns the conditions off and on repeatedly. Returns a function that stops this."""
     over = threading.Event()
 
     def flap() -> None:
@@ -128,7 +126,7 @@ def _flapping(scene: Scene, hold: Callable[[list[Condition]], None], held: list[
 
 
 def _vanish_node(scene: Scene) -> Made | str:
-    """Its processes die, and nobody hears it: no connection is closed, and nothing answers there."""
+    """Kills a node silently: no connection is closed, and its address does not respond."""
     board = scene.board
     if board is None:
         return NO_BOARD
@@ -163,7 +161,7 @@ def _vanish_head(scene: Scene) -> Made | str:
     at_ms = clock_ms()
     board.hold(head.name, [Condition("cut", head.name)])
     scene.kill(head.pid)
-    recovered = written_again(scene, clock_ms())  # until now there was a way
+    recovered = written_again(scene, clock_ms())  # the head was reachable until now
 
     def come_back() -> None:
         _wait_until(at_ms + SILENT_MS)

@@ -1,10 +1,10 @@
-"""The process in which a workload runs, and how it and the engine talk.
+"""The driver process that runs a workload, and its protocol with the engine.
 
-Role: shell. `python -m ftray.chaos.program` is started by `Program`, with its `Orders`. It does rounds until it is told
-to stop, and tells of each. Then it stays a driver that holds nothing, until it is told to leave: with its end the
-cluster would clear away all that has leaked. What it prints goes to a file.
+Role: shell. `Program` starts `python -m ftray.chaos.program` with its `Orders`. The process runs and reports rounds
+until it is told to stop. It then stays connected and idle until it is told to exit, because its exit would make the
+cluster clean up any leaks. Its output goes to a file.
 
-Rules: it ends when its stdin is closed, so it never outlives the engine. A round that went wrong is its last one.
+Rules: it exits when its stdin closes, so it never outlives the engine. It stops after a failed round.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.raylet.spec import run_hooks
 
 HELD_S = 10.0
-"""How long references and tasks may take to go after the last round."""
+"""How long references and tasks may remain after the last round."""
 LINES = 30
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """What it is to do."""
+    """The driver's arguments."""
 
     workload: str
     driver: int
@@ -47,30 +47,30 @@ class Orders(msgspec.Struct, frozen=True):
     check: str = ""
     arguments: list[str] = []
     size_mb: int = 0
-    """How much data a round is about, for workloads that ask."""
+    """The data size of a round, for workloads that support it."""
     hooks: list[tuple[str, str]] = []
-    """As of `NodeSpec`."""
+    """See `NodeSpec`."""
 
 
 class Told(msgspec.Struct, frozen=True):
-    """What it says, as a line of JSON."""
+    """A message to the engine, sent as a line of JSON."""
 
     kind: Literal["ready", "round", "wrong", "error", "left", "end"]
-    """It has joined; a round is over, with the right result or a wrong one; it failed in another way; what it still
-    held after the last round; it has left."""
+    """In order: connected; a round was correct; a round was wrong; another failure; the leaks after the last round;
+    disconnected."""
     at_ms: float
     number: int = 0
     """Of the round."""
     text: str = ""
     details: list[str] = []
     check: str = RESULTS
-    """Which one fails by it."""
+    """The check that this fails."""
     judged: dict[str, int] = {}
-    """As of `Place`, since its beginning."""
+    """`Place.judged`, cumulative."""
 
 
 class Program:
-    """One that was started, within `place`. `environ` has it find the cluster."""
+    """A driver process, started within `place`. `environ` points it to the cluster."""
 
     def __init__(
         self, orders: Orders, environ: dict[str, str], log: str, place: AbstractContextManager[None] | None = None
@@ -87,7 +87,7 @@ class Program:
                     stderr=output,
                     env={**os.environ, **environ},
                     pass_fds=[writer],
-                    process_group=0,  # Ctrl-C is the engine's
+                    process_group=0,  # the engine handles Ctrl-C
                 )
         except BaseException:
             os.close(reader)
@@ -98,22 +98,22 @@ class Program:
         self._reader = reader
         self._rest = b""
         self.ends_ms: list[float] = []
-        """When it had joined, and when each round had ended well."""
+        """When it connected, and when each successful round ended."""
         self.judged: dict[str, int] = {}
-        """As of `Place`."""
+        """See `Place`."""
         self.ready = False
         self.killed = False
-        """By a fault: then it is no problem that it ended."""
+        """Killed by a fault, so its exit is not a failure."""
         self.over = False
-        """It has left, or is dead."""
+        """It has disconnected or died."""
         self.problem: Told | None = None
-        """Why there are no more rounds."""
+        """The failure that stopped its rounds."""
         self.left: list[str] | None = None
-        """What it held after the last round; None as long as that is not known."""
+        """Its leaks after the last round; None until reported."""
 
     @property
     def rounds(self) -> int:
-        """That have ended well."""
+        """The number of successful rounds."""
         return max(0, len(self.ends_ms) - 1)
 
     @property
@@ -122,7 +122,7 @@ class Program:
         return self.over or self.left is not None
 
     def hear(self) -> None:
-        """Takes in what it has said since."""
+        """Processes its new messages."""
         ended = self.process.poll() is not None
         while True:
             try:
@@ -155,16 +155,16 @@ class Program:
             self.over = True
 
     def last_words(self) -> list[str]:
-        """The end of what it has printed."""
+        """The last lines of its output."""
         with open(self.log, encoding="utf-8", errors="replace") as file:
             return file.read()[-8192:].splitlines()[-LINES:]
 
     def finish(self, after_ms: float) -> None:
-        """Tells it to rest when it has done a round that began after that time."""
+        """Tells it to stop after a round that started after that time."""
         self._say(after_ms)
 
     def leave(self, timeout_s: float) -> None:
-        """Has one that rests end in order."""
+        """Tells an idle driver to exit gracefully."""
         if self.rests:
             self._say(0)
             with suppress(subprocess.TimeoutExpired):
@@ -179,7 +179,7 @@ class Program:
             pass  # it has ended
 
     def close(self) -> None:
-        """Ends it at once, if it still runs."""
+        """Kills it if it is still running."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
@@ -197,7 +197,7 @@ class Program:
 
 
 def main() -> None:
-    """See the module."""
+    """Runs the workload's rounds and reports them to the engine."""
     out, orders = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=Orders)
     os.set_inheritable(out, False)
     said: queue.SimpleQueue[float] = queue.SimpleQueue()

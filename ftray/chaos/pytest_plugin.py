@@ -1,4 +1,4 @@
-"""Fixtures for tests of programs on ftray: a cluster, and faults in it.
+"""pytest fixtures that provide a cluster and inject faults into it.
 
     @pytest.mark.ftray_cluster(heads=1, nodes=2, num_cpus=2)
     def test_the_job_survives(ftray_cluster, chaos):
@@ -7,7 +7,7 @@
 
 Role: shell. pytest loads it wherever ftray is installed.
 
-Rule: it imports nothing of ours until a fixture is used, since it is loaded in each run of pytest.
+Rule: every pytest run loads it, so it imports the rest of ftray only when a fixture is used.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def ftray_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.fixture
 def chaos(ftray_cluster: Cluster) -> Iterator[Chaos]:
-    """Faults in that cluster, made by hand; see `ftray.chaos.by_hand`."""
+    """Injects faults into that cluster; see `ftray.chaos.by_hand`."""
     from ftray.chaos.by_hand import Chaos
 
     made = Chaos(ftray_cluster)

@@ -1,14 +1,14 @@
-"""What a run of a suite has shown: the report as JSON, and what a live view watches.
+"""The record of a run: the JSON report and the events for live views.
 
-Role: pure. `Run` is the whole report; the engine fills it in while it happens, and tells watchers of each `Event`,
-which names the part of the run that is new or has changed. `encode` and `decode` are its form in a file.
+Role: pure. `Run` is the whole report. The engine fills it in and sends watchers an `Event` that names each new or
+changed part. `encode` and `decode` convert it to and from JSON.
 
 Rules
-- All times are milliseconds since the run began, on one monotonic clock; None is "not yet" or "never".
-- Nothing is left out in silence: a fault that was not made stays in the list and says why.
-- `version` changes when a reader of the former one would be misled; fields are only ever added.
+- Times are milliseconds since the start of the run, on one monotonic clock. None means "not yet" or "never".
+- A fault that was not injected stays in the list, with the reason.
+- Fields are only added. `version` changes when an older reader would be misled.
 
-Rejected: a log of events as the file (every reader would have to put the run together again).
+Rejected: an event log as the file format (every reader would have to reassemble the run).
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ VERSION = 1
 
 Verdict = Literal["held", "failed", "undecided"]
 Outcome = Literal["held", "failed", "broken", "interrupted"]
-"""Of a run: all checks held, one failed, the harness (or the workload before any fault) did, or Ctrl-C ended it."""
+"""No check failed; a check failed; the harness failed, or the workload did before any fault; Ctrl-C."""
 EXIT_CODES: dict[Outcome, int] = {"held": 0, "failed": 1, "broken": 2, "interrupted": 3}
 
 OVER = "the workload had failed by then"
-"""Why a fault was not made that was still to come."""
+"""The reason given for pending faults when the workload fails."""
 
 AFTERMATH_MS = 15_000.0
-"""So long after a fault its victim may still be declared dead for it: the heads may have been away meanwhile."""
+"""A fault explains its victim's death for this long after it ends, because the heads may have been down."""
 
 RESULTS, LINEARIZABLE, EXACTLY_ONCE = "results", "linearizable", "exactly-once"
-"""The checks that workloads make themselves."""
+"""The checks that workloads perform."""
 
 PHASES = ("start", "calibrate", "faults", "converge", "check")
-"""In this order: the cluster starts, the workload runs undisturbed, then under faults; the faults have ended and the
-workload comes to its end; what it did is judged, and what is left is looked for."""
+"""In order: cluster startup, the workload without faults, the workload under faults, its final rounds, and the checks
+of results and leaks."""
 
 
 class Phase(msgspec.Struct):
@@ -49,7 +49,7 @@ class Phase(msgspec.Struct):
 
 
 class Fault(msgspec.Struct):
-    """One fault of the schedule, made or not."""
+    """One scheduled fault, injected or not."""
 
     number: int
     """Its index in `Run.faults`."""
@@ -60,26 +60,26 @@ class Fault(msgspec.Struct):
     target: str
     """`worker`, `node`, `leader` ..."""
     planned_ms: float
-    """Since the faults' phase began."""
+    """Relative to the start of the fault phase."""
     at_ms: float | None = None
-    """When it was made; None if it was not."""
+    """When it was injected; None if it was not."""
     victim: str = ""
-    """Who was hit, for people: "worker 1234 of node 5f2c, in count/3/1"."""
+    """For display: "worker 1234 of node 5f2c, in count/3/1"."""
     pids: list[int] = []
     until_ms: float | None = None
-    """When it ended: what was stopped goes on, what was killed has a successor, a cut is healed."""
+    """When it ended: the victim resumed or was replaced, or the cut healed."""
     recovery_ms: float | None = None
-    """How long it was felt, from just before the fault; None if it interrupted nothing, or for ever."""
+    """Measured from just before the fault; None if it interrupted nothing or the work never resumed."""
     recovery: str = ""
-    """What the recovery time ends with: "count/3/1 began again"."""
+    """The event that ended the recovery: "count/3/1 restarted"."""
     budget_ms: float | None = None
-    """What the recovery time should be at most, on a machine that has nothing else to do."""
+    """The target recovery time on an idle machine."""
     why_not: str = ""
-    """Why it was not made."""
+    """Why it was not injected."""
 
 
 class Sample(msgspec.Struct):
-    """How much has been done until then. The slope is the throughput."""
+    """Cumulative progress. The slope is the throughput."""
 
     at_ms: float
     tasks: int
@@ -89,7 +89,7 @@ class Sample(msgspec.Struct):
 
 
 class Check(msgspec.Struct):
-    """One question to the run, and the answer."""
+    """The result of one check."""
 
     name: str
     verdict: Verdict
@@ -99,36 +99,36 @@ class Check(msgspec.Struct):
 
 
 class Death(msgspec.Struct):
-    """A process that ended during the run, and why, as the cluster says."""
+    """A process that died during the run, and the cause that the cluster reported."""
 
     at_ms: float
     what: str
     pid: int
     cause: str
     node_pid: int = 0
-    """Of a worker: the process of its node."""
+    """For a worker, the pid of its node."""
 
 
 class Run(msgspec.Struct, kw_only=True):
-    """See the module."""
+    """The complete report of a run."""
 
     version: int = VERSION
     suite: str
     about: str = ""
     seed: int
     command: str
-    """Runs the same again."""
+    """The command that repeats the run."""
     began: str
     """ISO 8601, with the time zone."""
     machine: dict[str, str] = {}
-    """Name -> value, for people: processors, kernel, versions."""
+    """For display: processors, kernel, versions."""
     workload: str = ""
     cluster: str = ""
-    """For people: "3 heads, 2 nodes with 1 CPU each"."""
+    """For display: "3 heads, 2 nodes with 1 CPU each"."""
     counted: Literal["tasks", "rounds"] = "tasks"
-    """What `Sample.tasks` counts: of a program of the user's, how often it has run."""
+    """The unit of `Sample.tasks`: rounds for a user's script."""
     duration_s: float = 0.0
-    """How long faults were to happen."""
+    """The planned length of the fault phase."""
     outcome: Outcome | None = None
     error: str = ""
     """Why the harness failed, or the workload without any fault."""
@@ -139,9 +139,9 @@ class Run(msgspec.Struct, kw_only=True):
     deaths: list[Death] = []
     """Nodes that were declared dead."""
     lost: list[Death] = []
-    """Workers that did not end in order."""
+    """Workers that exited abnormally."""
     notes: list[str] = []
-    """What could not be done here, or not as asked."""
+    """Parts of the suite that were skipped or emulated on this machine."""
 
     @property
     def exit_code(self) -> int:
@@ -149,12 +149,12 @@ class Run(msgspec.Struct, kw_only=True):
 
     @property
     def undecided(self) -> str:
-        """For people, in place of "All checks held", if that would say too much; else empty."""
+        """The headline to show instead of "All checks held" if some are undecided; otherwise empty."""
         names = [check.name for check in self.checks if check.verdict == "undecided"]
         return f"No check failed (undecided: {', '.join(names)})" if names and self.outcome == "held" else ""
 
     def explains(self, death: Death) -> bool:
-        """Whether a fault had hit that process or its node then, or shortly before."""
+        """Whether a current or recent fault hit that process or its node."""
         return any(
             (death.pid in fault.pids or death.node_pid in fault.pids)
             and fault.at_ms is not None and fault.at_ms <= death.at_ms
@@ -167,21 +167,20 @@ Kind = Literal["phase", "fault", "recovery", "sample", "check", "death", "lost",
 
 
 class Event(msgspec.Struct, frozen=True):
-    """Something is new in the run."""
+    """A notification that the run has changed."""
 
     kind: Kind
     at_ms: float
     index: int = 0
-    """In the list of the run that it is about: `phases`, `faults` (of a recovery too), `samples`, `checks`, `deaths`,
-    `lost` or `notes`."""
+    """The index into `phases`, `faults` (also for a recovery), `samples`, `checks`, `deaths`, `lost` or `notes`."""
 
 
 Watcher = Callable[[Run, Event], None]
-"""Is called in the engine's thread, and should be quick."""
+"""Called in the engine's thread; must be quick."""
 
 
 def verdict_of(checks: list[Check]) -> Outcome:
-    """What the checks come to. What could not be decided is no failure, and said with its check."""
+    """The overall outcome. An undecided check is not a failure."""
     return "failed" if any(check.verdict == "failed" for check in checks) else "held"
 
 
@@ -191,5 +190,5 @@ def encode(run: Run) -> bytes:
 
 
 def decode(data: bytes) -> Run:
-    """The run that `encode` wrote. Raises msgspec.DecodeError for what is none."""
+    """The inverse of `encode`. Raises msgspec.DecodeError."""
     return msgspec.json.decode(data, type=Run)

@@ -1,10 +1,9 @@
-"""The cluster that is broken: who is in it, what each does, and how what was killed comes back.
+"""The cluster under test: its processes, their current tasks, and the replacement of killed ones.
 
 Role: shell around `cluster_utils.Cluster`.
 
-Rules: one node, `home`, is spared: the workload's drivers are its clients, and a program ends with its node.
-What is stopped is not asked anything, since it could not answer. Successors are started in threads: a run does not
-stand still meanwhile.
+Rules: the node `home` is spared, because the drivers are connected to it and die with it. Frozen nodes are not queried.
+Replacements start in threads, so they do not block the run.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ LEADER_S = 0.3
 
 
 class Scene:
-    """See the module. `drivers` are the workload's, the first of which is spared. `traced`: whether the workload's
-    tasks are in the trace; those of programs that are not ours aren't, and may have marks (`marks.py`)."""
+    """The injectors' view of the cluster. The first of `drivers` is spared. `traced`: whether the workload's tasks are
+    in the trace. Those of user scripts are not, but may have marks (`marks.py`)."""
 
     def __init__(
         self,
@@ -56,25 +55,25 @@ class Scene:
         self.board: Board | None = getattr(cluster, "board", None)
         """None if the cluster's processes do not read one."""
         self.helpers: list[subprocess.Popen[bytes]] = []
-        """Programs that are faults, and run now."""
+        """Running helper processes that implement faults."""
         self.stopped: set[int] = set()
-        """Processes that stand still now."""
+        """The frozen processes."""
         self.failed: list[str] = []
-        """Why successors did not come."""
+        """The errors of failed replacements."""
         self.over = False
-        """There are to be no more faults."""
+        """No more faults are injected."""
 
     @property
     def folder(self) -> str:
         return self.cluster.session_root
 
     def roots(self) -> dict[int, str]:
-        """The processes of which all others of the run come, with their names."""
+        """The ancestors of all other processes of the run, with their names."""
         drivers = {each.process.pid: f"driver {each.orders.driver}" for each in self.drivers if not each.over}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
     def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:
-        """What a node says; None if it does not answer."""
+        """A node's reply to a query, or None if it does not answer."""
         if not node.ready or node.pid in self.stopped:
             return None
         try:
@@ -83,18 +82,18 @@ class Scene:
             return None
 
     def query(self, node: NodeProcess, what: str, timeout_s: float, **arguments: Any) -> dict[str, Any]:
-        """Asks a node as the command line does. Raises OSError, FtrayError, ToolError."""
+        """Queries a node as the CLI does. Raises OSError, FtrayError, ToolError."""
         with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(self.cluster.token), timeout_s=timeout_s) as tool:
             answer: dict[str, Any] = tool.query(what, **arguments)
             return answer
 
     def running(self) -> dict[int, str]:
-        """Which process is in which task, by the newest lines of the trace."""
+        """The current task of each process, according to the trace."""
         self.trace.read()
         return self.history.running()
 
     def tasks_of(self, pids: Iterable[int]) -> dict[int, str]:
-        """Those of these processes that are in a task, or died in one, with its name."""
+        """The task that each of these processes is running or died in. Idle ones are omitted."""
         if not self.traced:
             return marks.tasks_of(self.trace.path, pids)
         running = self.history.running()
@@ -106,7 +105,7 @@ class Scene:
         return [(node, row) for node, said in answers if said is not None for row in said["workers"] if row["pid"]]
 
     def leader(self) -> int | None:
-        """The index of the head that leads, if that is known at once."""
+        """The leader's index, or None if it is not known promptly."""
         try:
             return self.cluster.leader(timeout_s=LEADER_S)
         except FtrayError:
@@ -115,11 +114,11 @@ class Scene:
     # --- signals ------------------------------------------------------------------------------------------------------
 
     def kill(self, pid: int) -> bool:
-        """Whether there was such a process of this cluster."""
+        """Sends SIGKILL. Returns whether the cluster had such a process."""
         return signals.kill(pid, self.roots())
 
     def stop(self, pid: int) -> bool:
-        """As `kill`; it stands still until `go_on`."""
+        """Like `kill`, but freezes the process until `go_on`."""
         self.stopped.add(pid)
         if signals.stop(pid, self.folder, self.roots()):
             return True
@@ -131,7 +130,7 @@ class Scene:
         signals.go_on(pid, self.roots())
 
     def let_all_go_on(self) -> None:
-        """At the end of all faults, however that came."""
+        """Ends all faults, however the fault phase ended."""
         self.over = True
         if self.board is not None:
             self.board.clear()
@@ -141,10 +140,10 @@ class Scene:
         for pid in list(self.stopped):
             self.go_on(pid)
 
-    # --- what comes back ----------------------------------------------------------------------------------------------
+    # --- replacements -------------------------------------------------------------------------------------------------
 
     def again(self, work: Callable[[], Any]) -> threading.Thread:
-        """Has successors started; the thread has ended when they are there."""
+        """Runs `work`, which starts replacements, in a thread."""
 
         def run() -> None:
             try:
@@ -157,12 +156,12 @@ class Scene:
         return thread
 
     def replace_node(self, node: NodeProcess, signum: int = signal.SIGKILL) -> None:
-        """Another one takes its place."""
+        """Removes a node and adds a new one."""
         self.cluster.remove_node(node, signum)
         self.cluster.add_node()
 
     def restart_heads(self, indices: Iterable[int]) -> None:
-        """After these were killed."""
+        """Restarts killed heads."""
         killed = list(indices)
         for index in killed:
             if self.cluster.heads[index] is not None:
@@ -171,5 +170,5 @@ class Scene:
 
 
 def name_of(pid: int, row: dict[str, Any], node: NodeProcess) -> str:
-    """A worker, for people."""
+    """A worker's display name."""
     return f"{'actor' if row['actor_id'] else 'worker'} {pid} of node {node.node_id[:6]}"

@@ -1,8 +1,8 @@
-"""A run for people at a terminal: a line for each thing that happens, a state that is always the newest, last words.
+"""Formats a run for the terminal: a line per event, the live status, and the final summary.
 
-Role: pure, around a function that prints. `cli/chaos_live.py` keeps the state below the lines.
+Role: pure, around a function that prints. `cli/chaos_live.py` draws the status below the lines.
 
-Rule: what programs and users have named stays text: it can't move the cursor, nor change colours.
+Rule: names from users and programs are escaped, so they cannot move the cursor or change colours.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ PHASES = {
 ENDS = {"held": "All checks held", "failed": "Checks failed", "broken": "Broken", "interrupted": "Interrupted"}
 SPARKS = "▁▂▃▄▅▆▇█"
 SPARK_MS = 20_000.0
-"""What the small curves show."""
+"""The time span of the sparklines."""
 SPARK_BINS = 40
 
 
 class Lines:
-    """A watcher of the engine's."""
+    """A watcher that prints a line per event."""
 
     def __init__(self, say: Callable[[str], object], quiet: bool = False) -> None:
         self._say = say
@@ -41,14 +41,14 @@ class Lines:
             self._say(f"{event.at_ms / 1000:7.2f} s  {text}")
 
     def end(self, run: Run) -> None:
-        """The last words."""
+        """Prints the final summary."""
         if run.error:
             self._say(f"The run is worth nothing: {_lines(run.error)}")
         self._say(f"{run.undecided or ENDS[run.outcome or 'broken']}. The same again: {visible(run.command)}")
 
 
 def line_of(run: Run, event: Event) -> str:
-    """One event; '' for what is not worth a line."""
+    """The text of an event, or '' if it is not shown."""
     return _lines(_told(run, event))
 
 
@@ -69,7 +69,7 @@ def _told(run: Run, event: Event) -> str:
     if event.kind in ("death", "lost"):
         death = (run.deaths if event.kind == "death" else run.lost)[event.index]
         if run.explains(death):
-            return ""  # that was said when it was hit
+            return ""  # already shown as a fault
         return f"the cluster has lost a {death.what} (process {death.pid}), which no fault had hit: {death.cause}"
     if event.kind == "note":
         return run.notes[event.index]
@@ -77,7 +77,7 @@ def _told(run: Run, event: Event) -> str:
 
 
 def state(run: Run, now_ms: float) -> list[tuple[str, str]]:
-    """What a live view shows: names and values, a line each."""
+    """The rows of the live status, as (name, value)."""
     rows = [("phase", f"{run.phases[-1].name}, {_progress(run, now_ms)}")] if run.phases else []
     if run.faults:
         made: dict[tuple[str, str], tuple[int, int]] = {}
@@ -104,7 +104,7 @@ def _waits(fault: Fault) -> str:
 
 
 def _throughput(run: Run, what: str) -> str:
-    """How much in all, how much a second, and a curve of the last seconds."""
+    """The total, the current rate and a sparkline."""
     last = run.samples[-1]
     since = bisect_left(run.samples, last.at_ms - SPARK_MS, key=lambda sample: sample.at_ms)
     found = [rate.per_s for rate in rates(run.samples[since:], what, SPARK_BINS)]

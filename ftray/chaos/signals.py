@@ -1,13 +1,13 @@
-"""Signals that are faults: the one place from which the harness, test clusters, the demo and benchmarks send them.
+"""Sends the signals that inject faults, for the harness, test clusters, the demo and benchmarks.
 
-Role: shell, of the standard library alone, so that benchmarks can use it in interpreters that have nothing else.
+Role: shell. It needs only the standard library, so benchmarks can use it in bare interpreters.
 
 Rules
-- Only processes below given roots are hit, the nodes of one's own cluster say: an id alone may be another's by now.
-- What is stopped is written down first, in the run's folder. Who is killed while something is stopped can't have it go
-  on, and a stopped node does not see that its starter is gone: `sweep` of the next run ends what is in such lists.
+- Only descendants of the given roots, such as the cluster's nodes, are signalled, because a pid may have been reused.
+- A process is recorded in the run's folder before it is stopped. A killed harness cannot resume it, and a stopped node
+  cannot notice that its parent is gone, so the next run's `sweep` kills the recorded processes.
 
-Rejected: process groups (a driver's node is in one of its own).
+Rejected: process groups (a driver's node has its own).
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ from ftray.raylet import claims
 from ftray.raylet.claims import State
 
 STOPPED = "stopped"
-"""The list in a run's folder, a line for each process."""
+"""The file in a run's folder that lists the stopped processes, one per line."""
 _PREFIX = "program_"
 _PR_SET_PDEATHSIG = 1
 _STILL_S = 2.0
-"""How long a stop is waited for. A thread that waits for a disk takes no signal meanwhile."""
+"""How long to wait for a process to stop. A thread in disk I/O handles no signals."""
 
 
 def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
-    """Sends the signal to a process that is one of `below`, or a descendant of one; whether there was one. Without
-    `below`, the caller must be its parent, and not have waited for it."""
+    """Signals a process that is in `below` or descends from one; returns whether it existed. Without `below`, the
+    caller must be its parent and must not have reaped it."""
     roots = set(below)
     try:
-        pidfd = os.pidfd_open(pid)  # from here on the id can't come to mean another process
+        pidfd = os.pidfd_open(pid)  # safe against pid reuse from here on
     except ProcessLookupError:
         return False
     except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
@@ -58,7 +58,7 @@ def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
 
 
 def is_below(pid: int, roots: set[int]) -> bool:
-    """Whether a process is one of these, or comes from one."""
+    """Whether a process is one of `roots` or a descendant."""
     while pid > 1:
         if pid in roots:
             return True
@@ -76,8 +76,8 @@ def kill(pid: int, below: Iterable[int] = ()) -> bool:
 
 
 def stop(pid: int, folder: str, below: Iterable[int] = ()) -> bool:
-    """SIGSTOP; see `send`. `folder` is the run's. Returns when the process stands still: the signal goes to one of its
-    threads, and the others work on until that one has had a processor."""
+    """SIGSTOP; see `send`. `folder` is the run's. Waits until the process has stopped: one thread receives the signal,
+    and the others keep running until that thread is scheduled."""
     with open(os.path.join(folder, STOPPED), "a", encoding="utf-8") as file:
         print(json.dumps({"pid": pid, "start_ticks": claims.start_ticks(pid)}), file=file)
     if not send(pid, signal.SIGSTOP, below):
@@ -103,7 +103,7 @@ def go_on(pid: int, below: Iterable[int] = ()) -> bool:
 
 
 def tied(signum: int) -> Callable[[], None]:
-    """For `preexec_fn`: the process gets this signal when the thread is gone that has started it."""
+    """For `preexec_fn`: the child receives this signal when the thread that started it exits."""
     libc, parent = ctypes.CDLL(None), os.getpid()
 
     def tie() -> None:
@@ -115,8 +115,8 @@ def tied(signum: int) -> Callable[[], None]:
 
 
 def sweep() -> list[int]:
-    """Ends what runs that are dead had stopped, and nothing else; returns the processes' ids. Their folders are then
-    swept as any program's."""
+    """Kills only the processes that dead runs left stopped, and returns their pids. Their folders are then cleaned up
+    like any driver's."""
     from ftray.raylet import session
 
     ended = []
@@ -131,7 +131,7 @@ def sweep() -> list[int]:
         for line in lines:
             try:
                 process = json.loads(line)
-            except ValueError:  # it was killed in the middle of it
+            except ValueError:  # the run was killed while writing
                 continue
             if process.get("start_ticks") and claims.lives(process) and send(process["pid"], signal.SIGKILL):
                 ended.append(process["pid"])

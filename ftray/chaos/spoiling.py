@@ -1,8 +1,8 @@
-"""Faults of disks and memory: what is full, and files whose bytes have changed.
+"""Disk and memory faults: exhaustion and corrupted files.
 
-Role: shell. That a disk is full, or memory short, is written on the notice board, and the node's processes see it so
-(`layer.py`): a disk or a memory that is really full would hurt whoever else uses the machine. The object store is
-filled for real, by a program on that node (`filler.py`), and files are changed for real.
+Role: shell. A full disk and low memory are published on the board and emulated in the node (`layer.py`), because real
+exhaustion would harm other users of the machine. A driver really fills the object store (`filler.py`), and files are
+really corrupted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
 
 STORE_SHARE = 0.6
-"""How much of a node's object store is taken."""
+"""The fraction of a node's object store to fill."""
 
 
 def _full(scene: Scene, what: What, node: NodeProcess, victim: str) -> Made | str:
@@ -36,13 +36,13 @@ def _full(scene: Scene, what: What, node: NodeProcess, victim: str) -> Made | st
 
 
 def _disk_of_a_node(scene: Scene) -> Made | str:
-    """Of any node, the workload's own too: it goes on."""
+    """Picks any node, including the driver's, which survives this."""
     node = scene.rng.choice([node for node in list(scene.cluster.nodes) if node.ready])
     return _full(scene, "full-disk", node, f"node {node.node_id[:6]}")
 
 
 def _memory(scene: Scene) -> Made | str:
-    """Of a node that has tasks, one of which it will end."""
+    """Picks a node with running tasks, one of which it will kill."""
     found = busy_node(scene)
     if isinstance(found, str):
         return found
@@ -86,7 +86,7 @@ def _store(scene: Scene) -> Made | str:
 
 
 def _damage_spilled(scene: Scene) -> Made | str:
-    """Changes a byte of an object that a node has written to its disk."""
+    """Corrupts one byte of a spilled object."""
     folders = [Path(node.session_dir, "spill") for node in list(scene.cluster.nodes) if node.ready]
     files = [path for folder in folders for path in folder.glob("*")]
     scene.rng.shuffle(files)
@@ -98,7 +98,7 @@ def _damage_spilled(scene: Scene) -> Made | str:
 
 
 def flip(path: Path, where: float) -> bool:
-    """Changes one byte of a file, `where` being the part of it that lies before; False if it is gone, or empty."""
+    """Corrupts the byte at the fraction `where` of a file. Returns False if the file is missing or empty."""
     try:
         with path.open("r+b", buffering=0) as file:
             at = int(os.fstat(file.fileno()).st_size * where)
@@ -109,7 +109,7 @@ def flip(path: Path, where: float) -> bool:
 
 
 def _spoil_journal(scene: Scene, emptied: bool) -> Made | str:
-    """A follower dies, and its journal is damaged or gone. It must be refused as what it was, and is replaced."""
+    """Kills a follower and corrupts or deletes its journal. Its restart must be refused; it is then replaced."""
     found = head_of(scene, leads=False)
     if isinstance(found, str):
         return found
@@ -144,7 +144,7 @@ def _spoil_journal(scene: Scene, emptied: bool) -> Made | str:
 
 
 def _replace(scene: Scene, replica: str, endpoint: str) -> None:
-    """The head that waits at that endpoint takes the place of the former one."""
+    """Replaces the old replica with the head that waits at that endpoint."""
     command = [sys.executable, "-m", "ftray.cli", "heads", "replace", replica, endpoint.removeprefix("tcp:")]
     done = subprocess.run(
         command, env={**os.environ, **scene.cluster.environ}, capture_output=True, text=True, check=False

@@ -1,14 +1,12 @@
-"""What a suite says: a cluster, a workload, faults and when, and what must be seen.
+"""The suite format: a cluster, a workload, a fault schedule and checks.
 
-Role: pure. `read` takes the bytes of a TOML file and gives a `Suite` that can be run, or says what is wrong with line
-and column; `plan` draws the schedule of a seed.
+Role: pure. `read` parses TOML into a valid `Suite`, or reports the error with line and column. `plan` draws the
+schedule for a seed.
 
-Rules: names of kinds, targets and workloads may be written in any letter case, and with - or _ . What can't happen is
-refused before anything starts: a fault behind the end, a follower of a single head, a kill to actors that the workload
-does not have.
+Rules: names of kinds, targets and workloads are case-insensitive, and - equals _ . Impossible suites are rejected
+before anything starts: a fault after the end, a follower of a single head, an actor kill in a workload without actors.
 
-Rejected: Python files as suites (they can't be checked before they run; programs that want that have the fixtures of
-`pytest_plugin.py`).
+Rejected: Python files as suites (they cannot be validated before they run; use the fixtures of `pytest_plugin.py`).
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ if TYPE_CHECKING:
 DURATION_S_MAX = 7 * 86_400.0
 FAULTS_MAX = 100_000
 JITTER = 0.3
-"""By what part of their distance faults may come earlier or later."""
+"""The fraction of their spacing by which faults may come early or late."""
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,37 +38,37 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     heads: int = 3
     nodes: int = 3
     cpus: float = 1
-    """Of each node."""
+    """Per node."""
     gpus: int = 0
-    """Of each node; 0: those of the machine."""
+    """Per node; 0 uses the machine's."""
     resources: dict[str, float] = {}
-    """What else each node has."""
+    """Custom resources per node."""
     object_store_mb: int = 256
-    """Of each node."""
+    """Per node."""
     config: dict[str, int | float] = {}
-    """Settings as of `_system_config`."""
+    """Settings, as in `_system_config`."""
 
     def described(self) -> str:
-        """For people."""
+        """For display."""
         heads, nodes = f"{self.heads} head{'s' * (self.heads > 1)}", f"{self.nodes} node{'s' * (self.nodes > 1)}"
         return f"{heads}, {nodes} with {self.cpus:g} CPU{'s' * (self.cpus != 1)}{' each' * (self.nodes > 1)}"
 
 
 class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What runs meanwhile: one of ours by its name, or a program."""
+    """The workload: a shipped one by name, or a script."""
 
     name: str = ""
     script: str = ""
-    """A Python program. Each run of it is a round; it fails by an exit code that is not 0."""
+    """A Python script. Each execution is a round, and a nonzero exit code fails it."""
     check: str = ""
-    """Another one, which gets the output of the first as its input, and fails likewise if that is wrong."""
+    """A second script, which reads the first one's output on stdin and fails in the same way."""
     arguments: list[str] = []
     drivers: int = 1
-    """How many such programs at once. The first is spared by all faults: it judges."""
+    """The number of concurrent drivers. The first verifies the run and is spared by all faults."""
     size_mb: int = 0
-    """How much data a round is about; 0: as the workload has it. Only some can be told."""
+    """The data size of a round, for workloads that support it; 0 uses their default."""
     rounds: int = 0
-    """No more faults when each driver has done so many rounds under them; 0: they go on for `duration_s`."""
+    """Faults stop when each driver has finished this many rounds under them; 0 runs for `duration_s`."""
     round_s: float = 300
     """How long the first round, without faults, may take."""
 
@@ -80,7 +78,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.name in WORKLOADS and WORKLOADS[self.name].traced
 
     def described(self) -> str:
-        """For people."""
+        """For display."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
         return f"{self.script or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
 
@@ -92,67 +90,66 @@ class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     """May be left out where the kind has only one."""
     every_s: float | None = None
-    """About how often."""
+    """The approximate interval."""
     at_s: list[float] = []
-    """Or when exactly, since the first fault may come."""
+    """Or exact times, relative to the start of the fault phase."""
     for_s: float = 0.5
     """How long each lasts, if its kind has a duration."""
     hits_min: int | None = None
-    """How many must have been made; all of them by default."""
+    """How many must be injected; all by default."""
 
 
 class ChecksSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What is asked beyond what is always checked."""
+    """Limits in addition to the standard checks."""
 
     recovery_ms: float | None = None
-    """The median of the recovery times must not be over this."""
+    """The limit for the median recovery time."""
     budget_factor: float | None = None
-    """The median for each kind of fault must not be over so many times its budget. By default one that is over its
-    budget leaves the check undecided: a busy machine does not keep them."""
+    """The limit for each kind's median, as a multiple of its budget. By default, exceeding a budget leaves the check
+    undecided, because a busy machine misses budgets."""
     memory_growth_mb: float = 64
-    """By so much the memory of a head, node or driver may grow while the faults last."""
+    """The allowed memory growth of a head, node or driver during the faults."""
     slower_max: float | None = None
-    """How many times as long as without faults a round may take under them, in the median. By default that is shown
-    only."""
+    """The limit for the median slowdown of a round under faults. By default the slowdown is only reported."""
     given_up_min: int = 0
-    """So many nodes must have been declared dead: a fault that is to last until then has else shown nothing."""
+    """At least this many nodes must be declared dead, or a fault meant to cause that has proved nothing."""
     given_up_max: int | None = None
-    """No more may have been, also of those that were hit: 0 where all of them only stand still for a while."""
+    """At most this many may be, including victims. Use 0 if nodes are only frozen briefly."""
 
 
 class Suite(msgspec.Struct, frozen=True, kw_only=True):
-    """See the module."""
+    """The contents of a suite file."""
 
     about: str = ""
     duration_s: float = 10.0
-    """How long faults happen."""
+    """The length of the fault phase."""
     long: bool = False
-    """It takes minutes, and is left out when all suites run."""
+    """It takes minutes, and a run of all suites skips it."""
     cluster: ClusterSpec = ClusterSpec()
     workload: WorkloadSpec = WorkloadSpec()
     fault: list[FaultSpec] = []
     checks: ChecksSpec = ChecksSpec()
 
     def must_hit(self, line: int, planned: int) -> int:
-        """How many faults of a `[[fault]]` must have been made, of so many that were planned."""
+        """How many of the `planned` faults of a `[[fault]]` must be injected."""
         least = self.fault[line].hits_min
         return planned if least is None else min(least, planned)
 
 
 class Planned(msgspec.Struct, frozen=True):
-    """A fault that is to be made."""
+    """A scheduled fault."""
 
     line: int
     """The index in `Suite.fault`."""
     at_ms: float
-    """Since the faults' phase began."""
+    """Relative to the start of the fault phase."""
     kind: str
     target: str
     for_ms: float
 
 
 class ImpossibleError(ValueError):
-    """A suite that says what can't happen. `path` leads to the key that is wrong."""
+    """An invalid suite. `path` leads to the offending key."""
 
     def __init__(self, path: Path, reason: str) -> None:
         super().__init__(reason)
@@ -160,7 +157,7 @@ class ImpossibleError(ValueError):
 
 
 def read(data: bytes) -> Suite:
-    """The suite in a file. Raises UserFileError for what is none, with the place."""
+    """Parses and validates a suite file. Raises UserFileError with the location."""
     document = TomlDocument(data)
     if not document.value:
         raise document.error((), "the suite is empty: say what is to happen, in a [[fault]] with a kind and a target")
@@ -174,7 +171,7 @@ def read(data: bytes) -> Suite:
 
 
 def checked(suite: Suite) -> Suite:
-    """The suite with all names as they are written here. Raises ImpossibleError."""
+    """Validates a suite and normalizes its names. Raises ImpossibleError."""
     _number(("duration_s",), suite.duration_s, 0.1, DURATION_S_MAX)
     if suite.cluster.heads not in (1, 3, 5, 7):
         raise ImpossibleError(("cluster", "heads"), f"{suite.cluster.heads} heads: there can be 1, 3, 5 or 7")
@@ -208,8 +205,7 @@ def checked(suite: Suite) -> Suite:
 
 
 def stretched(suite: Suite, duration_s: float) -> Suite:
-    """The same for another duration. What comes every so often keeps its pace; given times keep their places in the
-    whole. Raises ImpossibleError."""
+    """The suite with another duration. `every_s` is kept and `at_s` is scaled. Raises ImpossibleError."""
     faults = [
         msgspec.structs.replace(spec, at_s=[at_s / suite.duration_s * duration_s for at_s in spec.at_s])
         for spec in suite.fault
@@ -320,13 +316,13 @@ def plan(suite: Suite, rng: Random) -> list[Planned]:
 
 
 def _count(suite: Suite, spec: FaultSpec) -> int:
-    """How many are planned: one, if nothing is said about it."""
+    """The number of planned faults; one by default."""
     if spec.at_s or spec.every_s is None:
         return len(spec.at_s) or 1
     return max(1, int(suite.duration_s / spec.every_s))
 
 
 def _drawn(duration_s: float, count: int, rng: Random) -> list[float]:
-    """So many times, spread over the duration."""
+    """`count` times, spread over the duration."""
     step = duration_s / count
     return [step * (index + 0.5 + rng.uniform(-JITTER, JITTER)) for index in range(count)]

@@ -1,10 +1,10 @@
-"""Which attempt of which task ran in which process, and when: a file that every process appends a line to.
+"""The trace: a shared append-only file that records when and in which process each task attempt ran.
 
-Role: shell (the writer and the file's reader) around `History`, which is pure. Workloads and the demo's job write it to
-be watched; the progress, the number of repeated tasks and the recovery times are read from it.
+Role: shell (writer and reader) around the pure `History`. Workloads and the demo's job write it. Progress, retry counts
+and recovery times are derived from it.
 
-Rules: a line is one `write` to a file opened for appending, so lines of several processes never mix, and what a
-process has written stays when it is killed. Times are the machine's monotonic clock, one for all its processes.
+Rules: each line is one append-mode `write`, so lines never interleave and survive a kill. Times come from the machine's
+monotonic clock, which all processes share.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from contextlib import contextmanager
 
 CONSTRUCTOR = "constructor"
 OWNER = "owner"
-"""An actor that owns what tasks `NAME/...` read has the constructor `NAME/owner/constructor`; when they have heard of
-its death, `owner/PID` goes on."""
+"""An actor that owns the objects read by tasks `NAME/...` traces its constructor as `NAME/owner/constructor`. When the
+readers learn of its death, `goes_on` is called with `owner/PID`."""
 
 
 def clock_ms() -> float:
@@ -27,7 +27,7 @@ def clock_ms() -> float:
 
 @contextmanager
 def traced(path: str, task: str) -> Iterator[None]:
-    """Writes when the task begins and, if it does, ends here. `task` has no blanks."""
+    """Records the start of a task and, if it finishes, its end. `task` has no spaces."""
     with _lines(path, task) as write:
         write("begin")
         yield
@@ -35,7 +35,7 @@ def traced(path: str, task: str) -> Iterator[None]:
 
 
 def goes_on(path: str, name: str) -> None:
-    """Writes that something begins again here, of which the trace has neither the beginning nor the end."""
+    """Records a restart of something whose start and end are not traced."""
     with _lines(path, name) as write:
         write("again")
 
@@ -50,7 +50,7 @@ def _lines(path: str, name: str) -> Iterator[Callable[[str], object]]:
 
 
 class TraceReader:
-    """Reads what has been added to the file since it was last asked."""
+    """Reads the trace incrementally."""
 
     def __init__(self, path: str, history: History) -> None:
         self.path = path
@@ -59,7 +59,7 @@ class TraceReader:
         self.history = history
 
     def read(self) -> None:
-        """Takes new lines into the history."""
+        """Adds new lines to the history."""
         try:
             with open(self.path, "rb") as file:
                 file.seek(self._offset)
@@ -74,14 +74,14 @@ class TraceReader:
 
 
 class History:
-    """What the lines say. `add` takes them in the order of the file."""
+    """The parsed trace. `add` takes the lines in file order."""
 
     def __init__(self) -> None:
         self.begins: dict[str, list[tuple[int, float]]] = {}
         """Task -> (pid, time) of each attempt, in order."""
         self.ended: set[str] = set()
         self.ended_count = 0
-        """How many tasks have, forgotten ones included."""
+        """The number of finished tasks, including forgotten ones."""
         self._constructors: dict[int, str] = {}
         self._last: dict[int, str] = {}
         self._running: dict[int, str] = {}
@@ -101,8 +101,8 @@ class History:
                 del self._running[pid]
 
     def forget(self, before_ms: float, lives: Callable[[int], bool]) -> None:
-        """Lets go of tasks that began before that time, unless a process that lives is in them, and of dead processes:
-        a long run would keep millions, and process ids come again."""
+        """Drops dead processes, and tasks that started before that time unless a live process is running them. A long
+        run would otherwise keep millions, and pids are reused."""
         old = {task for task, each in self.begins.items() if each[-1][1] < before_ms}
         for pid, task in list(self._last.items()):
             if (task in old or task not in self.begins) and not lives(pid):
@@ -117,7 +117,7 @@ class History:
         return dict(self._running)
 
     def constructor_in(self, pid: int) -> str:
-        """The constructor that a process has run, the last one; workloads call it so at the end of its name."""
+        """The last constructor that a process ran. Workloads end such names with `CONSTRUCTOR`."""
         return self._constructors.get(pid, "")
 
     def attempts(self) -> int:
@@ -125,15 +125,15 @@ class History:
         return sum(len(each) for each in self.begins.values())
 
     def repeated(self, prefix: str = "") -> int:
-        """Executions beyond the first of each task whose name begins so."""
+        """The number of retries of tasks whose names start with `prefix`."""
         return sum(len(each) - 1 for task, each in self.begins.items() if task.startswith(prefix))
 
     def interrupted(self, pid: int) -> str:
-        """The task that a killed process was in, or was the last to begin; empty if it never began one."""
+        """The task that a killed process was running or had started last; empty if none."""
         return self._running.get(pid) or self._last.get(pid, "")
 
     def began_again(self, task: str, after_ms: float, killed_pid: int) -> float | None:
-        """When another process than the killed one first began the task after that time."""
+        """When another process first started the task after that time."""
         for pid, at_ms in self.begins.get(task, ()):
             if at_ms > after_ms and pid != killed_pid:
                 return at_ms

@@ -1,13 +1,13 @@
-"""TCP connections that can be cut, late and lossy, as the notice board says (`board.py`).
+"""TCP connections that emulate the cuts, delay and loss published on the board (`board.py`).
 
-Role: shell, in the processes of a cluster that is broken on purpose; `layer.py` puts them there.
+Role: shell, in the processes of a cluster under test. `layer.py` installs them.
 
-- *cut*: what is written is kept back, and nothing is read, not even that the other end is closed. A new connection
-  comes to nothing. Where ftray has the kernel give up a silent machine, the connection breaks after that time.
-- *late*, *lossy*: what is written leaves later. TCP sends again what is lost, so a loss is a delay, too.
+- *cut*: writes are buffered and nothing is read, not even EOF. New connections hang. Connections on which ftray sets a
+  kernel timeout break after that time.
+- *late*, *lossy*: writes are delayed. TCP retransmits lost data, so loss is a delay too.
 
-When the fault is over, all arrives that was kept back, in order. A thread watches the board and moves what is due: the
-reactor knows nothing of it, and a worker's main thread may sleep in that without end.
+After the fault, buffered data arrives in order. A thread polls the board and sends the data that is due, because the
+reactor does not know about it and a worker's main thread may block in the reactor indefinitely.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from ftray.wire import tcp
 from ftray.wire.reactor import Link
 
 LOOK_S = 0.02
-"""How often a process looks at the board when all is well."""
+"""How often a process polls the board when no data is pending."""
 BUSY_S = 0.002
 AGAIN_MS = 200.0
-"""After how long TCP sends again what was lost."""
+"""TCP's retransmission timeout."""
 
 
 class Layer:
-    """What a process knows of the board, and the thread that moves what is due."""
+    """A process's view of the board, and the thread that sends delayed data."""
 
     def __init__(self, folder: str, member: str) -> None:
         self.member = member
@@ -76,12 +76,12 @@ class Layer:
             time.sleep(BUSY_S if busy else LOOK_S)
 
     def holds(self, what: Any) -> bool:
-        """Whether that is wrong with this process's member now."""
+        """Whether this process's member has that condition now."""
         return self.board.conditions().holds(what, self.member)
 
 
 class Wire:
-    """A TCP socket of a link. Like that one it is used under the reactor's lock, and by the layer's thread."""
+    """Wraps a link's TCP socket. Used under the reactor's lock, and by the layer's thread."""
 
     def __init__(self, layer: Layer, link: Link, sock: socket.socket, there: tuple[str, int]) -> None:
         self._layer = layer
@@ -92,12 +92,12 @@ class Wire:
         self._peer = ANYBODY
         self._lock = threading.RLock()
         self._kept: deque[tuple[float, bytes]] = deque()
-        """What was written and has not left: when it may, and the bytes."""
+        """Buffered writes, as (due time, bytes)."""
         self._cut_since: float | None = None
         self._broken = False
         self._closed = False
         self.deaf = False
-        """The reactor does not hear of it."""
+        """The socket is unregistered from the reactor."""
         layer.add(self)
 
     # --- as a socket --------------------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class Wire:
             self._sock.close()
 
     def bare(self) -> socket.socket:
-        """The socket itself, for who has other means to use it."""
+        """The underlying socket."""
         return self._sock
 
     def _check(self) -> None:
@@ -162,7 +162,7 @@ class Wire:
         return conditions.way(own, other) if leaving else conditions.way(other, own)
 
     def step(self, conditions: Conditions) -> bool:
-        """Does what is due. Returns whether something will be soon."""
+        """Applies the conditions and sends the data that is due. Returns whether more is pending."""
         with self._lock:
             if self._closed or self._broken:
                 return False
@@ -170,7 +170,7 @@ class Wire:
             if arriving.cut or leaving.cut:
                 now = clock_ms()
                 self._cut_since = self._cut_since or now
-                # A kernel hears of neither end what the other one acknowledges, so both give up.
+                # Neither end receives acknowledgements, so both time out.
                 if self._link.role in tcp.REDIALLED_ROLES and now - self._cut_since > tcp.UNACKNOWLEDGED_MS:
                     self._break()
                     return False
@@ -191,7 +191,7 @@ class Wire:
                 sent = self._sock.send(data)
             except BlockingIOError:
                 return
-            except OSError:  # whoever reads is told
+            except OSError:  # the reader will get the error
                 self._kept.clear()
                 return
             if sent < len(data):
@@ -208,7 +208,7 @@ class Wire:
         self.hear_again()
 
     def turn_deaf(self) -> None:
-        """Takes the socket from the reactor: it would be told of it without end."""
+        """Unregisters the socket from the reactor, which would otherwise spin on it."""
         with self._lock:
             if not self.deaf:
                 self.deaf = True

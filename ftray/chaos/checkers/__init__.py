@@ -1,5 +1,5 @@
-"""Checkers of histories: what clients saw, held against what a single correct object would have shown them.
+"""History checkers: they compare what clients saw with the behaviour of a single correct object.
 
-Role: pure, and independent of ftray: the simulator, the chaos harness and users' own programs hand in a history, and
-get a verdict with reasons.
+Role: pure, and independent of ftray. The simulator, the chaos harness and user programs pass in a history and get a
+verdict with reasons.
 """

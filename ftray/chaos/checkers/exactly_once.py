@@ -1,15 +1,14 @@
-"""Exactly once, cheaply: does a counter add up?
+"""A fast exactly-once check for counters.
 
 Role: pure. For histories of `models.ExactlyOnceCounter` that are too long or have too many unknown outcomes for an
-exact check: n log n, whatever happened. It is weaker than linearizability and sound: what it reports is wrong, and what
-it lets pass may still be.
+exact check. It always takes n log n time. It is sound but weaker than linearizability: it may miss violations.
 
 Rules
 - An increment is a pair (client, sequence number); all its attempts together count once.
-- It counts for certain from its first acknowledgement on; it may count from its first attempt on. So each total that
-  somebody saw lies between two sums.
+- It may count from its first attempt, and must count from its first acknowledgement. Each observed total thus lies
+  between two sums.
 - Attempts that failed, or were answered STALE, had no effect.
-- Amounts should be integers: sums of floats depend on the order, and would be blamed for it.
+- Amounts should be integers. Float sums depend on the order and would cause false alarms.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ SHOWN_MAX = 10
 
 
 class ConflictingIncrementError(HistoryError):
-    """Two attempts of the same increment have different amounts, so it is not known what it would add."""
+    """Two attempts of the same increment have different amounts."""
 
 
 @dataclass(frozen=True, slots=True)
 class CounterReport:
-    """What was found out about a counter. `str()` gives it in words."""
+    """The result of `check_counter`. `str()` formats it."""
 
     acknowledged: int
     """Increments with an answer: each counts once."""
     uncertain: int
-    """Increments of which nobody knows: each counts once or not at all."""
+    """Increments with an unknown outcome: each counts once or not at all."""
     total_min: int | float
-    """What the counter must hold at the end, at least."""
+    """The lower bound for the final total."""
     total_max: int | float
     problems: tuple[str, ...]
 
@@ -84,11 +83,11 @@ class _Sums:
         self._highest = [0, *accumulate(max(0, amount) for _, amount in ordered)]
 
     def before(self, time_ms: float) -> tuple[int | float, int | float, int | float]:
-        """The sum of what came before, of its negative and of its positive amounts."""
+        """The sums of all, of the negative and of the positive amounts before that time."""
         return self._at(bisect_left(self._times, time_ms))
 
     def until(self, time_ms: float) -> tuple[int | float, int | float, int | float]:
-        """The same with what came at that time."""
+        """Like `before`, but inclusive."""
         return self._at(bisect_right(self._times, time_ms))
 
     def _at(self, count: int) -> tuple[int | float, int | float, int | float]:
@@ -96,7 +95,7 @@ class _Sums:
 
 
 def check_counter(history: Iterable[Operation], *, final: int | float | None = None) -> CounterReport:
-    """Checks the increments and reads of a counter that began with 0; `final` is what it holds after all has ended.
+    """Checks the increments and reads of a counter that starts at 0. `final` is its total at the end.
 
     Raises UnknownActionError, ConflictingIncrementError.
     """
@@ -115,7 +114,7 @@ def check_counter(history: Iterable[Operation], *, final: int | float | None = N
 
     problems: list[str] = []
     seen: list[Operation] = []
-    """What shows the total at a moment of its own; a repeated increment shows an old one."""
+    """Operations that show a current total. A retried increment shows an old one."""
     for each in operations:
         if each.action == "read" and each.completed_ms is not None:
             if not _is_number(each.result):
@@ -207,7 +206,7 @@ def _same_totals(increments: dict[tuple[Value, int], _Increment]) -> list[str]:
 
 
 def _steps_back(seen: Iterable[Operation]) -> list[str]:
-    """Totals lower than one that was seen before: with amounts that are not negative, a counter never goes back."""
+    """Totals lower than an earlier one. Without negative amounts, a counter never decreases."""
     ends = sorted(seen, key=lambda each: each.completed_ms or 0.0)
     problems = []
     highest: Operation | None = None

@@ -1,17 +1,16 @@
-"""Why there is no order: the shortest account of a failed search that can be given in words.
+"""Explains why a history is not linearizable, as briefly as possible.
 
 Role: pure. An explanation has four parts:
+- the *culprit*: the operations completed before it can be ordered, but not together with its result (given the later
+  results of operations that were still open);
+- the longest prefix that can be ordered, and one such order;
+- the *contradiction*: operations that cannot be ordered even if all other results are ignored since the last quiescent
+  point (no open operations) before the culprit. It is minimized by ignoring one result at a time, as long as no order
+  appears;
+- for each state in which the search got stuck, the result that the culprit would have had.
 
-- the *culprit*: all that was answered before it has an order, and with its answer none is left (given what others,
-  still open then, were answered later);
-- the longest prefix that has an order, and one such order;
-- the *contradiction*: a set of operations that cannot be ordered even if nothing is known about the answers of all
-  others since the last quiet moment before the culprit (when nothing was open). It is made smaller by forgetting one
-  answer after the other, as long as no order appears;
-- for each state in which the search got stuck, what the culprit would have returned there.
-
-Rejected: removing operations from the history instead of forgetting their answers (a read of a value whose write was
-removed is a contradiction of our own making).
+Rejected: removing operations instead of ignoring their results (a read whose write was removed would be a false
+contradiction).
 """
 
 from __future__ import annotations
@@ -24,30 +23,30 @@ from ftray.chaos.checkers.models import WHOLE, Model, State
 from ftray.chaos.checkers.search import Found, Problem, Verdict, search
 
 FORGET_MAX = 60
-"""Most operations since the quiet moment for which it is tried which ones matter."""
+"""Minimization is skipped with more operations than this since the quiescent point."""
 FORGET_STEPS_MAX = 5_000
 """Budget of each such attempt."""
 STARTS_MAX = 16
-"""Most different ways in which the quiet moment may have been reached, for the same."""
+"""It is also skipped with more configurations than this at that point."""
 SHOWN_MAX = 8
 """Most operations of a list that are shown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why a history is not linearizable. `str()` gives the words."""
+    """Why a history is not linearizable. `str()` formats it."""
 
     key: Hashable
     """The part of the object it is about, or `models.WHOLE`."""
     culprit: Operation
     prefix: tuple[Operation, ...]
-    """All that was answered before the culprit, and what they need of others, in an order that is possible."""
+    """A valid order of the operations completed before the culprit, with the others that they need."""
     quiet: int
-    """How many operations were over at the last quiet moment before the culprit."""
+    """How many operations had completed at the last quiescent point before the culprit."""
     quiet_states: tuple[str, ...]
-    """The states, in words, that they may have left behind."""
+    """Descriptions of the possible states at that point."""
     contradiction: tuple[Operation, ...]
-    """What cannot be ordered, by invocation; the culprit is among them."""
+    """The operations that cannot be ordered, by invocation time, including the culprit."""
     minimal: bool
     """Whether each operation of the contradiction is known to be needed for it."""
     reasons: tuple[str, ...]
@@ -125,7 +124,7 @@ def _configurations(found: Found, quiet: int, start: State) -> list[tuple[State,
 def _contradiction(
     problem: Problem, blocked: int, quiet: int, starts: Sequence[tuple[State, int]]
 ) -> tuple[tuple[Operation, ...], bool]:
-    """What cannot be ordered, and whether each answer in it is known to be needed."""
+    """The operations that cannot be ordered, and whether that set is known to be minimal."""
     limit = problem.return_of[blocked]
     since = [index for index, event in enumerate(problem.call_of) if event < limit and problem.rank[index] >= quiet]
     since.sort(key=problem.call_of.__getitem__)
@@ -147,7 +146,7 @@ def _contradiction(
 def _without(
     problem: Problem, blocked: int, quiet: int, starts: Sequence[tuple[State, int]], forgotten: set[int]
 ) -> Verdict:
-    """Whether the culprit can be placed if nothing is known about what became of the forgotten operations."""
+    """Whether the culprit can be placed if the outcomes of the `forgotten` operations are unknown."""
     limit = problem.return_of[blocked]
     for state, used in starts:
         operations: list[Operation] = []
@@ -172,6 +171,6 @@ def _either(texts: Sequence[str]) -> str:
 
 
 def _listed(operations: Sequence[Operation]) -> list[str]:
-    """Operations, one a line; of many the latest."""
+    """One line per operation; only the latest of a long list."""
     lines = [f"    {each}" for each in operations[-SHOWN_MAX:]]
     return lines if len(operations) <= SHOWN_MAX else [f"    ({len(operations) - SHOWN_MAX} before these)", *lines]

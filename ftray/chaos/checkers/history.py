@@ -1,13 +1,13 @@
-"""Histories: who asked for what, when, and what came back.
+"""Histories: the operations of clients, with their times and results.
 
-Role: pure. `Operation` is one call of one client, `History` all of them, `Recorder` makes one while a program runs.
+Role: pure. `Operation` is one call of one client, `History` holds all of them, and `Recorder` records one.
 
 Rules
-- Time is one clock for all, in milliseconds; only its order counts for a verdict. An operation came before another if
-  it was completed *before* the other was invoked; at equal times they are taken as concurrent, since nobody knows.
-- A `Recorder` never makes equal times: events are in the order in which it was told of them, and a time that would not
-  be later than the last one is moved up by the least possible amount. So histories in virtual time, where much happens
-  at the same instant, keep their order.
+- All times are milliseconds on one clock; only their order affects a verdict. An operation precedes another if it
+  completed *before* the other was invoked. Equal times count as concurrent.
+- A `Recorder` never produces equal times: it keeps the order of its calls, and advances a time that is not later than
+  the last by the smallest possible amount. Histories in virtual time, with many simultaneous events, thus keep their
+  order.
 - An operation without an answer (the client gave up, or died) has an unknown outcome: it may take effect at any time
   after its invocation, even after later calls of the same client, or never. One that *failed* is known to have had no
   effect.
@@ -31,7 +31,7 @@ _NEEDED = ("process", "invoked_ms", "completed_ms", "action")
 
 
 class HistoryError(ValueError):
-    """A history that cannot be checked, because it says something impossible. Correct what records it."""
+    """A history is malformed and cannot be checked. Fix the code that records it."""
 
 
 class UnsupportedValueError(HistoryError, TypeError):
@@ -43,7 +43,7 @@ class MalformedOperationError(HistoryError):
 
 
 class OverlappingOperationsError(HistoryError):
-    """A client had two operations at once. What works in parallel needs a process name for each of its threads."""
+    """A client had two operations open at once. Give each thread its own process name."""
 
 
 class MalformedLineError(HistoryError):
@@ -66,10 +66,7 @@ class RecorderError(HistoryError):
 
 
 def frozen(value: object) -> Value:
-    """The value as histories keep it.
-
-    Raises UnsupportedValueError for what cannot be kept.
-    """
+    """Converts a value to its immutable form. Raises UnsupportedValueError."""
     kind = type(value)
     if value is None or kind is bool or kind is int or kind is str:
         return value  # type: ignore[return-value]
@@ -101,7 +98,7 @@ class Operation:
     """
 
     process: ProcessId
-    """The client: one that does one thing at a time."""
+    """The client, which runs one operation at a time."""
     invoked_ms: float
     completed_ms: float | None
     """None: the outcome is unknown."""
@@ -136,7 +133,7 @@ class Operation:
 
     @property
     def unknown(self) -> bool:
-        """Whether nobody knows if it took effect."""
+        """Whether its outcome is unknown."""
         return self.completed_ms is None
 
     @property
@@ -152,20 +149,20 @@ class Operation:
 
 
 def clock(time_ms: float) -> str:
-    """A time for people: to the microsecond."""
+    """Formats a time to the microsecond."""
     return f"{time_ms:.3f}".rstrip("0").rstrip(".")
 
 
 def counted(number: int, noun: str) -> str:
-    """A number of things for people: "1 key", "2 keys"."""
+    """Formats a count: "1 key", "2 keys"."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 class History:
     """Operations, in the order of their invocations. Immutable.
 
-    Raises OverlappingOperationsError if a process invoked an operation before its last one was completed. (What has an
-    unknown outcome holds up nobody: it is not known when its client gave up.)
+    Raises OverlappingOperationsError if a process invoked an operation before its previous one completed. Operations
+    with an unknown outcome are exempt, because it is not known when the client gave up.
     """
 
     __slots__ = ("operations",)
@@ -228,7 +225,7 @@ class History:
 
 
 def merged(histories: Iterable[History]) -> History:
-    """One history of several, whose recorders read the same clock. What has equal times in two of them overlaps."""
+    """Merges histories that were recorded with the same clock. Equal times count as concurrent."""
     return History(each for history in histories for each in history)
 
 
@@ -244,12 +241,12 @@ def _numbered(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
 
 
 class _OddError(ValueError):
-    """The parser would take it, though it is no JSON, or says two things at once."""
+    """Input that the parser would accept, but that is not JSON or has a duplicate field."""
 
     def __init__(self, reason: str, text: str) -> None:
         super().__init__(reason)
         self.text = text
-        """How it begins."""
+        """The start of the offending text."""
 
 
 def _no_constant(text: str) -> object:
@@ -266,7 +263,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 def _quoted(name: str) -> str:
-    """As the name of a field is usually written."""
+    """A field name as it usually appears in JSON."""
     return json.dumps(name, ensure_ascii=False)
 
 
@@ -299,11 +296,10 @@ def _operation(line: str, number: int) -> Operation:
 
 
 class Recorder:
-    """Makes a history while a program runs. `now_ms` is given with each event.
+    """Records a history while a program runs. The caller passes `now_ms` with each event.
 
-    `invoke` is called before a request goes out, `complete` after its answer has come: in between the operation takes
-    effect. It is not safe for threads: whoever uses several holds a lock of theirs around each call (not around
-    the operation).
+    Call `invoke` before sending a request and `complete` after receiving the answer. The recorder is not thread-safe:
+    hold a lock around each call to it, but not around the operation.
     """
 
     __slots__ = ("_busy", "_done", "_last_ms", "_next", "_open")
@@ -351,14 +347,11 @@ class Recorder:
         self._end(ticket, now_ms, None, True)
 
     def lose(self, ticket: int) -> None:
-        """The client has given up, or has died: nobody knows whether the operation takes effect.
-
-        Raises RecorderError.
-        """
+        """The client gave up or died, so the outcome is unknown. Raises RecorderError."""
         self._done.append(self._taken(ticket))
 
     def history(self) -> History:
-        """All so far. What is open counts as lost; the recorder can go on."""
+        """The history so far, with open operations as lost. Recording can continue."""
         return History([*self._done, *self._open.values()])
 
     def _end(self, ticket: int, now_ms: float, result: Value, failed: bool) -> None:

@@ -1,12 +1,12 @@
-"""Linearizability: did all clients see what one object would have shown them, used by one of them at a time?
+"""Checks whether a history is linearizable: equivalent to sequential use of one correct object.
 
-Role: pure. `check` divides the history by key, searches an order for each part (`search`), the smallest first, and
+Role: pure. `check` partitions the history by key, searches an order for each part (`search`), smallest first, and
 explains the first failure (`explanation`).
 
 Rules
-- The verdict is never a guess. The problem is NP-complete, so each check has a budget of steps (an operation tried in
-  a place); when it runs out the verdict is UNDECIDED, unless a part was already refuted.
-- Failed operations count for nothing.
+- The verdict is never a guess. The problem is NP-complete, so each check has a budget of steps (attempts to place an
+  operation). When it runs out the verdict is UNDECIDED, unless a part was already refuted.
+- Failed operations are ignored.
 
 Rejected: time as the budget (the same history must get the same verdict on every machine).
 """
@@ -24,12 +24,12 @@ from ftray.chaos.checkers.search import Problem, Verdict, search
 __all__ = ["STEPS_MAX", "Explanation", "Report", "Verdict", "check"]
 
 STEPS_MAX = 500_000
-"""The default budget: some seconds, and some hundred megabytes at the worst."""
+"""The default budget: a few seconds and a few hundred megabytes at worst."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a check found out. `str()` gives it in words."""
+    """The result of `check`. `str()` formats it."""
 
     verdict: Verdict
     model: str

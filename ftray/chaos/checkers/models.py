@@ -1,17 +1,16 @@
-"""Sequential models: what one object does when it is used by one client at a time.
+"""Sequential models: the behaviour of an object that one client uses at a time.
 
-Role: pure. A model is deterministic: `apply` takes a state and an action, and returns the next state and the result
-that the client must see. States are immutable and hashable, and equal states have equal futures; the search relies on
-both.
+Role: pure. A model is deterministic: `apply` takes a state and an action, and returns the next state and the expected
+result. The search requires that states are immutable and hashable, and that equal states behave equally.
 
 Rules
-- `key` names the part of the object that an operation touches. Parts are checked apart (a history is linearizable if
-  its parts are), which turns one hard search into many easy ones. An operation that touches all of it has the key
-  WHOLE; if a history has one, it is checked undivided.
-- `check` refuses what the model does not know, before the search, so that a misspelt action is not taken for a bug of
-  the system under test.
+- `key` names the part of the object that an operation touches. Parts are checked separately (a history is linearizable
+  if its parts are), which turns one hard search into many easy ones. An operation on all parts has the key WHOLE; a
+  history with one is checked undivided.
+- `check` rejects unknown actions before the search, so that a misspelt action is not mistaken for a bug of the system
+  under test.
 
-A program's own object becomes checkable with a subclass of `Model`: `actions`, `initial` and `apply` are enough.
+To check your own object, subclass `Model` and define `actions`, `initial` and `apply`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class _AnyState(Enum):
 
 
 ANY: Final = _AnyState.ANY
-"""The hint that says nothing."""
+"""The absence of a hint."""
 
 STALE: Final = "stale"
 """What an exactly-once counter answers to a request older than the last one of that client."""
@@ -74,9 +73,9 @@ class Model(ABC):
         return WHOLE
 
     def only_looks(self, operation: Operation) -> bool:
-        """Whether the operation leaves every state as it is in which it can have the result that it has.
+        """Whether the operation is read-only in every state in which it can have its result.
 
-        Without an answer it can have any. False where it is not known costs time, and no more.
+        An unanswered operation can have any result. Returning False when unsure only costs time.
         """
         return False
 
@@ -89,7 +88,7 @@ class Model(ABC):
         return ANY
 
     def agrees(self, operation: Operation, result: Value) -> bool:
-        """Whether what the client saw is that result."""
+        """Whether the client saw that result."""
         return operation.result == result
 
     def show(self, state: State) -> str:

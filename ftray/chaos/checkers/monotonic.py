@@ -1,15 +1,15 @@
-"""Watch streams: is a watcher told everything, once, in order, also when it had to resume?
+"""Checks that a watcher receives every change once and in order, also across resumptions.
 
-Role: pure, one pass. The *log* is what really changed, in order; a *stream* is what one watcher was told.
+Role: pure, one pass. The *log* is the true sequence of changes; a *stream* is what one watcher received.
 
 Rules
-- A stream has each change of the log to the keys that it watches, from where it began: none lost, none twice, none in
-  another order, none that was not. Several changes may have the same revision; they have different keys.
-- A watch that resumes names the revision up to which it was told. It may be higher than that of the last change, if
-  nothing that it watches changed in between.
-- A snapshot stands for all changes up to its revision, and must be what the log makes of them.
+- From its start, a stream has exactly the log's changes to the watched keys, in order. Changes to different keys may
+  share a revision.
+- A resumed watch names the revision up to which it is current. That may be above its last change, if no watched key
+  changed in between.
+- A snapshot stands for all changes up to its revision, and must match the log.
 
-After a problem the check goes on from where the stream is, so that one fault is reported once.
+After a problem the check continues from the stream's position, so that each fault is reported once.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The watch was made anew, for changes after this revision."""
+    """The watch was reopened for changes after this revision."""
 
     after: int
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All that is watched, as it is at a revision."""
+    """All watched keys at a revision."""
 
     revision: int
     items: Mapping[Value, Value] = field(default_factory=dict)
@@ -60,7 +60,7 @@ Told: TypeAlias = Change | Resumed | Snapshot
 
 @dataclass(frozen=True, slots=True)
 class StreamReport:
-    """What was found out about a stream or a log. `str()` gives it in words."""
+    """The result of checking a stream or a log. `str()` formats it."""
 
     name: str
     changes: int
@@ -112,13 +112,13 @@ def check_stream(
     until: int | None = None,
     initial: Mapping[Value, Value] | None = None,
 ) -> StreamReport:
-    """Checks what a watcher was told against the log.
+    """Checks a watcher's stream against the log.
 
     Args:
-        keys: what it watches; None: everything.
-        since: the revision after which it began.
-        until: the revision up to which it must have been told everything; None: the end may be missing.
-        initial: what there was before the log began, if streams have snapshots.
+        keys: the watched keys; None means all.
+        since: the revision after which the watch started.
+        until: the revision up to which the stream must be complete; None allows a missing tail.
+        initial: the state before the log, if streams have snapshots.
 
     Raises MalformedLogError.
     """
@@ -153,12 +153,12 @@ class _Check:
         """How many changes of the log are in `items`."""
         self.told = since
         self.next = self.after(since)
-        """The place of the change that is expected next."""
+        """The index of the next expected change."""
         self.changes = self.resumptions = self.snapshots = 0
         self.problems: list[str] = []
 
     def after(self, revision: int) -> int:
-        """The place of the first change after a revision."""
+        """The index of the first change after a revision."""
         return bisect_right(self.revisions, revision)
 
     def change(self, each: Change) -> None:
@@ -169,7 +169,7 @@ class _Check:
         elif place is None:
             self.problems.append(f"it was told of {each}, which is not in the log")
         elif place < self.next:
-            # Skipped by a snapshot or told before: either way it lies behind.
+            # Skipped by a snapshot or already received: either way it is in the past.
             self.problems.append(f"it was told of {each} when it was at revision {self.told}: twice, or too late")
         else:
             if self.log[place].value != each.value:
@@ -213,7 +213,7 @@ class _Check:
         self.next, self.told = place, each.revision
 
     def lost_before(self, place: int, context: str) -> None:
-        """Reports the changes between what was told and this place."""
+        """Reports the changes that the stream skipped before this index."""
         lost = self.log[self.next : place]
         if lost:
             more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""

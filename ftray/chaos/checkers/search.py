@@ -1,20 +1,19 @@
-"""The search for an order: Wing and Gong's, with Lowe's memory of what was tried.
+"""The search for a linearization: Wing and Gong's algorithm with Lowe's memoization.
 
-Role: pure. A *configuration* is what an order so far amounts to: the set of operations in it, and the state they lead
-to. From each one, the search goes on with any operation that was invoked before the first answer that is still to be
-placed. When none fits, it goes back. A history of n operations that overlap little takes about n steps.
+Role: pure. A *configuration* is the set of operations ordered so far and the resulting state. The search extends it
+with any operation invoked before the first unplaced answer, and backtracks when none fits. A history of n operations
+with little overlap takes about n steps.
 
-What keeps it small, and why it is right
-- *Memory*: two orders with equal configurations have equal futures, so a configuration is entered once. The set is
-  kept as the count of leading operations that are all in it (by invocation) and a bitmask of those behind: as wide as
-  operations overlap, not as the history is long.
-- *Operations without an answer* may be left out. They are tried after all others have been, the latest first: most of
-  them explain nothing. With the same operations done and the same state, an order that used up fewer of them can do all
-  that one that used up more can (dominance). One that changes nothing is never needed, nor one whose effect the next
-  unanswered one wipes out. One that itself wipes out the state (a write) is tried only if something that could not come
-  without it may come right after it, as the model's hints tell. Of equal ones, the earliest goes first.
-- *What only looks goes at once*: an operation that with its result can never change anything (a read, a refused
-  compare-and-set) can be moved to here from any later place of any order, if it fits here. No alternative is tried.
+Optimizations, and why they are sound
+- *Memoization*: equal configurations have equal futures, so each is entered once. The set is stored as the length of
+  its complete prefix (by invocation) and a bitmask of the rest, so its width depends on the overlap, not on the length
+  of the history.
+- *Unanswered operations* may be omitted. They are tried last, latest first, because most explain nothing. With the same
+  answered operations and state, an order that used fewer of them dominates one that used more. One that changes nothing
+  is never needed, nor one that the next unanswered one overwrites. One that overwrites the state (a write) is tried
+  only if, by the model's hints, an operation that needs it may follow directly. Of equal ones, the earliest goes first.
+- *Read-only operations go first*: an operation that cannot change the state given its result (a read, a failed
+  compare-and-set) can be moved here from any later position, if it fits here. No alternative is tried.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ DEAD_ENDS_MAX = 4
 
 
 class Verdict(Enum):
-    """What a check found out."""
+    """The result of a check."""
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
@@ -43,11 +42,11 @@ class Verdict(Enum):
 
 @dataclass(slots=True)
 class Found:
-    """What a search came to."""
+    """The result of a search."""
 
     verdict: Verdict
     steps: int
-    """How often an operation was tried in a place."""
+    """The number of attempts to place an operation."""
     order: list[int]
     """The operations in the order found; if there is none, empty."""
     blocked: int | None = None
@@ -63,7 +62,7 @@ Memory: TypeAlias = dict[Configuration, list[int]]
 
 
 def timeline(operations: Sequence[Operation]) -> list[tuple[int, bool]]:
-    """The ends of the operations in time: (index, whether it is the invocation). At equal times invocations lead."""
+    """The events in time order, as (index, is an invocation). At equal times invocations come first."""
     events = []
     for index, each in enumerate(operations):
         events.append((each.invoked_ms, 0, index))
@@ -79,7 +78,7 @@ def memory_key(first: int, behind: int, state: State) -> Configuration:
 
 
 def is_known(memory: Memory, key: Configuration, used: int) -> bool:
-    """Whether a configuration, or one that can do at least as much, was entered. If not, it is now."""
+    """Whether this configuration or a dominating one was visited. If not, marks it as visited."""
     masks = memory.get(key)
     if masks is None:
         memory[key] = [used]
@@ -215,10 +214,10 @@ class _Walk:
         return event
 
     def choices(self, state: State, used: int, after_unanswered: bool) -> Iterator[int]:
-        """What may come next: everything invoked before the first answer, the unanswered after all others.
+        """The candidates for the next position: operations invoked before the first answer, unanswered ones last.
 
-        It may be left and resumed, when the list is as it was. The arguments say where the search stands, and whether
-        the last operation of the order has no answer.
+        The iterator may be resumed once the list is restored. The arguments give the search's position, and whether the
+        last ordered operation is unanswered.
         """
         problem, after = self.problem, self.after
         event = after[0]

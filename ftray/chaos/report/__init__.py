@@ -1,4 +1,4 @@
-"""A run as a page for people: one HTML file that needs nothing else.
+"""Renders a run as one self-contained HTML page.
 
-Role: pure. `page.render` makes the text; who asked for it writes the file.
+Role: pure. `page.render` returns the text; the caller writes the file.
 """

@@ -1,4 +1,4 @@
-"""The numbers behind the pictures of a report: rates, how recovery times are spread, where an axis has its ticks.
+"""The numbers behind a report's charts: rates, the histogram of recovery times, and axis ticks.
 
 Role: pure.
 """
@@ -13,13 +13,13 @@ from typing import NamedTuple
 from ftray.chaos.record import Phase, Run, Sample
 
 BOUNDS_MS = (0, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000, math.inf)
-"""Recovery times are counted between these."""
+"""The bucket bounds for recovery times."""
 BIN_MS_MIN = 500.0
-"""Rates over less than that say more of chance than of the cluster."""
+"""Rates over shorter intervals are mostly noise."""
 
 
 class Rate(NamedTuple):
-    """How much was done in a stretch of time."""
+    """The throughput in an interval."""
 
     begin_ms: float
     end_ms: float
@@ -27,14 +27,14 @@ class Rate(NamedTuple):
 
 
 def length_ms(run: Run) -> float:
-    """From the beginning to the last thing that is known of the run; one second at least."""
+    """The time of the run's last recorded event; at least one second."""
     ends = [phase.end_ms or phase.begin_ms for phase in run.phases]
     times = [fault.until_ms or fault.at_ms or 0.0 for fault in run.faults]
     return max([*ends, *times, *(sample.at_ms for sample in run.samples[-1:]), 1000.0])
 
 
 def done_by(samples: Sequence[Sample], what: str, at_ms: float) -> float:
-    """How much was done until then, on the line between two samples. `what` is a field of `Sample`."""
+    """The count at that time, interpolated between samples. `what` is a field of `Sample`."""
     after = bisect_left(samples, at_ms, key=lambda sample: sample.at_ms)
     if after == 0:
         return float(getattr(samples[0], what)) if samples else 0.0
@@ -46,7 +46,7 @@ def done_by(samples: Sequence[Sample], what: str, at_ms: float) -> float:
 
 
 def rates(samples: Sequence[Sample], what: str, bins_max: int) -> list[Rate]:
-    """The throughput from the first sample to the last, in stretches of equal length."""
+    """The throughput from the first sample to the last, in equal intervals."""
     if not samples or samples[0].at_ms >= samples[-1].at_ms:
         return []
     begin, end = samples[0].at_ms, samples[-1].at_ms
@@ -69,7 +69,7 @@ def rate_in(samples: Sequence[Sample], what: str, phase: Phase) -> float | None:
 
 
 def buckets(times_ms: Sequence[float]) -> list[tuple[float, float, int]]:
-    """(from, to, how many): `BOUNDS_MS` from the shortest time to the longest. Those in between may be empty."""
+    """(from, to, count) for the buckets from the shortest time to the longest. Inner ones may be empty."""
     counts = [0] * (len(BOUNDS_MS) - 1)
     for each in times_ms:
         counts[max(0, bisect_left(BOUNDS_MS, each) - 1)] += 1
@@ -80,7 +80,7 @@ def buckets(times_ms: Sequence[float]) -> list[tuple[float, float, int]]:
 
 
 def step_for(length: float, ticks_max: int) -> float:
-    """A round distance (1, 2 or 5 times a power of ten), of which so many fit into a length at most."""
+    """A round tick spacing (1, 2 or 5 times a power of ten) that gives at most `ticks_max` ticks."""
     raw = length / ticks_max
     power: float = 10.0 ** math.floor(math.log10(raw))
     return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= raw * (1 - 1e-9))

@@ -1,7 +1,7 @@
-"""HTML in which text can't become markup.
+"""Builds HTML with automatic escaping.
 
-Role: pure. `tag` makes an element; what is inside it is text, unless `tag` has made that too. So names, messages and
-last words of programs stand in a page as they are, whatever is in them.
+Role: pure. `tag` creates an element and escapes all content that `tag` did not create. Names, messages and program
+output thus appear literally.
 
 Rejected: a template engine (a dependency, for one page).
 """
@@ -13,7 +13,7 @@ import html
 from ftray.wire.text import visible
 
 _EMPTY = ("meta", "link", "path", "line")
-"""Elements that have nothing inside."""
+"""Void elements."""
 
 
 class Markup(str):
@@ -23,13 +23,13 @@ class Markup(str):
 
 
 def text(value: str) -> Markup:
-    """Text as it should be seen. Characters that would not be seen but do something are written out."""
+    """Escapes text, and spells out control characters."""
     return Markup(html.escape(visible(value)))
 
 
 def tag(name: str, /, *inside: str, **attributes: str | float | None) -> Markup:
-    """An element. An underscore at the end of an attribute's name is left out (`class_`), others become hyphens; those
-    that are None are left out altogether."""
+    """An element. In attribute names, a trailing underscore is dropped (`class_`) and others become hyphens. Attributes
+    that are None are omitted."""
     said = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{text(str(value))}"'
         for key, value in attributes.items()
@@ -41,5 +41,5 @@ def tag(name: str, /, *inside: str, **attributes: str | float | None) -> Markup:
 
 
 def join(*parts: str) -> Markup:
-    """One after the other."""
+    """Concatenates the parts, escaping plain text."""
     return Markup("".join(part if isinstance(part, Markup) else text(part) for part in parts))

@@ -3,10 +3,10 @@
 Role: pure: a `Run` goes in, text comes out.
 
 Rules
-- The page loads nothing and runs nothing, and says so to the browser: it can be mailed, kept and opened anywhere.
-- What a picture shows is there as text, too: in its caption, and in the table below it.
-- What is drawn is positioned in percent of the width, and labels are ordinary text: so they have their size on a phone.
-- However long the run was, the page stays small: the JSON beside it has all of it.
+- The page loads and runs nothing, enforced by a content security policy. It can be mailed and opened anywhere.
+- Each chart's content is also available as text, in its caption and in the table below it.
+- Marks are positioned in percent of the width and labels are ordinary text, so they stay readable on a phone.
+- The page stays small however long the run was. The JSON file has the full data.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from ftray.chaos.report.markup import Markup, join, tag
 from ftray.chaos.report.style import SHEET
 
 ROWS_MAX = 300
-"""Of a table."""
+"""Per table."""
 PLACES = 500
-"""Of what is drawn in a line, no two things are at the same one of so many places."""
+"""A timeline row has this many slots, with at most one mark in each."""
 BINS_MAX = 100
 TICKS_MAX = 7
 NAMED = 0.04
-"""Phases that take less of the width have no room for their names."""
+"""Phases narrower than this fraction are not labelled."""
 UNITS = ((3 * 3_600_000.0, 3_600_000.0, "h"), (3 * 60_000.0, 60_000.0, "min"), (0.0, 1000.0, "s"))
-"""Of the axis: from which length on, in milliseconds, what is written."""
+"""Axis units, as (minimum run length in ms, unit in ms, label)."""
 _PARTICULAR = re.compile(r"\b[0-9a-f]{12,}\b|(?<!exit code )\b\d[\d.,]*")
-"""Ids and numbers, by which the same causes of death differ."""
+"""Ids and numbers, which are masked to group causes of death."""
 
 OUTCOMES: dict[Outcome, tuple[str, str, str]] = {
     "held": ("good", "✓ All checks held", ""),
@@ -80,7 +80,7 @@ def render(run: Run, data_name: str) -> str:
     return f"<!DOCTYPE html>\n{tag('html', head, body, lang='en')}\n"
 
 
-# --- what came of it --------------------------------------------------------------------------------------------------
+# --- outcome ----------------------------------------------------------------------------------------------------------
 
 
 def _opening(run: Run) -> Iterable[Markup]:
@@ -97,7 +97,7 @@ def _opening(run: Run) -> Iterable[Markup]:
 
 
 def _summary(run: Run) -> str:
-    """The run in two sentences; nothing if it has not come so far that something could be broken."""
+    """The run in two sentences; empty if it did not reach the fault phase."""
     if not run.faults:
         return ""
     made = [fault for fault in run.faults if fault.at_ms is not None]
@@ -130,11 +130,11 @@ def _checks(checks: Sequence[Check]) -> Iterable[Markup]:
     yield tag("ul", *rows, class_="checks")
 
 
-# --- the course of it -------------------------------------------------------------------------------------------------
+# --- timeline ---------------------------------------------------------------------------------------------------------
 
 
 def _course(run: Run) -> Iterable[Markup]:
-    """Phases, faults and throughput, one below the other over the same time."""
+    """Phases, faults and throughput on a shared time axis."""
     if not run.phases:
         return
     length = length_ms(run)
@@ -183,7 +183,7 @@ def _lanes(faults: Sequence[Fault], length: float) -> Iterable[Markup]:
 
 
 def _back_at(fault: Fault) -> float | None:
-    """When who was hit was there again. Processes that are killed one by one have no successors of their own."""
+    """When the victim was restored. None for single killed processes, which have no replacement of their own."""
     alone = fault.kind == "kill" and fault.target in ("worker", "actor", "process", "driver")
     return None if alone else fault.until_ms
 
@@ -193,7 +193,7 @@ def _felt_until(fault: Fault) -> float | None:
 
 
 def _drawn(faults: Sequence[Fault], length: float, kind: str, end: Callable[[Fault], float | None]) -> list[Markup]:
-    """Bars from each fault to its end of some kind, or marks for what has none."""
+    """A bar from each fault to its `end`, or a mark if it has none."""
     found: dict[int, Markup] = {}
     for fault in faults:
         at, until = fault.at_ms or 0.0, end(fault)
@@ -354,8 +354,7 @@ def _about(run: Run, data_name: str) -> Iterable[Markup]:
 def _table(
     name: str, heads: Sequence[str], rows: Sequence[Sequence[str]], total: int = 0, numbers: Sequence[int] = ()
 ) -> Markup:
-    """A table that can be moved sideways where it is too wide. `total` is how many rows there would be, `numbers` are
-    columns."""
+    """A table that scrolls horizontally. `total` is the untruncated row count; `numbers` are the numeric columns."""
 
     def classes(column: int) -> str | None:
         return "number" if column in numbers else None
@@ -385,7 +384,7 @@ def _percent(part: float, whole: float) -> str:
 
 
 def _time(ms: float) -> str:
-    """For people: 35 ms, 1.2 s, 3 min 5 s."""
+    """For display: 35 ms, 1.2 s, 3 min 5 s."""
     if ms < 1000:
         return f"{ms:.0f} ms"
     if ms < 120_000:

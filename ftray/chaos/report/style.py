@@ -1,7 +1,7 @@
-"""How the report looks: one style sheet, in light and dark as the reader prefers.
+"""The report's style sheet, with light and dark themes.
 
-Role: pure. Colours have names, and pairs that must be told apart are in `TEXT_ON` and `MARKS_ON`: a test computes their
-contrast. No meaning is in a colour alone.
+Role: pure. A test checks the contrast of the colour pairs in `TEXT_ON` and `MARKS_ON`. No meaning depends on colour
+alone.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ DARK = {
 }  # fmt: skip
 
 TEXT_ON = [(name, ground) for name in ("text", "quiet", "good", "bad", "open") for ground in ("page", "panel")]
-"""Text on its ground."""
+"""(text, background) pairs."""
 MARKS_ON = [(name, "panel") for name in ("fault", "felt", "gone", "tasks", "writes")]
-"""What is drawn, on its ground."""
+"""(mark, background) pairs."""
 
 
 def _colours(names: dict[str, str]) -> str:

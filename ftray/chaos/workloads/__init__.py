@@ -14,7 +14,7 @@ __path__.append(str(SHIPPED / "workloads"))
 
 
 class Offered(NamedTuple):
-    """A workload that comes with ftray."""
+    """A shipped workload."""
 
     module: str
     about: str
@@ -23,17 +23,17 @@ class Offered(NamedTuple):
     tasks: bool = True
     """Whether it has tasks, so that workers can be hit in the middle of one."""
     sized: bool = False
-    """Whether it can be told how much data a round is about."""
+    """Whether it supports `size_mb`."""
     recovers: bool = True
     """Whether it survives the death of its workers and nodes."""
     traced: bool = True
-    """Whether its tasks write to the trace. If not, workers tell which task they are in (`marks.py`)."""
+    """Whether its tasks write to the trace. If not, workers record their current task (`marks.py`)."""
     kinds: tuple[str, ...] | None = None
-    """The kinds of faults under which it knows what must come out; None is all."""
+    """The fault kinds under which it can verify its results; None means all."""
 
 
 SCRIPT = "script"
-"""What a program of the user's is called."""
+"""The workload name of a user's script."""
 
 WORKLOADS: dict[str, Offered] = {
     "tree": Offered("ftray.chaos.workloads.tree", "tasks that call tasks, with a known sum"),

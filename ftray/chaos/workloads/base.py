@@ -1,11 +1,11 @@
-"""What all workloads have in common.
+"""The interface of workloads.
 
-Role: pure. A workload does rounds until it is told to stop, each with a result that is known beforehand. It runs in a
-process of its own, a driver of the cluster (`ftray/chaos/program.py`).
+Role: pure. A workload runs rounds with known results until it is told to stop. It runs in its own driver process
+(`ftray/chaos/program.py`).
 
-Rules: it knows nothing of faults. That tasks are repeated and actors restarted is said in their options. What it calls
-has names that occur once in a run, and is written into the trace: that is how faults find victims, and how it is known
-when their work goes on. Tasks sleep rather than compute, so that a small machine can run them beside all the rest.
+Rules: a workload is unaware of faults; its options request retries and restarts. Each call has a name that is unique in
+the run and is written to the trace, which the harness uses to find victims and time recoveries. Tasks sleep rather than
+compute, so that a small machine can run them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 
 class WrongError(Exception):
-    """The program was told something that can't be true: a wrong sum, an impossible history. `details` are lines,
-    `check` is the one that fails by it."""
+    """The workload saw an incorrect result, such as a wrong sum or an impossible history. `details` are lines; `check`
+    is the check that fails."""
 
     def __init__(self, text: str, *details: str, check: str = RESULTS) -> None:
         super().__init__(text)
@@ -33,29 +33,29 @@ class WrongError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """What a workload has to work with."""
+    """The context of a workload."""
 
     trace: str
     """The file of the trace."""
     folder: str
-    """For files of its own; all processes of the cluster see it."""
+    """For the workload's files; visible to all processes of the cluster."""
     rng: Random
     driver: int = 0
-    """The number of this driver: no other one of the run has had it."""
+    """This driver's number, unique in the run."""
     heads: Sequence[str] = ()
     """The endpoints of the cluster's heads."""
     size_mb: int = 0
-    """How much data a round is about, if the workload can be told."""
+    """The data size of a round, for workloads that support it."""
     judged: Counter[str] = field(default_factory=Counter)
-    """By check, how many operations of histories were found right."""
+    """The number of verified operations, by check."""
 
     def file_of(self, name: str) -> str:
-        """The path of a file for something that has this name in the trace."""
+        """A file path for the given trace name."""
         return f"{self.folder}/{name.replace('/', '-')}"
 
 
 class Workload(Protocol):
-    """`make(place)` of each module gives one."""
+    """Returned by `make(place)` in each workload module."""
 
     def round(self, number: int) -> None:
-        """Does its work once. Raises WrongError, and whatever goes wrong."""
+        """Runs one round. Raises WrongError, or any error of the work itself."""

@@ -1,4 +1,4 @@
-"""Clients that use one thing at the same time, and the judgement of what they saw.
+"""Runs concurrent clients of one object, and checks their history.
 
 Role: for workloads; threads around the checkers of `ftray/chaos/checkers`.
 """
@@ -20,7 +20,7 @@ from ftray.chaos.workloads.base import Place, WrongError
 
 
 class Clients:
-    """Those of one round. `name` is that of what they use."""
+    """The clients of one round. `name` names the object."""
 
     def __init__(self, place: Place, name: str) -> None:
         self._place = place
@@ -30,13 +30,13 @@ class Clients:
         self._operations = 0
 
     def run(self, count: int, client: Callable[[str, Random], None]) -> None:
-        """Runs so many to their ends, each with its name and its own chance. Raises what the first one has raised."""
+        """Runs `count` clients, each with a name and a random generator. Re-raises the first client's error."""
         names = [f"client-{index}" for index in range(count)]
         with ThreadPoolExecutor(count) as threads:
             list(threads.map(client, names, [Random(self._place.rng.random()) for _ in names]))
 
     def do(self, who: str, call: Callable[..., Value], action: str, *arguments: Value) -> None:
-        """One operation, `call(action, *arguments)`: it is recorded when it began, when it ended and what it gave."""
+        """Calls `call(action, *arguments)` and records its start, end and result."""
         with self._lock:
             ticket = self._recorder.invoke(who, clock_ms(), action, *arguments)
         result = call(action, *arguments)
@@ -45,7 +45,7 @@ class Clients:
             self._operations += 1
 
     def check_linearizable(self, model: Model) -> None:
-        """Raises WrongError if what they saw is impossible for one such object."""
+        """Raises WrongError if the history is not linearizable."""
         report = check(self._recorder.history(), model)
         if not report.ok:
             text = f"what clients saw of {self._name} is impossible"

@@ -1,9 +1,9 @@
-"""A program of the user's: each run of it is a round.
+"""Runs a user's script as a workload, one execution per round.
 
-Role: shell. Its `ftray.init` joins the cluster, whatever it is given. It says by its exit code whether all was well;
-or another program does, which gets what the first has printed as its input.
+Role: shell. The script's `ftray.init` joins the cluster regardless of its arguments. Its exit code decides the round,
+as does that of an optional check script, which reads the first one's output on stdin.
 
-Rule: it ends with this process, however that ends.
+Rule: the script dies with this process.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Hooks = Sequence[tuple[str, str]]
 
 
 class Script:
-    """See the module."""
+    """Runs the script and its check in subprocesses."""
 
     def __init__(self, place: Place, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> None:
         self._place = place
@@ -56,7 +56,7 @@ class Script:
 
 
 def launch() -> None:
-    """Is `python SCRIPT ...` after the hooks of its node: without those it would reach workers that are cut off."""
+    """Runs `python SCRIPT ...` after the node's hooks. Without them it could reach workers that are cut off."""
     run_hooks(json.loads(sys.argv[1]))
     del sys.argv[:2]
     path, names = sys.argv[0], vars(sys.modules["__main__"])
