@@ -60,7 +60,7 @@ class Groups:
         found, expected = ftray.get(adder.add.remote(*squares)), (sum(each * each for each in range(TASKS)), {group})
         remove_placement_group(group)
         if found != expected:
-            raise WrongError(f"the sum of {name}, and where it was made, is {found}, and should be {expected}")
+            raise WrongError(f"the sum of {name}, with its placement groups, is {found}, and should be {expected}")
 
 
 def make(place: Place) -> Workload:

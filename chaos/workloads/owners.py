@@ -68,11 +68,11 @@ class Owners:
             except OwnerDiedError as error:
                 goes_on(trace, f"{OWNER}/{pid}")
                 if ftray.get(keeper.process.remote()) == pid:
-                    raise WrongError(f"{name} is said to be dead, and lives", str(error)) from None
+                    raise WrongError(f"{name} was reported dead, but is alive", str(error)) from None
                 continue
             expected = [zlib.crc32(value(name, step, index)) for index in range(KEPT)]
             if not found == found_here == expected:
-                raise WrongError(f"what {name} has put in step {step} is something else where it is read")
+                raise WrongError(f"the objects that {name} put in step {step} were read with wrong contents")
 
 
 def make(place: Place) -> Workload:

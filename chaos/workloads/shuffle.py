@@ -54,7 +54,7 @@ class Shuffle:
         for index in range(PARTS):
             expected = zlib.crc32(b"".join(piece(seed, part, index) for part in range(PARTS)))
             if found[index] != expected:
-                raise WrongError(f"{seed}/join/{index} got other bytes than were made for it")
+                raise WrongError(f"{seed}/join/{index} received the wrong bytes")
 
 
 def make(place: Place) -> Workload:

@@ -114,7 +114,7 @@ class Sort:
             os.unlink(path)
         wrong = differences(found, count)
         if wrong:
-            raise WrongError(f"{name} is not what was to be sorted", *wrong)
+            raise WrongError(f"{name} has the wrong output", *wrong)
 
 
 def differences(found: list[Range], count: int) -> list[str]:

@@ -48,7 +48,7 @@ class Streams:
             expected = [zlib.crc32(item(name, index)) for index in range(ITEMS)]
             if found != expected:
                 wrong = [index for index, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]]
-                raise WrongError(f"{name} gave {len(found)} items of {ITEMS}; wrong are those at {wrong}")
+                raise WrongError(f"{name} gave {len(found)} items of {ITEMS}; the wrong ones are at {wrong}")
 
 
 def make(place: Place) -> Workload:

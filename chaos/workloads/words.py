@@ -30,7 +30,7 @@ class Words:
         (found,) = job.run(self._chunks, self._place.trace, label=f"words/{self._place.driver}/{number}/")
         wrong = differences(found, self._expected)
         if wrong:
-            raise WrongError(f"round {number} has counted other words than are there", *wrong)
+            raise WrongError(f"round {number} has wrong word counts", *wrong)
 
 
 def make(place: Place) -> Workload:

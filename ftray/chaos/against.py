@@ -61,7 +61,7 @@ class Target(Cluster):
         except ValueError as error:
             raise RefusedError(str(error)) from None
         if not sessions:
-            raise RefusedError(f"no cluster runs at {address} on this machine, of this user")
+            raise RefusedError(f"this user has no cluster at {address} on this machine")
         self.token = sessions[0]["token"]
         self.endpoints = list(sessions[0]["gcs_endpoints"])
         _check_consent(address, self.endpoints, self.token)
@@ -69,7 +69,7 @@ class Target(Cluster):
             if (fault.kind, fault.target) not in POSSIBLE:
                 able = ", ".join(sorted(" ".join(each) for each in POSSIBLE))
                 what = f"{fault.kind} {fault.target}"
-                raise RefusedError(f"{what!r} needs a cluster that ftray chaos has started; possible here are: {able}")
+                raise RefusedError(f"{what!r} needs a cluster that ftray chaos has started; supported here: {able}")
         # Heads are spared, and so is the driver's node, which comes first.
         sessions.sort(key=lambda session: not session["head"])
         hit = [sessions[0], *(session for session in sessions[1:] if not session["head"])]
@@ -98,12 +98,12 @@ def _check_consent(address: str, endpoints: list[str], token: str) -> None:
     try:
         found = client.read(CLUSTER_NAMESPACE, b"id", ANSWER_S)
     except NoAnswerError as error:
-        raise RefusedError(f"the cluster at {address} does not say whether it may be broken: {error}") from None
+        raise RefusedError(f"the cluster at {address} did not answer whether it allows faults: {error}") from None
     finally:
         client.close()
     settings: dict[str, Any] = msgspec.msgpack.decode(found)[1] if found is not None else {}
     if not settings.get("chaos_allowed"):
         raise RefusedError(
-            f"the cluster at {address} was not started to be broken. If it may be, start its head with "
+            f"the cluster at {address} does not allow faults. To allow them, start its head with "
             "FTRAY_CHAOS_ALLOWED=1"
         )

@@ -66,11 +66,11 @@ def tell(run: Running) -> None:
 
 @click.command()
 @click.argument("suites", nargs=-1, metavar="[SUITE]...")
-@click.option("--seed", type=click.IntRange(0), help="Of all runs.  [default: another one each time]")
-@click.option("--jobs", type=click.IntRange(1), help="How many run side by side.  [default: one for each processor]")
+@click.option("--seed", type=click.IntRange(0), help="Seed for all runs.  [default: random]")
+@click.option("--jobs", type=click.IntRange(1), help="Number of parallel runs.  [default: one per CPU]")
 @click.option(
     "--reports", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
-    help="Write what happened in each to a file there, as JSON.",
+    help="Write each suite's report to this folder.",
 )  # fmt: skip
 def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: Path | None) -> None:
     """Run the named suites, or all shipped suites except the long ones."""

@@ -46,7 +46,7 @@ class Chaos:
         own = ftray.get_runtime_context().get_node_id()
         home = next((node for node in cluster.nodes if node.node_id == own), None)
         if home is None:
-            raise ValueError("this program is a client of a head: a cluster for chaos needs a node (nodes=1, or more)")
+            raise ValueError("this driver is connected to a head: fault injection needs a node (nodes=1 or more)")
         trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
         beat = Beat(cluster.endpoints, cluster.token)
         self._scene = Scene(cluster, trace, beat, [], random.Random(seed), home, traced=False)
@@ -103,7 +103,7 @@ class Chaos:
         for pair in pairs:
             if len(pair) != 2 or (pair[0], pair[1]) not in HITS or HITS[pair[0], pair[1]].lasts:
                 raise ValueError(
-                    f"{' '.join(pair)!r} is no fault that can be repeated: write for instance 'kill worker'"
+                    f"{' '.join(pair)!r} is not a repeatable fault: use, for example, 'kill worker'"
                 )
             self._check(*pair)
         before, stop = len(self.made), threading.Event()
@@ -127,7 +127,7 @@ class Chaos:
             stop.set()
             thread.join()
         if len(self.made) == before:
-            raise NotHitError(f"{', '.join(faults)}: nobody was hit in that time")
+            raise NotHitError(f"{', '.join(faults)}: no victim was found during the block")
 
     def wait(self) -> None:
         """Waits until all killed processes are replaced. Raises FtrayError if a replacement failed."""
@@ -135,7 +135,7 @@ class Chaos:
             if made.comes_back is not None:
                 made.comes_back.join()
         if self._scene.failed:
-            raise FtrayError(f"what was killed did not come back: {self._scene.failed[0]}")
+            raise FtrayError(f"a killed process was not replaced: {self._scene.failed[0]}")
 
     def close(self) -> None:
         """Resumes frozen processes, then calls `wait`."""

@@ -209,7 +209,7 @@ class Beat:
         found = int(value) if value else 0
         if self.acknowledged <= found <= self.tried:
             return ""
-        return f"write {self.acknowledged} was acknowledged and {self.tried} were tried, and the cluster has {found}"
+        return f"write {self.acknowledged} was acknowledged and {self.tried} were sent, but the cluster has {found}"
 
     def close(self) -> None:
         self.stop()

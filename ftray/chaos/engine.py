@@ -59,13 +59,13 @@ USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
 """No fault needs trace entries older than this."""
 PRETENDED = {
-    "delay": "connections are delayed by the processes themselves, not by a network",
-    "fill-disk": "no disk is really full: writes of the node that is hit fail as if it were",
-    "fill-memory": "memory is not really short: the node that is hit reads that it is",
+    "delay": "delay is emulated inside the processes, not by a network",
+    "fill-disk": "the full disk is emulated: the victim's writes fail with ENOSPC",
+    "fill-memory": "low memory is emulated: the victim's memory monitor reads full usage",
 }
 """Report notes for faults that are emulated inside the processes."""
 WITHOUT_FIREWALL = {
-    "lose": "no packet is really lost: the processes hold back what they send, for as long as TCP would take",
+    "lose": "packet loss is emulated: the processes delay data by TCP's retransmission time",
     "reject": "no ICMP error is sent: packets are dropped silently",
 }
 
@@ -94,7 +94,7 @@ class Engine:
             began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"),
             machine=about_machine(),
             workload=suite.workload.described(),
-            cluster=f"one that ran already, at {against}" if against else suite.cluster.described(),
+            cluster=f"existing cluster at {against}" if against else suite.cluster.described(),
             duration_s=suite.duration_s,
             counted="tasks" if suite.workload.traced else "rounds",
         )
@@ -125,7 +125,7 @@ class Engine:
             try:
                 ended = signals.sweep()
                 if ended:
-                    self._note(f"a run that was killed had left {len(ended)} stopped processes, which were ended")
+                    self._note(f"killed {len(ended)} stopped processes that an earlier run left behind")
                 self._phase("start")
                 self._with_cluster()
             finally:
@@ -140,7 +140,7 @@ class Engine:
         except (BrokenError, FtrayError, OSError) as error:
             run.outcome, run.error = "broken", str(error)
         except Exception:  # must not look like a failed check
-            run.outcome, run.error = "broken", f"the harness has a defect\n{traceback.format_exc()}"
+            run.outcome, run.error = "broken", f"internal error in the harness\n{traceback.format_exc()}"
         if run.phases:
             run.phases[-1].end_ms = self._now()
         self._tell("end")
@@ -170,9 +170,9 @@ class Engine:
 
     def _cluster(self, trace: str) -> Cluster:
         if self._against:
-            self._note("the cluster is in use by others: what they leave there is not looked for")
+            self._note("the cluster is shared, so its nodes are not checked for leaks")
             if not self.suite.workload.traced:
-                self._note("its workers do not tell when tasks begin again: their recoveries are not timed")
+                self._note("its workers do not report task retries, so their recoveries are not timed")
             return Target(self._against, self.suite)
         for kind in sorted(PRETENDED.keys() & {fault.kind for fault in self.suite.fault}):
             self._note(PRETENDED[kind])
@@ -193,7 +193,7 @@ class Engine:
             return None
         why_not = "the program may need the network" if self.suite.workload.script else machines.why_not()
         if why_not and kinds != {"lose"}:
-            self._note(f"processes are cut off from each other by themselves, not machines: {why_not}")
+            self._note(f"network cuts are emulated inside the processes, without namespaces: {why_not}")
         if no_firewall := why_not or machines.why_no_firewall():
             for kind in sorted(kinds & WITHOUT_FIREWALL.keys()):
                 self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
@@ -223,8 +223,8 @@ class Engine:
                         f"the workload fails without any fault: {driver.problem.text}", driver.problem.details
                     )
             if time.monotonic() > begun + limit_s:
-                text = f"the workload has not done a round within {limit_s:g} s, without any fault"
-                advice = "If it takes longer, say so in a suite file: round_s in [workload]."
+                text = f"the workload did not finish a round within {limit_s:g} s, without any fault"
+                advice = "If it needs longer, raise round_s under [workload] in a suite file."
                 raise BrokenError(text, [*self._drivers[0].last_words(), advice])
         self._converge_s += CONVERGE_ROUNDS * (time.monotonic() - begun)
 
@@ -275,7 +275,7 @@ class Engine:
         self._hear_of_deaths(scene)
         self._add(judging.deaths(suite, run))
         if scene.failed:
-            self._add(Check("successors", "failed", "what was killed did not come back", scene.failed))
+            self._add(Check("successors", "failed", "a killed process was not replaced", scene.failed))
         self._add(judging.recoveries(suite, run))
         faults = next(phase for phase in run.phases if phase.name == "faults")
         rounds_ms = [
@@ -301,7 +301,7 @@ class Engine:
         left = leftovers.waited(lambda: list(leftovers.processes(self._mark).values()), GONE_S)
         leftovers.end_processes(self._mark)
         if self.run.phases and self.run.phases[-1].name == "check":
-            self._add(judging.checked("processes", "none is left", "processes outlive the cluster", left))
+            self._add(judging.checked("processes", "no process remains", "processes outlived the cluster", left))
 
     # --- while it runs ------------------------------------------------------------------------------------------------
 

@@ -17,8 +17,8 @@ from ftray.chaos.scene import Scene
 ANSWER_S = 60.0
 LEFT_S = 10.0
 _WORDS = {
-    RESULTS: ("{:,} rounds, all with the right result", "the workload did not get what it should"),
-    LINEARIZABLE: ("{:,} operations, all possible in one order", "clients saw what is impossible"),
+    RESULTS: ("{:,} rounds, all correct", "the workload failed or got a wrong result"),
+    LINEARIZABLE: ("{:,} operations, all linearizable", "a history is not linearizable"),
     EXACTLY_ONCE: ("{:,} increments, each counted once", "a counter has missed a call, or counted one twice"),
 }
 """The text of each check when it passes and when it fails."""
@@ -36,7 +36,7 @@ def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
             lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
             problems.setdefault(problem.check, []).extend(lines)
         elif not driver.rests:
-            lines = [f"{name} has not come to its end within {limit_s:.0f} s after the last fault"]
+            lines = [f"{name} did not finish within {limit_s:.0f} s after the last fault"]
             problems.setdefault(RESULTS, []).extend(lines + driver.last_words())
     for check, (good, bad) in _WORDS.items():
         if check in problems:
@@ -52,15 +52,15 @@ def writes(scene: Scene) -> Check:
         lost = scene.beat.lost(ANSWER_S)
     except NoAnswerError as error:
         lost = f"the control service does not answer: {error}"
-    good = f"all {scene.beat.acknowledged:,} acknowledged writes are there"
+    good = f"all {scene.beat.acknowledged:,} acknowledged writes were kept"
     return judging.checked("writes", good, "the control service has lost writes", [lost] if lost else [])
 
 
 def leaks(scene: Scene, in_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
     if not all(driver.rests and driver.problem is None for driver in scene.drivers):
-        return Check("leaks", "undecided", "not looked for: the workload has not come to its end")
+        return Check("leaks", "undecided", "not checked: the workload did not finish")
     held = [f"driver {driver.orders.driver}: {line}" for driver in scene.drivers for line in driver.left or ()]
     if in_nodes:
         held += leftovers.waited(lambda: leftovers.in_nodes(scene), LEFT_S)
-    return judging.checked("leaks", "references, pins, leases, actors and objects are gone", "something is left", held)
+    return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)

@@ -23,7 +23,7 @@ def held() -> list[str]:
         unfinished = len(core.submitter.unfinished)
     found = []
     if entries:
-        found.append(f"{len(entries)} references, {entries[0]} among them")
+        found.append(f"{len(entries)} references, including {entries[0]}")
     if pins:
         found.append(f"{pins} pinned objects")
     if unfinished:

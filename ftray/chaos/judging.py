@@ -37,15 +37,15 @@ def hits(suite: Suite, run: Run) -> Check:
         least = suite.must_hit(line, len(faults))
         if made < least:
             why = next((fault.why_not for fault in faults if fault.why_not), "there was no time left")
-            missing.append(f"{spec.kind} {spec.target}: {made} of {least}, since {why}")
+            missing.append(f"{spec.kind} {spec.target}: {made} of {least}, because {why}")
     made = sum(fault.at_ms is not None for fault in run.faults)
     if missing and any(fault.why_not == OVER for fault in run.faults):
-        return Check("faults", "undecided", f"{made} of {len(run.faults)} planned faults were made: {OVER}")
+        return Check("faults", "undecided", f"{made} of {len(run.faults)} planned faults were injected: {OVER}")
     if missing:
-        return Check("faults", "failed", "faults were not made", missing)
+        return Check("faults", "failed", "faults were not injected", missing)
     if not made:
-        return Check("faults", "undecided", "none was made, and the suite asks for none: nothing is shown")
-    return Check("faults", "held", f"{made} of {len(run.faults)} planned faults were made")
+        return Check("faults", "undecided", "none was injected and the suite requires none, so the run proves nothing")
+    return Check("faults", "held", f"{made} of {len(run.faults)} planned faults were injected")
 
 
 def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, end_ms: float) -> Check | None:
@@ -57,7 +57,7 @@ def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, en
     under = [end - begin for begin, end in rounds_ms if begin >= begin_ms - BEGUN_MS and begin_ms < end <= end_ms]
     limit = suite.checks.slower_max
     if not before or not under:
-        text = "no round was done while the faults lasted: it makes no headway, or needs a longer duration"
+        text = "no round finished under faults: the workload makes no progress, or needs a longer duration"
         return None if limit is None else Check("pace", "failed", text)
     alone = min(statistics.median(each) for each in (before, after) if each) / 1000
     hit = statistics.median(under) / 1000
@@ -78,23 +78,23 @@ def recoveries(suite: Suite, run: Run) -> Check:
             felt.setdefault((f"{fault.kind} {fault.target}", fault.budget_ms), []).append(fault.recovery_ms)
     if not felt:
         if suite.workload.script:
-            return Check("recovery", "undecided", "not measured: nothing that was hit was seen to go on")
-        return Check("recovery", "held", "no fault was felt")
+            return Check("recovery", "undecided", "not measured: no interrupted work was seen to resume")
+        return Check("recovery", "held", "no fault interrupted any work")
     details, factors = [], {}
     for (name, budget), each in felt.items():
         should = f" (budget {budget:g} ms)" if budget else ""
-        details.append(f"{name}: {statistics.median(each):.0f} ms in the median of {len(each)}{should}")
+        details.append(f"{name}: median {statistics.median(each):.0f} ms, n={len(each)}{should}")
         factors[name] = statistics.median(each) / budget if budget else 0.0
     times = [time for each in felt.values() for time in each]
     median = statistics.median(times)
-    text = f"{median:.0f} ms in the median of {len(times)}, {max(times):.0f} ms at most"
+    text = f"median {median:.0f} ms, max {max(times):.0f} ms, n={len(times)}"
     limit, factor = suite.checks.recovery_ms, suite.checks.budget_factor
     if limit is not None and median > limit:
         return Check("recovery", "failed", f"{text}: the median should be at most {limit:g} ms", details)
     if factor is not None and (late := [name for name in factors if factors[name] > factor]):
         return Check("recovery", "failed", f"{text}; over {factor:g} times the budget: {', '.join(late)}", details)
     if late := [name for name in factors if factors[name] > 1]:
-        why = f"over the budget, which is for idle processors: {', '.join(late)}"
+        why = f"over budget (budgets assume idle CPUs): {', '.join(late)}"
         return Check("recovery", "undecided", f"{text}; {why}", details)
     return Check("recovery", "held", text, details)
 
@@ -104,9 +104,9 @@ def deaths(suite: Suite, run: Run) -> Check:
     least, most, count = suite.checks.given_up_min, suite.checks.given_up_max, len(run.deaths)
     lines = [f"{death.what} (process {death.pid}): {death.cause}" for death in run.deaths]
     if count + _survivable_cuts(suite, run) < least:
-        return Check("deaths", "failed", f"{count} nodes were declared dead, and {least} should have been")
+        return Check("deaths", "failed", f"{count} nodes were declared dead; expected at least {least}")
     if most is not None and count > most:
-        text = f"{count} nodes were declared dead, and {most} should have been at most"
+        text = f"{count} nodes were declared dead; expected at most {most}"
         return checked("deaths", "", text, lines)
     wrong = [line for death, line in zip(run.deaths, lines, strict=True) if not run.explains(death)]
     if count < least and not wrong:
@@ -140,10 +140,10 @@ def descriptors(used: Mapping[str, Sequence[Usage]]) -> Check:
 
 
 def _piled_up(check: str, unit: str, grown: Mapping[str, float], limit: float) -> Check:
-    lines = {name: f"{name} has grown by {max(0, amount):.0f} {unit}" for name, amount in grown.items()}
-    most = f": {lines[max(grown, key=grown.__getitem__)]}, and none by more" if grown else ""
+    lines = {name: f"{name} grew by {max(0, amount):.0f} {unit}" for name, amount in grown.items()}
+    most = f"; the largest growth: {lines[max(grown, key=grown.__getitem__)]}" if grown else ""
     over = [line for name, line in lines.items() if grown[name] > limit]
-    return checked(check, f"nothing piles up{most}", f"more than {limit:g} {unit} have piled up", over)
+    return checked(check, f"within the limit{most}", f"a process grew by more than {limit:g} {unit}", over)
 
 
 def _growth(series: Sequence[int]) -> int:

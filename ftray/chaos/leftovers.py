@@ -45,9 +45,9 @@ def in_nodes(scene: Scene) -> list[str]:
         if taken:
             found.append(f"{name}: {', '.join(taken)} not all free")
         if actors := [row for row in said["workers"] if row["actor_id"]]:
-            found.append(f"{name}: {len(actors)} actors, {actors[0]['running']} among them")
+            found.append(f"{name}: {len(actors)} actors, including {actors[0]['running']}")
         if memory["objects"]:
-            found.append(f"{name}: {len(memory['objects'])} objects in the store, among them {memory['objects'][0]}")
+            found.append(f"{name}: {len(memory['objects'])} objects in the store, including {memory['objects'][0]}")
     return found
 
 

@@ -46,12 +46,12 @@ class MachinesError(FtrayError):
 def why_not() -> str:
     """Why namespaces are unavailable here, or ''."""
     if os.geteuid() != 0:
-        return "that takes root"
+        return "namespaces need root"
     for tool in ("ip", "unshare"):
         if shutil.which(tool) is None:
             return f"the command {tool!r} is missing"
     tried = subprocess.run(["unshare", "--net", "ip", "link", "set", "lo", "up"], capture_output=True, check=False)
-    return f"the system makes no namespaces: {tried.stderr.decode().strip()}" if tried.returncode else ""
+    return f"the system cannot create namespaces: {tried.stderr.decode().strip()}" if tried.returncode else ""
 
 
 @functools.cache
@@ -112,7 +112,7 @@ class Machines:
 
     def _make(self, name: str, number: int) -> None:
         if number >= OWN:
-            raise MachinesError(f"there can be {OWN - 1} machines in a run")
+            raise MachinesError(f"a run is limited to {OWN - 1} machines")
         made: list[int] = []
 
         def unshare() -> None:
@@ -123,7 +123,7 @@ class Machines:
         thread.start()
         thread.join()
         if not made:
-            raise MachinesError("the system makes no more namespaces")
+            raise MachinesError("the system cannot create more namespaces")
         self._spaces[name], self._numbers[name] = made[0], number
         there, port = f"/proc/{os.getpid()}/fd/{made[0]}", f"port{number}"
         with self._in(self._switch):

@@ -51,7 +51,7 @@ def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = Fal
     def look() -> tuple[float, str] | None:
         running = {pid: history.interrupted(pid) for pid in pids} if unheard and scene.traced else scene.tasks_of(pids)
         again = [(history.began_again(running[pid], at_ms, pid), running[pid]) for pid in pids if pid in running]
-        return min(((when, f"{task} began again") for when, task in again if when is not None), default=None)
+        return min(((when, f"{task} restarted") for when, task in again if when is not None), default=None)
 
     return look
 
@@ -71,7 +71,7 @@ def busy_node(scene: Scene) -> tuple[NodeProcess, list[int]] | str:
         if node.pid in others and (row["pid"] in running or not scene.traced):
             workers.setdefault(node.pid, []).append(row["pid"])
     if not workers:
-        return "no node was in a task but the workload's own"
+        return "no node except the driver's was running a task"
     pid = scene.rng.choice(sorted(workers))
     return others[pid], workers[pid]
 
@@ -81,7 +81,7 @@ def written_again(scene: Scene, at_ms: float) -> Recovered:
 
     def look() -> tuple[float, str] | None:
         answered_ms = scene.beat.answered_after(at_ms)
-        return None if answered_ms is None else (answered_ms, "the next write was answered")
+        return None if answered_ms is None else (answered_ms, "the next write was acknowledged")
 
     return look
 
@@ -90,10 +90,10 @@ def head_of(scene: Scene, leads: bool) -> tuple[int, NodeProcess] | str:
     """The leader or a follower, with its index."""
     leader = scene.leader()
     if leader is None:
-        return "no head led"
+        return "there was no leader"
     followers = [index for index, head in enumerate(scene.cluster.heads) if head is not None and index != leader]
     if not leads and not followers:
-        return "no follower was there"
+        return "there was no follower"
     index = leader if leads else scene.rng.choice(followers)
     head = scene.cluster.heads[index]
-    return "it had just ended" if head is None else (index, head)
+    return "the victim had just exited" if head is None else (index, head)

@@ -47,7 +47,7 @@ def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | s
         marked = scene.tasks_of(row["pid"] for _, row in found)
         found = [(node, row) for node, row in found if row["pid"] in marked] or found
     if not found:
-        return "no actor was there" if actor else "no worker was in a task"
+        return "there was no actor" if actor else "no worker was running a task"
     return scene.rng.choice(sorted(found, key=lambda each: each[1]["pid"]))
 
 
@@ -59,10 +59,10 @@ def _alive_again(scene: Scene, actor_id: str, pid: int, at_ms: float) -> Recover
         constructor = history.constructor_in(pid)
         again_ms = history.began_again(constructor, at_ms, pid)
         if again_ms is not None:
-            return again_ms, f"{constructor} began again"
+            return again_ms, f"{constructor} restarted"
         heard_ms, actor = scene.beat.actors.get(actor_id, (0.0, None))
         if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and heard_ms > at_ms:
-            return heard_ms, f"{actor.class_name} lived again"
+            return heard_ms, f"{actor.class_name} was alive again"
         return None
 
     return look
@@ -81,7 +81,7 @@ def _kill_worker(scene: Scene, actor: bool) -> Made | str:
     pid = row["pid"]
     at_ms = clock_ms()
     if not scene.kill(pid):
-        return "it had just ended"
+        return "the victim had just exited"
     if actor:
         made = Made(name_of(pid, row, node), [pid], at_ms, recovered=_alive_again(scene, row["actor_id"], pid, at_ms))
         made.is_moot = lambda: _is_dead(scene, row["actor_id"])
@@ -94,7 +94,7 @@ def _kill_process(scene: Scene) -> Made | str:
         made = _kill_worker(scene, actor)
         if not isinstance(made, str):
             return made
-    return "no worker was in a task, and no actor was there"
+    return "no worker was running a task, and there was no actor"
 
 
 def _kill_owner(scene: Scene) -> Made | str:
@@ -107,11 +107,11 @@ def _kill_owner(scene: Scene) -> Made | str:
     node, row = scene.rng.choice(owners)
     pid, at_ms, rounds = row["pid"], clock_ms(), [(driver, driver.rounds) for driver in scene.drivers]
     if not scene.kill(pid):
-        return "it had just ended"
+        return "the victim had just exited"
 
     def look() -> tuple[float, str] | None:
         told_ms = history.began_again(f"{OWNER}/{pid}", at_ms, pid)
-        return None if told_ms is None else (told_ms, "its readers were told")
+        return None if told_ms is None else (told_ms, "its readers were notified")
 
     made = Made(name_of(pid, row, node), [pid], at_ms, recovered=look)
     made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # no task was reading
@@ -126,7 +126,7 @@ def _stop_worker(scene: Scene, actor: bool) -> Made | str:
     pid = row["pid"]
     at_ms = clock_ms()
     if not scene.stop(pid):
-        return "it had just ended"
+        return "the victim had just exited"
     return Made(name_of(pid, row, node), [pid], at_ms, lambda: scene.go_on(pid))
 
 
@@ -138,7 +138,7 @@ def _kill_node(scene: Scene) -> Made | str:
     pid = node.pid
     at_ms = clock_ms()
     if not scene.kill(pid):
-        return "it had just ended"
+        return "the victim had just exited"
     back = scene.again(lambda: scene.replace_node(node))
     victim = f"node {node.node_id[:6]} (process {pid})"
     recovered = begun_again(scene, workers, at_ms)
@@ -157,7 +157,7 @@ def _drain_node(scene: Scene) -> Made | str:
         node.wait(DRAINED_S)
         scene.cluster.remove_node(node)
         if node.process.returncode:
-            raise ClusterError(f"node {node.node_id[:6]} was drained, and has not ended in order in {DRAINED_S:g} s")
+            raise ClusterError(f"node {node.node_id[:6]} did not exit gracefully after a drain of {DRAINED_S:g} s")
 
     return Made(f"node {node.node_id[:6]} (process {node.pid})", [node.pid], clock_ms(), comes_back=scene.again(drain))
 
@@ -165,11 +165,11 @@ def _drain_node(scene: Scene) -> Made | str:
 def _stop_node(scene: Scene) -> Made | str:
     others = other_nodes(scene)
     if not others:
-        return "no node was there but the workload's own"
+        return "there was no node except the driver's"
     node = scene.rng.choice(others)
     at_ms = clock_ms()
     if not scene.stop(node.pid):
-        return "it had just ended"
+        return "the victim had just exited"
     return Made(f"node {node.node_id[:6]} (process {node.pid})", [node.pid], at_ms, lambda: scene.go_on(node.pid))
 
 
@@ -180,7 +180,7 @@ def _kill_head(scene: Scene, leads: bool) -> Made | str:
     index, head = found
     at_ms = clock_ms()
     if not scene.kill(head.pid):
-        return "it had just ended"
+        return "the victim had just exited"
     back = scene.again(lambda: scene.restart_heads([index]))
     recovered = written_again(scene, at_ms) if leads else None
     return Made(f"head {index} (process {head.pid})", [head.pid], at_ms, comes_back=back, recovered=recovered)
@@ -193,7 +193,7 @@ def _stop_head(scene: Scene, leads: bool) -> Made | str:
     index, head = found
     at_ms = clock_ms()
     if not scene.stop(head.pid):
-        return "it had just ended"
+        return "the victim had just exited"
     recovered = written_again(scene, at_ms) if leads else None
     victim = f"head {index} (process {head.pid})"
     return Made(victim, [head.pid], at_ms, lambda: scene.go_on(head.pid), recovered=recovered)
@@ -217,13 +217,13 @@ def _restart_heads(scene: Scene) -> Made | str:
 
     at_ms = clock_ms()
     pids = [pid for _, pid in heads]
-    return Made(f"{len(heads)} heads, one after the other", pids, at_ms, comes_back=scene.again(one_by_one))
+    return Made(f"{len(heads)} heads, one at a time", pids, at_ms, comes_back=scene.again(one_by_one))
 
 
 def _restart_nodes(scene: Scene) -> Made | str:
     nodes = other_nodes(scene)
     if not nodes:
-        return "no node was there but the workload's own"
+        return "there was no node except the driver's"
 
     def one_by_one() -> None:
         for node in nodes:
@@ -231,13 +231,13 @@ def _restart_nodes(scene: Scene) -> Made | str:
 
     at_ms = clock_ms()
     pids = [node.pid for node in nodes]
-    return Made(f"{len(nodes)} nodes, one after the other", pids, at_ms, comes_back=scene.again(one_by_one))
+    return Made(f"{len(nodes)} nodes, one at a time", pids, at_ms, comes_back=scene.again(one_by_one))
 
 
 def _kill_driver(scene: Scene) -> Made | str:
     others = [driver for driver in scene.drivers[1:] if driver.ready and not driver.over]
     if not others:
-        return "no driver was there but the first"
+        return "there was no driver except the first"
     driver = scene.rng.choice(others)
     pid = driver.process.pid
     said = scene.ask(scene.home) or {"drivers": []}
@@ -245,7 +245,7 @@ def _kill_driver(scene: Scene) -> Made | str:
     at_ms = clock_ms()
     driver.killed = True
     if not scene.kill(pid):
-        return "it had just ended"
+        return "the victim had just exited"
     cleaned: list[float] = []
 
     def watch() -> None:
@@ -258,7 +258,7 @@ def _kill_driver(scene: Scene) -> Made | str:
     threading.Thread(target=watch, name="chaos-cleaned", daemon=True).start()
 
     def look() -> tuple[float, str] | None:
-        return (cleaned[0], "no worker of its was left") if cleaned else None
+        return (cleaned[0], "its workers were gone") if cleaned else None
 
     return Made(f"driver {driver.orders.driver} (process {pid})", [pid], at_ms, recovered=look if job else None)
 

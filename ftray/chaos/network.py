@@ -55,7 +55,7 @@ NO_BOARD = "the processes of this cluster were started without a layer for fault
 def _node(scene: Scene, conditions: Conditions) -> Made | str:
     others = other_nodes(scene)
     if not others:
-        return "no node was there but the workload's own"
+        return "there was no node except the driver's"
     node = scene.rng.choice(others)
     nearest = scene.rng.choice([other for other in (*others, scene.home) if other is not node])
     return _held(scene, node, nearest, conditions, f"node {node.node_id[:6]}")

@@ -25,7 +25,7 @@ Outcome = Literal["held", "failed", "broken", "interrupted"]
 """No check failed; a check failed; the harness failed, or the workload did before any fault; Ctrl-C."""
 EXIT_CODES: dict[Outcome, int] = {"held": 0, "failed": 1, "broken": 2, "interrupted": 3}
 
-OVER = "the workload had failed by then"
+OVER = "the workload had already failed"
 """The reason given for pending faults when the workload fails."""
 
 AFTERMATH_MS = 15_000.0

@@ -15,11 +15,11 @@ from ftray.chaos.report.figures import rates
 from ftray.wire.text import visible
 
 PHASES = {
-    "start": "the cluster starts",
-    "calibrate": "the workload runs undisturbed",
-    "faults": "the first fault may come",
-    "converge": "no more faults: the workload comes to its end",
-    "check": "the checks",
+    "start": "cluster startup",
+    "calibrate": "baseline: the workload runs without faults",
+    "faults": "fault injection starts",
+    "converge": "faults have ended; the workload finishes",
+    "check": "final checks",
 }
 ENDS = {"held": "All checks held", "failed": "Checks failed", "broken": "Broken", "interrupted": "Interrupted"}
 SPARKS = "▁▂▃▄▅▆▇█"
@@ -43,8 +43,8 @@ class Lines:
     def end(self, run: Run) -> None:
         """Prints the final summary."""
         if run.error:
-            self._say(f"The run is worth nothing: {_lines(run.error)}")
-        self._say(f"{run.undecided or ENDS[run.outcome or 'broken']}. The same again: {visible(run.command)}")
+            self._say(f"The run is invalid: {_lines(run.error)}")
+        self._say(f"{run.undecided or ENDS[run.outcome or 'broken']}. To repeat: {visible(run.command)}")
 
 
 def line_of(run: Run, event: Event) -> str:
@@ -100,7 +100,7 @@ def _progress(run: Run, now_ms: float) -> str:
 
 
 def _waits(fault: Fault) -> str:
-    return f"; {fault.kind} {fault.target} waits, since {fault.why_not}"
+    return f"; {fault.kind} {fault.target} is pending, because {fault.why_not}"
 
 
 def _throughput(run: Run, what: str) -> str:
@@ -111,7 +111,7 @@ def _throughput(run: Run, what: str) -> str:
     top = max([*found, 1.0])
     curve = "".join(SPARKS[min(len(SPARKS) - 1, int(rate / top * len(SPARKS)))] for rate in found)
     now = sum(found[-2:]) / max(1, len(found[-2:]))
-    return f"{getattr(last, what):7,}  {now:5,.{1 if now < 10 else 0}f} a second  {curve}"
+    return f"{getattr(last, what):7,}  {now:5,.{1 if now < 10 else 0}f} per second  {curve}"
 
 
 def _failures(run: Run) -> list[str]:

@@ -117,7 +117,7 @@ def _spoil_journal(scene: Scene, emptied: bool) -> Made | str:
     replica = scene.cluster.ask_head(index)["replica"]
     at_ms = clock_ms()
     if not scene.kill(head.pid):
-        return "it had just ended"
+        return "the victim had just exited"
 
     def come_back() -> None:
         cluster = scene.cluster
@@ -134,7 +134,7 @@ def _spoil_journal(scene: Scene, emptied: bool) -> Made | str:
             if expected not in str(error):
                 raise
         else:
-            raise ClusterError(f"head {index} started as if nothing had happened to its journal")
+            raise ClusterError(f"head {index} started although its journal was damaged or lost")
         cluster.stop_head(index)
         shutil.rmtree(journal.parent)
         cluster.restart_head(index, join=True)
@@ -150,7 +150,7 @@ def _replace(scene: Scene, replica: str, endpoint: str) -> None:
         command, env={**os.environ, **scene.cluster.environ}, capture_output=True, text=True, check=False
     )
     if done.returncode:
-        raise ClusterError(f"{endpoint} does not take its former place: {(done.stderr or done.stdout).strip()}")
+        raise ClusterError(f"{endpoint} could not replace its old replica: {(done.stderr or done.stdout).strip()}")
 
 
 SPOILING: dict[tuple[str, str], Nemesis] = {

@@ -160,7 +160,7 @@ def read(data: bytes) -> Suite:
     """Parses and validates a suite file. Raises UserFileError with the location."""
     document = TomlDocument(data)
     if not document.value:
-        raise document.error((), "the suite is empty: say what is to happen, in a [[fault]] with a kind and a target")
+        raise document.error((), "the suite is empty: add a [[fault]] with a kind and a target")
     if isinstance(document.value.get("fault"), dict):
         raise document.error(("fault",), "write [[fault]], in two pairs of brackets: there can be several")
     suite = document.read_as(Suite)
@@ -174,7 +174,7 @@ def checked(suite: Suite) -> Suite:
     """Validates a suite and normalizes its names. Raises ImpossibleError."""
     _number(("duration_s",), suite.duration_s, 0.1, DURATION_S_MAX)
     if suite.cluster.heads not in (1, 3, 5, 7):
-        raise ImpossibleError(("cluster", "heads"), f"{suite.cluster.heads} heads: there can be 1, 3, 5 or 7")
+        raise ImpossibleError(("cluster", "heads"), f"{suite.cluster.heads} heads: use 1, 3, 5 or 7")
     _number(("cluster", "nodes"), suite.cluster.nodes, 1, 100)
     _number(("cluster", "cpus"), suite.cluster.cpus, 1, 1024)
     _number(("cluster", "gpus"), suite.cluster.gpus, 0, 1024)
@@ -242,7 +242,7 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
         raise ImpossibleError(("workload", "arguments"), "only a script has arguments")
     if spec.size_mb and not WORKLOADS[name].sized:
         able = ", ".join(each for each, offered in WORKLOADS.items() if offered.sized)
-        raise ImpossibleError(("workload", "size_mb"), f"{name!r} has one size; these can be told: {able}")
+        raise ImpossibleError(("workload", "size_mb"), f"{name!r} has a fixed size; these support a size: {able}")
     return msgspec.structs.replace(spec, name=name)
 
 
@@ -261,35 +261,35 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
     target = _known((*here, "target"), f"target for {kind!r}", spec.target or targets[0], targets)
     at_target = (*here, "target")
     if target in ("follower", "journal") and suite.cluster.heads == 1:
-        raise ImpossibleError(at_target, "a single head has no followers: ask for 3 in [cluster]")
+        raise ImpossibleError(at_target, "a single head has no followers: set heads = 3 in [cluster]")
     if target in ("node", "nodes") and suite.cluster.nodes < 2:
-        raise ImpossibleError(at_target, "the workload's own node is spared, and there is no other: ask for 2 or more")
+        raise ImpossibleError(at_target, "the driver's node is spared and is the only one: set nodes to 2 or more")
     if target == "driver" and suite.workload.drivers < 2:
-        raise ImpossibleError(at_target, "the first driver is spared, since it judges: ask for 2 or more in [workload]")
+        raise ImpossibleError(at_target, "the first driver is spared to verify the run: set drivers to 2 or more")
     if target == "owner" and suite.workload.name not in ("owners", "mixed"):
-        raise ImpossibleError(at_target, "only the workloads 'owners' and 'mixed' say who owns: hit an actor or worker")
+        raise ImpossibleError(at_target, "only the workloads 'owners' and 'mixed' trace owners: use an actor or worker")
     if offered is not None and not {"actor": offered.actors, "worker": offered.tasks}.get(target, True):
         missing = "actors" if target == "actor" else "tasks"
         raise ImpossibleError(at_target, f"the workload {suite.workload.name!r} has no {missing}")
     if spec.every_s is not None and spec.at_s:
-        raise ImpossibleError((*here, "every_s"), "faults come every so often or at given times, not both")
+        raise ImpossibleError((*here, "every_s"), "set every_s or at_s, not both")
     if spec.every_s is not None:
         _number((*here, "every_s"), spec.every_s, 0.01, DURATION_S_MAX)
         if suite.duration_s / spec.every_s > FAULTS_MAX:
             raise ImpossibleError((*here, "every_s"), f"that would be more than {FAULTS_MAX:,} faults")
     for index, at_s in enumerate(spec.at_s):
         if not 0 <= at_s <= suite.duration_s:
-            reason = f"{at_s:g} s is not within the {suite.duration_s:g} s in which faults happen"
+            reason = f"{at_s:g} s is not within the {suite.duration_s:g} s of the fault phase"
             raise ImpossibleError((*here, "at_s", index), reason)
     _number((*here, "for_s"), spec.for_s, 0.001, DURATION_S_MAX)
     if HITS[kind, target].lasts and spec.every_s is not None and spec.for_s > spec.every_s:
-        reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they come one after the other"
+        reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they must not overlap"
         raise ImpossibleError((*here, "every_s"), reason)
     if spec.hits_min is not None:
         _number((*here, "hits_min"), spec.hits_min, 0, FAULTS_MAX)
         planned = _count(suite, spec)
         if spec.hits_min > planned:
-            raise ImpossibleError((*here, "hits_min"), f"{spec.hits_min} hits of {planned} that are planned")
+            raise ImpossibleError((*here, "hits_min"), f"{spec.hits_min} hits are required, but {planned} are planned")
     return msgspec.structs.replace(spec, kind=kind, target=target)
 
 
@@ -302,7 +302,7 @@ def _known(path: Path, what: str, name: str, known: Any) -> str:
 
 def _number(path: Path, value: float, low: float, high: float) -> None:
     if not low <= value <= high or not math.isfinite(value):
-        raise ImpossibleError(path, f"{value:,.12g} is not from {low:,.12g} to {high:,.12g}")
+        raise ImpossibleError(path, f"{value:,.12g} is not in the range {low:,.12g} to {high:,.12g}")
 
 
 def plan(suite: Suite, rng: Random) -> list[Planned]:

@@ -1,10 +1,10 @@
-"""`ftray chaos`: break a real cluster, and judge what it did (`ftray/chaos`).
+"""`ftray chaos`: injects faults into a real cluster and checks the results (`ftray/chaos`).
 
-Role: shell. Finds the suite, shows what happens, writes the report.
+Role: shell. Loads the suite, shows progress and writes the report.
 
 Rules
-- A report is two files: a page for people, and JSON beside it. That they can be written is seen before the run.
-- A failure may not come again, so it has a report even if nobody has asked for one.
+- A report is two files: HTML and JSON. Both are checked for writability before the run.
+- A failure may not recur, so a failed run gets a report even without `--report`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SEED_BITS = 32
 
 @click.group("chaos")
 def command() -> None:
-    """Break a real cluster while programs run on it, and check what they got.
+    """Inject faults into a real cluster and check the results of its programs.
 
     \b
     Examples:
@@ -45,15 +45,15 @@ def command() -> None:
     Exit codes:
       0  the checks held
       1  a check failed
-      2  the run could not be made
-      3  it was interrupted
+      2  the run is invalid
+      3  the run was interrupted
     """
 
 
 @command.command("list")
 @json_option
 def list_command(as_json: bool) -> None:
-    """Show the suites that come with ftray, and what suites are made of."""
+    """List the shipped suites, the faults and the workloads."""
     from ftray.chaos.kinds import HITS
     from ftray.chaos.suites import names, read_named
     from ftray.chaos.workloads import WORKLOADS
@@ -82,39 +82,38 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 
 @command.command("run")
 @click.argument("suite", metavar="SUITE|FILE.toml|PROGRAM.py")
-@click.option("--seed", type=click.IntRange(0), help="Of the times and victims.  [default: another one each time]")
-@click.option("--duration", type=float, metavar="SECONDS", help="How long faults happen.  [default: as the suite says]")
+@click.option("--seed", type=click.IntRange(0), help="Seed for fault times and victims.  [default: random]")
+@click.option("--duration", type=float, metavar="SECONDS", help="Length of the fault phase.  [default: the suite's]")
 @click.option(
-    "--size", type=ByteSize(), metavar="SIZE", help="How much data a round is about, as 8GB: for the suites that sort."
+    "--size", type=ByteSize(), metavar="SIZE", help="Data size per round, such as 8GB, for the suites that sort."
 )
 @click.option(
     "--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE.html",
-    help="Write a page of what happened to this file, and the same as JSON beside it.  "
+    help="Write an HTML report to this file, and a JSON report next to it.  "
     "[default: ftray-chaos-SUITE-SEED.html, if a check fails]",
 )  # fmt: skip
 @click.option(
     "--against", metavar="ADDRESS",
-    help="Break this cluster of yours, which runs on this machine and allows it, instead of a new one.",
+    help="Use this existing cluster instead of a new one. It must run on this machine and allow faults.",
 )  # fmt: skip
 @json_option
 def run(
     suite: str, seed: int | None, duration: float | None, size: int | None, report: Path | None, against: str | None,
     as_json: bool,
 ) -> None:  # fmt: skip
-    """Start a cluster, run a workload on it, break things, and check what came of it.
+    """Start a cluster, run a workload on it, inject faults, and check the results.
 
-    SUITE is one of `ftray chaos list`, or a file that says what to break; its format is on the page docs/chaos.md. A
-    Python program is run again and again while workers, nodes and heads are killed; it says by its exit code whether it
-    got what it should.
+    SUITE is a name from `ftray chaos list` or a suite file; docs/chaos.md describes the format. A Python program is
+    run repeatedly while workers, nodes and heads are killed; a nonzero exit code fails the run.
 
-    Only processes of the cluster that it starts are hit, or of the one that --against names, if that was started with
+    Faults affect only the cluster that this command starts, or the one given by --against if it was started with
     FTRAY_CHAOS_ALLOWED=1.
 
     \b
     Exit codes:
       0  all checks held
       1  a check failed
-      2  the run is worth nothing: the command line, the suite or the harness is wrong, or the workload
+      2  the run is invalid: the command line, the suite or the harness is wrong, or the workload
          fails without any fault
       3  interrupted by Ctrl-C or SIGTERM
     """
@@ -123,7 +122,7 @@ def run(
     from ftray.chaos.shown import Lines
     from ftray.cli.tables import console
 
-    if against is not None and not against.strip():  # as from a variable of the shell that is not set
+    if against is not None and not against.strip():  # for example, an unset shell variable
         raise click.BadParameter("it is empty", param_hint="--against")
     chosen = _with_size(_with_duration(_suite(suite, started=against is None), duration), size)
     number = secrets.randbits(SEED_BITS) if seed is None else seed
@@ -138,7 +137,7 @@ def run(
         words += ["--against", against]
     out = console()
     with contextlib.ExitStack() as shown:
-        # As from `timeout`, or a job that is cancelled: the run cleans up, and its report is written.
+        # On SIGTERM, from `timeout` or a cancelled job, the run cleans up and writes its report.
         shown.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
         watchers = []
         if not as_json and out.is_terminal and not out.is_dumb_terminal:
@@ -157,7 +156,7 @@ def run(
         try:
             page = _write(report or Path(f"ftray-chaos-{Path(suite.strip()).stem}-{number}.html"), done)
             if not as_json:
-                _say(f"The report: {page}")
+                _say(f"Report: {page}")
         except OSError as error:
             click.secho(f"Error: the report can't be written: {error}", err=True, fg="red")
             code = code if report is None else EXIT_CODES["broken"]
@@ -165,7 +164,7 @@ def run(
 
 
 def _say(text: str) -> None:
-    """Prints it. When nobody reads that any more, the run goes on all the same."""
+    """Prints a line. A broken pipe does not stop the run."""
     try:
         click.echo(text)
     except BrokenPipeError:
@@ -173,7 +172,7 @@ def _say(text: str) -> None:
 
 
 def _files(report: Path) -> tuple[Path, Path]:
-    """The page, and the JSON beside it. Either may have been named, or neither."""
+    """The HTML and JSON paths. `report` may be either one, or their stem."""
     if report.suffix.lower() in (".html", ".htm"):
         return report, report.with_suffix(".json")
     if report.suffix.lower() == ".json":
@@ -193,7 +192,7 @@ def _write(report: Path, run: Run) -> Path:
 
 
 def _check_writable(report: Path) -> None:
-    """Before a long run, rather than after it. Raises click.UsageError."""
+    """Fails before a long run rather than after it. Raises click.UsageError."""
     for path in _files(report):
         there = path.exists()
         try:
@@ -206,7 +205,7 @@ def _check_writable(report: Path) -> None:
 
 
 def _suite(name: str, started: bool) -> Suite:
-    """`started`: whether the cluster is one of ours. Raises click.UsageError."""
+    """`started`: whether the harness starts the cluster. Raises click.UsageError."""
     from ftray.chaos import suites
     from ftray.chaos.suite import ImpossibleError, read
     from ftray.wire.user_files import UserFileError, known_are
@@ -230,7 +229,7 @@ def _suite(name: str, started: bool) -> Suite:
 
 
 def _found_from(path: Path, suite: Suite) -> Suite:
-    """Programs that a suite names lie beside it. Raises OSError if they don't."""
+    """Resolves the suite's scripts relative to its file. Raises click.UsageError if one is missing."""
     import msgspec
 
     paths = {}
@@ -239,7 +238,7 @@ def _found_from(path: Path, suite: Suite) -> Suite:
         if program:
             found = path.resolve().parent / program
             if not found.is_file():
-                raise click.UsageError(f"{path}: the {key} {program!r} is not there (looked for {found})")
+                raise click.UsageError(f"{path}: the {key} {program!r} does not exist (looked for {found})")
             paths[key] = os.fspath(found)
     return msgspec.structs.replace(suite, workload=msgspec.structs.replace(suite.workload, **paths))
 
@@ -250,7 +249,7 @@ def _with_duration(suite: Suite, duration: float | None) -> Suite:
     if duration is None:
         return suite
     if not math.isfinite(duration):
-        raise click.UsageError(f"--duration {duration} is no number of seconds")
+        raise click.UsageError(f"--duration {duration} is not a finite number of seconds")
     try:
         return stretched(suite, duration)
     except ImpossibleError as error:

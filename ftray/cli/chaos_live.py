@@ -1,6 +1,6 @@
-"""The live view of `ftray chaos run`: what happens goes by above, how it stands stays below.
+"""The live view of `ftray chaos run`: events scroll above a fixed status table.
 
-Role: shell. Only for terminals that can do it; others, files and pipes get the lines alone.
+Role: shell. Only for capable terminals; dumb terminals, files and pipes get only the event lines.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ REFRESHES_PER_S = 5
 
 @contextmanager
 def watching(out: Console) -> Iterator[Watcher]:
-    """For a `with` block, what the engine is to tell its events."""
+    """Shows the live view during a `with` block, and yields the engine's watcher."""
     from rich.live import Live
 
     view = _View()
@@ -36,7 +36,7 @@ def watching(out: Console) -> Iterator[Watcher]:
 
 
 class _View:
-    """The newest state. The engine tells of it, another thread draws it."""
+    """The latest status. The engine updates it, and another thread draws it."""
 
     def __init__(self) -> None:
         self._run: Run | None = None

@@ -245,10 +245,10 @@ def test_only_processes_below_the_given_ones_are_hit() -> None:
     ("arguments", "words"),
     [
         (["wrokers"], "did you mean 'workers'?"),
-        (["workers", "--duration", "nan"], "no number of seconds"),
-        (["workers", "--duration", "0"], "0 is not from"),
+        (["workers", "--duration", "nan"], "not a finite number of seconds"),
+        (["workers", "--duration", "0"], "0 is not in the range"),
         (["sort", "--size", "8"], "with a unit"),
-        (["workers", "--size", "8GB"], "has one size"),
+        (["workers", "--size", "8GB"], "has a fixed size"),
         (["nowhere.toml"], "No such file"),
         (["workers", "--report", "/nowhere/at/all.json"], "--report"),
         (["workers", "--against", " "], "it is empty"),

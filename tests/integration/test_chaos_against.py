@@ -26,11 +26,11 @@ def test_a_cluster_is_broken_only_if_it_allows_that(allowed: int, monkeypatch: p
             run = Engine(killing("node"), "test", 1, "", against=cluster.address).go()  # who would start another one?
             assert run.outcome == "broken" and "'kill node' needs a cluster" in run.error
         else:
-            assert run.outcome == "broken" and "was not started to be broken" in run.error
+            assert run.outcome == "broken" and "does not allow faults" in run.error
             assert not run.faults
         assert all(node.process.poll() is None for node in (*cluster.nodes, cluster.heads[0]) if node is not None)
 
 
 def test_where_no_cluster_runs_nothing_happens() -> None:
     run = Engine(killing("worker"), "test", 1, "", against="127.0.0.1:1").go()
-    assert run.outcome == "broken" and "no cluster runs at 127.0.0.1:1" in run.error
+    assert run.outcome == "broken" and "no cluster at 127.0.0.1:1" in run.error

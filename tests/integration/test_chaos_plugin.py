@@ -47,7 +47,7 @@ def test_tasks_survive(ftray_cluster, chaos):
         assert ftray.get(tasks) == list(range(8))
     with chaos.frozen("leader"):
         assert ftray.get(slowly.remote(1)) == 1
-    with pytest.raises(NotHitError, match="kill driver: no driver was there"):
+    with pytest.raises(NotHitError, match="kill driver: there was no driver"):
         chaos.kill("driver", within_s=0.1)
     with pytest.raises(ValueError, match="'cut node' needs .*all_faults=True"):
         chaos.hit("cut", "node")

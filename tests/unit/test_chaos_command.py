@@ -35,7 +35,7 @@ def test_a_report_is_a_page_and_json_beside_it(outcome: list[Outcome], tmp_path:
     assert done.exit_code == 0, done.output
     page, data = sorted(tmp_path.iterdir())
     assert page.suffix.lower() == ".html" and data.name == "run.json"
-    assert "The report: run." in done.output
+    assert "Report: run." in done.output
     assert decode(data.read_bytes()).seed == 5
     assert "--seed 5" in page.read_text(encoding="utf-8")
 
@@ -61,5 +61,5 @@ def test_a_terminal_shows_lines_above_and_the_state_below() -> None:
     with watching(Console(file=out, force_terminal=True, width=80, markup=False, highlight=False)) as told:
         told(run, Event("phase", 10))
         told(run, Event("note", 20))
-    assert "0.01 s  the cluster starts" in out.getvalue() and "[bold]text[/bold]" in out.getvalue()
+    assert "0.01 s  cluster startup" in out.getvalue() and "[bold]text[/bold]" in out.getvalue()
     assert "start, 0 s" in out.getvalue()

@@ -22,11 +22,11 @@ SUITE = read(b'[cluster]\n[[fault]]\nkind="kill"\ntarget="worker"\nevery_s=5\n[[
 
 def test_a_run_that_never_hit_its_fault_says_so_and_fails() -> None:
     made = Fault(0, 0, "kill", "worker", 1.0, at_ms=2.0)
-    never = Fault(1, 0, "kill", "worker", 1.0, why_not="no worker was in a task")
+    never = Fault(1, 0, "kill", "worker", 1.0, why_not="no worker was running a task")
     optional = Fault(2, 1, "power", "heads", 1.0)
     check = judging.hits(SUITE, run_with(made, never, optional))
     assert check.verdict == "failed"
-    assert check.details == ["kill worker: 1 of 2, since no worker was in a task"]
+    assert check.details == ["kill worker: 1 of 2, because no worker was running a task"]
     assert judging.hits(SUITE, run_with(made, made, optional)).verdict == "held"
     assert judging.hits(read(b"fault = []"), run_with()).verdict == "undecided"
     never.why_not = OVER
@@ -39,8 +39,8 @@ def test_recoveries_are_held_against_their_budgets_and_the_limits_of_the_suite()
     for factor, verdict in ((2.9, "failed"), (3, "undecided")):
         assert judging.recoveries(read(b"checks.budget_factor = %f" % factor), run_with(*faults)).verdict == verdict
     check = judging.recoveries(SUITE, run_with(*faults))
-    assert check.verdict == "undecided" and "90 ms in the median of 3" in check.text
-    assert check.details == ["kill worker: 90 ms in the median of 3 (budget 30 ms)"]
+    assert check.verdict == "undecided" and "median 90 ms" in check.text
+    assert check.details == ["kill worker: median 90 ms, n=3 (budget 30 ms)"]
     strict = read(b"[checks]\nrecovery_ms = 89\n")
     assert judging.recoveries(strict, run_with(*faults)).verdict == "failed"
     assert judging.recoveries(strict, run_with()).verdict == "held"
@@ -124,7 +124,7 @@ def test_all_that_happens_has_a_line_but_samples() -> None:
     for kind in ("phase", "fault", "recovery", "check", "death", "note", "sample", "end"):
         lines(run, Event(kind, 1500.0))  # type: ignore[arg-type]
     lines.end(run)
-    assert len(said) == 7 and said[0] == "   1.50 s  the cluster starts"
+    assert len(said) == 7 and said[0] == "   1.50 s  cluster startup"
     assert "after 31 ms" in said[2] and said[3].endswith("two") and "--seed 1" in said[-1]
 
 
@@ -145,12 +145,12 @@ def test_the_live_view_shows_phase_faults_throughput_and_failures() -> None:
     run = full_run()
     run.duration_s, run.checks, run.deaths = 20, [], []
     run.phases = [Phase("start", 0, 1000), Phase("faults", 1000)]
-    run.faults.append(Fault(1, 0, "kill", "worker", 9.0, why_not="no worker was in a task"))
+    run.faults.append(Fault(1, 0, "kill", "worker", 9.0, why_not="no worker was running a task"))
     run.samples = [Sample(100.0 * at, 4 * at, at) for at in range(51)]
     shown = dict(state(run, 6000.0))
-    assert shown["phase"] == "faults, 5 of 20 s; kill worker waits, since no worker was in a task"
+    assert shown["phase"] == "faults, 5 of 20 s; kill worker is pending, because no worker was running a task"
     assert shown["faults"] == "kill worker 1 of 2"
-    assert shown["tasks"].split() == ["200", "40", "a", "second", "█" * 10]
+    assert shown["tasks"].split() == ["200", "40", "per", "second", "█" * 10]
     assert shown["failures"] == "none"
     run.checks.append(Check("results", "failed", ""))
     run.lost = [Death(1.0, "worker", 5, "exit code 1")]

@@ -73,9 +73,9 @@ def a_run(text: str = "something") -> Run:
 def test_a_page_says_what_happened_in_words() -> None:
     text = Page(render(a_run(), "run.json")).text
     for words in (
-        "Checks failed", "ftray chaos run something --seed 7", "3 faults were made, of 4 planned",
-        "2 recoveries: 370 ms in the median, 700 ms at most", "kill worker 2 of 2", "power heads 0 of 1",
-        "not made: something", "run.json", "1 head, 2 nodes", "up to 100 each second, 390 in all",
+        "Checks failed", "ftray chaos run something --seed 7", "Injected 3 faults of 4 planned",
+        "2 recoveries: median 370 ms, max 700 ms", "kill worker 2 of 2", "power heads 0 of 1",
+        "not injected: something", "run.json", "1 head, 2 nodes", "up to 100 per second, 390 in total",
     ):  # fmt: skip
         assert words in text, words
     assert text.index("results : something") < text.index("leaks : none"), "what failed comes first"
@@ -104,8 +104,8 @@ def test_all_pictures_have_a_text_that_says_the_same() -> None:
     pictures = [attributes for _, attributes in Page(render(a_run(), "")).elements if attributes.get("role") == "img"]
     labels = [attributes["aria-label"] for attributes in pictures]
     assert labels[:2] == ["freeze node at 2.0 s", "kill worker at 1.5, 2.5 s"]
-    assert labels[2] == "power heads: none was made"
-    assert "100 each second in the phase 'faults'" in (labels[3] or "")
+    assert labels[2] == "power heads: none was injected"
+    assert "100 per second in the phase 'faults'" in (labels[3] or "")
     assert len(labels) == 5
 
 
@@ -128,7 +128,7 @@ def test_what_is_drawn_lies_where_it_happened() -> None:
 )
 def test_a_run_that_has_not_come_far_has_a_page_too(run: Run) -> None:
     text = Page(render(run, "")).text
-    assert "faults" not in text.partition("The same again")[0].replace("nothing about faults", "")
+    assert "faults" not in text.partition("To repeat this run")[0].replace("other than the faults", "")
     assert ("no room" in text) is bool(run.error)
 
 

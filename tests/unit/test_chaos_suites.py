@@ -56,25 +56,25 @@ def test_names_may_be_written_in_any_letter_case() -> None:
         ('target = "Worker"\n', "", 6, "needs a target: worker, actor"),
         ('"Words"', '"word"', 5, "did you mean 'words'?"),
         ('"Words"', '"registry"', 8, "has no tasks"),
-        ('"Worker"', '"driver"', 8, "ask for 2 or more in [workload]"),
-        ("nodes = 2", "nodes = 0", 3, "0 is not from 1 to 100"),
+        ('"Worker"', '"driver"', 8, "set drivers to 2 or more"),
+        ("nodes = 2", "nodes = 0", 3, "0 is not in the range 1 to 100"),
         ("nodes = 2", "config = {heartbeat_timout_ms = 5}", 3, "did you mean 'heartbeat_timeout_ms'?"),
         ("nodes = 2", "config = {heartbeat_timeout_ms = -5}", 3, "must be at least 0"),
         ("[[fault]]", "[fault]", 6, "write [[fault]]"),
-        ("duration_s = 10", "duration_s = 1e9", 1, "1,000,000,000 is not from 0.1 to 604,800"),
-        ("nodes = 2", "heads = 2", 3, "there can be 1, 3, 5 or 7"),
-        ("every_s = 2", "every_s = 0", 9, "0 is not from"),
-        ("every_s = 2", "every_s = nan", 9, "nan is not from"),
+        ("duration_s = 10", "duration_s = 1e9", 1, "1,000,000,000 is not in the range 0.1 to 604,800"),
+        ("nodes = 2", "heads = 2", 3, "use 1, 3, 5 or 7"),
+        ("every_s = 2", "every_s = 0", 9, "0 is not in the range"),
+        ("every_s = 2", "every_s = nan", 9, "nan is not in the range"),
         ("every_s = 2", "every_s = 2\nat_s = [1]", 9, "not both"),
         ("every_s = 2", "at_s = [1, 11]", 9, "11 s is not within the 10 s"),
-        ("every_s = 2", "every_s = 2\nhits_min = 6", 10, "6 hits of 5 that are planned"),
-        ("duration_s = 10", "duration_s = inf", 1, "inf is not from"),
+        ("every_s = 2", "every_s = 2\nhits_min = 6", 10, "6 hits are required, but 5 are planned"),
+        ("duration_s = 10", "duration_s = inf", 1, "inf is not in the range"),
         ("duration_s = 10", "duration = 10", 1, "did you mean 'duration_s'?"),
         ('name = "Words"', 'name = "words"\nscript = "a.py"', 6, "a name or a script"),
         ('[workload]', '[cluster.resources]\ndisk = -1\n[workload]', 5, "disk"),
         ('[workload]', '[cluster.resources]\nCPU = 1\n[workload]', 5, "of their own: cpus"),
         ('name = "Words"', 'check = "a.py"', 5, "only a script has a check"),
-        ('name = "Words"', 'name = "words"\nsize_mb = 5', 6, "these can be told: sort"),
+        ('name = "Words"', 'name = "words"\nsize_mb = 5', 6, "support a size: sort"),
         (TEXT[TEXT.index("nodes") :], 'heads = 1\n[[fault]]\nkind = "erase"', 4, "a single head has no followers"),
     ],
 )
@@ -126,7 +126,7 @@ def test_faults_that_last_longer_than_their_distance_are_refused() -> None:
 def test_only_workloads_that_say_who_owns_have_owners_to_kill() -> None:
     fault = b'fault = [{kind = "kill", target = "owner"}]\n'
     assert read(fault + b'workload.name = "owners"').fault[0].target == "owner"
-    with pytest.raises(UserFileError, match="say who owns"):
+    with pytest.raises(UserFileError, match="trace owners"):
         read(fault + b'workload.name = "tree"')
 
 

@@ -118,10 +118,10 @@ GOOD = '"process": "a", "invoked_ms": 1, "completed_ms": 2, "action": "get"'
         ("[" * 100_000, "not JSON"),
         ("[1]", r"a JSON object is expected, not \[1\]"),
         ("{" + GOOD + ', "result": NaN}', "NaN is not JSON"),
-        ("{" + GOOD + ', "result": {"a": 1}}', "histories hold no dict"),
+        ("{" + GOOD + ', "result": {"a": 1}}', "histories cannot hold dict"),
         ("{" + GOOD + ', "value": 1}', "column 71 of the history: unknown field 'value'. There are action, arguments"),
         ("{" + GOOD + ', "Result": 1}', "column 71 of the history: unknown field 'Result'; did you mean 'result'?"),
-        ("{" + GOOD + ', "process": 1}', "column 71 of the history: the field 'process' is there twice"),
+        ("{" + GOOD + ', "process": 1}', "column 71 of the history: the field 'process' appears twice"),
         ("{" + GOOD + " 1}", "column 70 of the history: not JSON"),
         ('{"process": "a"}', "the field 'invoked_ms' is missing"),
         ("{" + GOOD.replace('"a"', "null") + "}", "process is None, and should be a str or an int"),
@@ -181,12 +181,12 @@ def test_the_words_for_a_stale_read() -> None:
     assert report.verdict is Verdict.NOT_LINEARIZABLE
     assert str(report) == """\
 not linearizable as a CAS register (5 operations, 8 steps)
-All that was answered before 8 ms has an order, and with this answer there is none:
+Operations completed before 8 ms can be ordered, but not together with this one:
     c: read() → 1 [6.5 to 8 ms]
 When the register holds 3, read() returns 3, not 1.
-When nothing was open for the last time before it, after 2 operations, the register holds 2.
-From there its answer alone is impossible, whatever the others did.
-One order of those before it:
+At the last point with no open operations, after 2 operations, the register holds 2.
+From there its result is impossible, regardless of the other operations.
+A valid order of the earlier operations:
     a: write(1) → None [1 to 2 ms]
     b: write(2) → None [3 to 4 ms]
     c: read() → 2 [5 to 6 ms]
@@ -208,7 +208,7 @@ def test_the_words_for_a_contradiction_between_reads() -> None:
     assert report.explanation.contradiction == (history.operations[2], history.operations[3])
     assert (
         "At the beginning the register holds None.\n"
-        "From there these cannot be ordered, and each one's answer is needed for that:\n"
+        "From there these operations cannot be ordered (a minimal set):\n"
         "    a: read() → 'new' [3 to 4 ms]\n"
         "    b: read() → None [5 to 6 ms]\n"
     ) in str(report)
@@ -218,7 +218,7 @@ def test_a_part_is_named_by_its_key() -> None:
     history = [op("a", 0, 1, "put", "x", 1, result=False), op("a", 2, 3, "get", "y", result=1)]
     text = str(check(history, KeyValue()))
     assert text.startswith("not linearizable as a key–value table (2 operations, 2 keys, 2 steps)\n")
-    assert "All that was answered on 'y' before 3 ms has an order" in text
+    assert "Operations on 'y' completed before 3 ms can be ordered" in text
     assert "When the table is empty, get('y') returns None, not 1." in text
 
 
@@ -406,13 +406,13 @@ def test_streams_that_are_right() -> None:
 @pytest.mark.parametrize(
     ("stream", "says"),
     [
-        ([LOG[0], LOG[2]], "it was not told of revision 2 ('y' = 1); then came revision 3 ('x' = 2)"),
-        ([LOG[0], LOG[0]], "it was told of revision 1 ('x' = 1) when it was at revision 1: twice, or too late"),
-        ([LOG[0], LOG[1], LOG[3]], "it was not told of revision 3 ('x' = 2); then came revision 3 ('y' deleted)"),
-        ([Change(1, "x", 7)], "it was told of revision 1 ('x' = 7), but the log has revision 1 ('x' = 1)"),
-        ([Change(9, "x", 7)], "it was told of revision 9 ('x' = 7), which is not in the log"),
+        ([LOG[0], LOG[2]], "the watcher missed revision 2 ('y' = 1); then came revision 3 ('x' = 2)"),
+        ([LOG[0], LOG[0]], "the watcher received revision 1 ('x' = 1) when it was at revision 1: twice, or too late"),
+        ([LOG[0], LOG[1], LOG[3]], "the watcher missed revision 3 ('x' = 2); then came revision 3 ('y' deleted)"),
+        ([Change(1, "x", 7)], "the watcher received revision 1 ('x' = 7), but the log has revision 1 ('x' = 1)"),
+        ([Change(9, "x", 7)], "the watcher received revision 9 ('x' = 7), which is not in the log"),
         ([LOG[0], Resumed(3), LOG[4]], "revision 3 ('y' deleted); then it resumed after revision 3"),
-        ([*LOG[:3], Resumed(0)], "it resumed after revision 0, but was told up to 3: 3 changes would come twice"),
+        ([*LOG[:3], Resumed(0)], "it resumed after revision 0, but had received up to 3: 3 changes would come twice"),
         ([*LOG[:3], Snapshot(2, {"x": 1, "y": 1})], "it got a snapshot of revision 2 when it was at 3 already"),
         ([Snapshot(2, {"x": 1})], "in the snapshot of revision 2, 'y' is None, and by the log 1"),
         ([Snapshot(3, {"x": 2, "z": 4})], "in the snapshot of revision 3, 'z' is 4, and by the log None"),

@@ -56,27 +56,27 @@ class Explanation:
         end_ms = clock(self.culprit.completed_ms or 0.0)
         part = "" if self.key == WHOLE else f" on {self.key!r}"
         lines = [
-            f"All that was answered{part} before {end_ms} ms has an order, and with this answer there is none:",
+            f"Operations{part} completed before {end_ms} ms can be ordered, but not together with this one:",
             f"    {self.culprit}",
             *self.reasons,
         ]
         either = _either(self.quiet_states)
         if self.quiet:
             so_far = counted(self.quiet, "operation")
-            lines.append(f"When nothing was open for the last time before it, after {so_far}, {either}.")
+            lines.append(f"At the last point with no open operations, after {so_far}, {either}.")
         else:
             lines.append(f"At the beginning {either}.")
         others = [each for each in self.contradiction if each is not self.culprit]
         if others and self.minimal:
-            lines.append("From there these cannot be ordered, and each one's answer is needed for that:")
+            lines.append("From there these operations cannot be ordered (a minimal set):")
         elif others:
-            lines.append("From there these cannot be ordered:")
+            lines.append("From there these operations cannot be ordered:")
         if others:
             lines += _listed(self.contradiction)
         elif self.minimal:
-            lines.append("From there its answer alone is impossible, whatever the others did.")
+            lines.append("From there its result is impossible, regardless of the other operations.")
         if self.prefix:
-            lines.append("One order of those before it:")
+            lines.append("A valid order of the earlier operations:")
             lines += _listed(self.prefix)
         return "\n".join(lines)
 

@@ -72,12 +72,12 @@ def frozen(value: object) -> Value:
         return value  # type: ignore[return-value]
     if kind is float:
         if not math.isfinite(value):  # type: ignore[arg-type]
-            raise UnsupportedValueError(f"{value!r} has no place in a history: it can't be compared or written as JSON")
+            raise UnsupportedValueError(f"{value!r} can't be in a history: it can't be compared or written as JSON")
         return value  # type: ignore[return-value]
     if isinstance(value, (tuple, list)):
         return tuple([frozen(each) for each in value])
     hint = "record value.hex()" if isinstance(value, (bytes, bytearray)) else "record a name, a number or a hash of it"
-    raise UnsupportedValueError(f"histories hold no {kind.__name__} ({_shortened(repr(value))}): {hint}")
+    raise UnsupportedValueError(f"histories cannot hold {kind.__name__} ({_shortened(repr(value))}): {hint}")
 
 
 def _shortened(text: str, length_max: int = 60) -> str:
@@ -258,7 +258,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     if len(fields) < len(pairs):
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
-        raise _OddError(f"the field {twice!r} is there twice", _quoted(twice))
+        raise _OddError(f"the field {twice!r} appears twice", _quoted(twice))
     return fields
 
 

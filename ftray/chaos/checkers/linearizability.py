@@ -63,7 +63,7 @@ class Report:
             more = "" if len(keys) <= 5 else f" and {len(keys) - 5} more"
             lines.append(f"Undecided: {', '.join(map(repr, keys[:5]))}{more}.")
         if self.furthest is not None:
-            lines.append(f"It had not got past\n    {self.furthest}")
+            lines.append(f"The search did not get past\n    {self.furthest}")
         return "\n".join(lines)
 
 

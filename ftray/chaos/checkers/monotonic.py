@@ -165,15 +165,15 @@ class _Check:
         self.changes += 1
         place = self.places.get((each.revision, each.key))
         if self.keys is not None and each.key not in self.keys:
-            self.problems.append(f"it was told of {each}, which it does not watch")
+            self.problems.append(f"the watcher received {each}, which it does not watch")
         elif place is None:
-            self.problems.append(f"it was told of {each}, which is not in the log")
+            self.problems.append(f"the watcher received {each}, which is not in the log")
         elif place < self.next:
             # Skipped by a snapshot or already received: either way it is in the past.
-            self.problems.append(f"it was told of {each} when it was at revision {self.told}: twice, or too late")
+            self.problems.append(f"the watcher received {each} when it was at revision {self.told}: twice, or too late")
         else:
             if self.log[place].value != each.value:
-                self.problems.append(f"it was told of {each}, but the log has {self.log[place]}")
+                self.problems.append(f"the watcher received {each}, but the log has {self.log[place]}")
             self.lost_before(place, f"then came {each}")
             self.next = place + 1
             self.told = each.revision
@@ -184,7 +184,7 @@ class _Check:
         if place < self.next:
             repeated = self.next - place
             self.problems.append(
-                f"it resumed after revision {each.after}, but was told up to {self.told}: "
+                f"it resumed after revision {each.after}, but had received up to {self.told}: "
                 f"{counted(repeated, 'change')} would come twice"
             )
         self.lost_before(place, f"then it resumed after revision {each.after}")
@@ -217,4 +217,4 @@ class _Check:
         lost = self.log[self.next : place]
         if lost:
             more = f" and {len(lost) - 3} more" if len(lost) > 3 else ""
-            self.problems.append(f"it was not told of {', '.join(map(str, lost[:3]))}{more}; {context}")
+            self.problems.append(f"the watcher missed {', '.join(map(str, lost[:3]))}{more}; {context}")

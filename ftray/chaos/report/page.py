@@ -38,17 +38,17 @@ _PARTICULAR = re.compile(r"\b[0-9a-f]{12,}\b|(?<!exit code )\b\d[\d.,]*")
 OUTCOMES: dict[Outcome, tuple[str, str, str]] = {
     "held": ("good", "✓ All checks held", ""),
     "failed": ("bad", "✗ Checks failed", ""),
-    "broken": ("open", "! The run is worth nothing", "It says nothing about faults: something else went wrong."),
-    "interrupted": ("open", "! Interrupted", "It was ended before its checks."),
+    "broken": ("open", "! The run is invalid", "It failed for a reason other than the faults."),
+    "interrupted": ("open", "! Interrupted", "It was stopped before its checks."),
 }
-COUNTED = {"tasks": "Tasks and calls that ended", "rounds": "Rounds of the program that ended"}
+COUNTED = {"tasks": "Finished tasks and calls", "rounds": "Finished rounds"}
 VERDICTS = {"held": ("good", "✓ held"), "failed": ("bad", "✗ failed"), "undecided": ("open", "? undecided")}
 PHASES = {
-    "start": "the cluster starts",
-    "calibrate": "the workload runs undisturbed",
-    "faults": "faults happen",
-    "converge": "no more faults: the workload comes to its end",
-    "check": "the checks",
+    "start": "cluster startup",
+    "calibrate": "baseline: the workload runs without faults",
+    "faults": "fault injection",
+    "converge": "faults have ended; the workload finishes",
+    "check": "final checks",
 }
 
 
@@ -92,7 +92,7 @@ def _opening(run: Run) -> Iterable[Markup]:
     reason = [tag("pre", _lines(run.error.splitlines()))] if run.error else []
     about = [tag("p", each) for each in (more, _summary(run)) if each]
     yield tag("div", tag("strong", words), *about, *reason, class_=f"outcome {kind}")
-    yield tag("p", "The same again:")
+    yield tag("p", "To repeat this run:")
     yield tag("pre", tag("code", run.command), class_="command")
 
 
@@ -102,11 +102,11 @@ def _summary(run: Run) -> str:
         return ""
     made = [fault for fault in run.faults if fault.at_ms is not None]
     times = [fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None]
-    text = f"{_count(len(made), 'fault')} {'was' if len(made) == 1 else 'were'} made, of {len(run.faults):,} planned."
+    text = f"Injected {_count(len(made), 'fault')} of {len(run.faults):,} planned."
     if times:
         text += (
-            f" {_count(len(times), 'recovery', 'recoveries')}: {_time(statistics.median(times))} in the median, "
-            f"{_time(max(times))} at most."
+            f" {_count(len(times), 'recovery', 'recoveries')}: median {_time(statistics.median(times))}, "
+            f"max {_time(max(times))}."
         )
     return text
 
@@ -138,11 +138,11 @@ def _course(run: Run) -> Iterable[Markup]:
     if not run.phases:
         return
     length = length_ms(run)
-    yield tag("h2", "What happened when")
+    yield tag("h2", "Timeline")
     key = tag(
         "figcaption",
-        tag("i", class_="key fault"), "a fault ", tag("i", class_="key felt"), "until what it interrupted went on ",
-        tag("i", class_="key gone"), "until who was hit was back",
+        tag("i", class_="key fault"), "fault ", tag("i", class_="key felt"), "until the interrupted work resumed ",
+        tag("i", class_="key gone"), "until the victim was restored",
     )  # fmt: skip
     yield tag(
         "figure",
@@ -178,7 +178,7 @@ def _lanes(faults: Sequence[Fault], length: float) -> Iterable[Markup]:
         yield tag("div", f"{kind} {target} ", count, class_="lane")
         times = [f"{(fault.at_ms or 0) / 1000:.1f}" for fault in made[:20]]
         more = f" s, and {len(made) - 20} more" if len(made) > 20 else " s"
-        label = f"{kind} {target} at {', '.join(times)}{more}" if made else f"{kind} {target}: none was made"
+        label = f"{kind} {target} at {', '.join(times)}{more}" if made else f"{kind} {target}: none was injected"
         yield tag("div", *marks, class_="track", role="img", aria_label=label)
 
 
@@ -220,7 +220,7 @@ def _plot(run: Run, what: str, title: str, length: float) -> Iterable[Markup]:
     points = [((rate.begin_ms + rate.end_ms) / 2 / length * 1000, 98 - rate.per_s / top * 96) for rate in found]
     line = "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
     total = getattr(run.samples[-1], what)
-    yield tag("div", f"{title} ", tag("span", f"up to {top:,.0f} each second, {total:,} in all", class_="quiet"),
+    yield tag("div", f"{title} ", tag("span", f"up to {top:,.0f} per second, {total:,} in total", class_="quiet"),
               class_="lane")  # fmt: skip
     hits = sorted({int((fault.at_ms or 0) / length * 1000) for fault in run.faults if fault.at_ms is not None})
     yield tag(
@@ -238,7 +238,7 @@ def _rates_by_phase(run: Run, what: str) -> str:
     for phase in run.phases:
         rate = rate_in(run.samples, what, phase)
         if rate is not None:
-            told.append(f"{rate:,.0f} each second in the phase {phase.name!r}")
+            told.append(f"{rate:,.0f} per second in the phase {phase.name!r}")
     return ", ".join(told)
 
 
@@ -262,7 +262,7 @@ def _phase_table(run: Run) -> Markup:
             "" if phase.end_ms is None else _time(phase.end_ms - phase.begin_ms),
             *("" if rate is None else f"{rate:,.1f}" for rate in both),
         ])  # fmt: skip
-    heads = ["phase", "what happens", "from", "took", f"{run.counted}/s", "writes/s"]
+    heads = ["phase", "description", "start", "duration", f"{run.counted}/s", "writes/s"]
     return _table("phases", heads, rows, numbers=(2, 3, 4, 5))
 
 
@@ -271,12 +271,12 @@ def _fault_table(faults: Sequence[Fault]) -> Markup:
     for fault in sorted(faults, key=lambda fault: float("inf") if fault.at_ms is None else fault.at_ms)[:ROWS_MAX]:
         went_on = f"{fault.recovery} after {_time(fault.recovery_ms)}" if fault.recovery_ms is not None else ""
         if fault.at_ms is None:
-            went_on = f"not made: {fault.why_not or 'there was no time left'}"
+            went_on = f"not injected: {fault.why_not or 'there was no time left'}"
         at = "" if fault.at_ms is None else f"{fault.at_ms / 1000:.2f} s"
         until = _back_at(fault)
         back = "" if until is None or fault.at_ms is None else _time(until - fault.at_ms)
         rows.append([at, f"{fault.kind} {fault.target}", fault.victim, went_on, back])
-    heads = ["at", "fault", "who was hit", "what went on", "back after"]
+    heads = ["at", "fault", "victim", "recovery", "restored after"]
     return _table("faults", heads, rows, len(faults), numbers=(0, 4))
 
 
@@ -287,7 +287,7 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
     times = [fault.recovery_ms for fault in faults if fault.recovery_ms is not None]
     if not times:
         return
-    yield tag("h2", "How long faults were felt")
+    yield tag("h2", "Recovery times")
     most = max(count for _, _, count in buckets(times))
     rows = [
         tag(
@@ -296,7 +296,7 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
         )
         for begin, end, count in buckets(times)
     ]  # fmt: skip
-    about = "From just before the fault until what it had interrupted went on: how many took how long"
+    about = "Number of faults by recovery time, from just before the fault until the interrupted work resumed"
     yield tag("figure", tag("figcaption", about), tag("table", tag("tbody", *rows), class_="bars"))
     kinds = []
     for (kind, target), alike in _by_kind(faults):
@@ -308,10 +308,10 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
                 f"{kind} {target}", f"{len(felt)}", _time(statistics.median(felt)), _time(max(felt)),
                 "" if budget is None else _time(budget), "" if budget is None else f"{over}",
             ])  # fmt: skip
-    heads = ["fault", "felt", "median", "longest", "budget", "over it"]
+    heads = ["fault", "count", "median", "max", "budget", "over budget"]
     yield _table("recovery times by kind", heads, kinds, numbers=(1, 2, 3, 4, 5))
     if any(fault.budget_ms is not None for fault in faults):
-        yield tag("p", "Budgets are for a machine that has nothing else to do.", class_="quiet")
+        yield tag("p", "Budgets assume an idle machine.", class_="quiet")
 
 
 def _between(begin_ms: float, end_ms: float) -> str:
@@ -325,15 +325,15 @@ def _deaths(deaths: Sequence[Death]) -> Iterable[Markup]:
     if not deaths:
         return
     yield tag("h2", "Causes of death")
-    yield tag("p", "What the cluster itself says of the processes that it has lost.", class_="quiet")
+    yield tag("p", "The causes that the cluster reported for the processes that it lost.", class_="quiet")
     alike = Counter((death.what.partition(" ")[0], _PARTICULAR.sub("…", death.cause)) for death in deaths)
     rows = [[f"{count:,}", who, cause] for (who, cause), count in alike.most_common(ROWS_MAX)]
-    yield _table("causes of death", ["how many", "who", "cause"], rows, len(alike), numbers=(0,))
+    yield _table("causes of death", ["count", "process", "cause"], rows, len(alike), numbers=(0,))
     rows = [
         [f"{death.at_ms / 1000:.2f} s", f"{death.what} (process {death.pid})", death.cause]
         for death in deaths[:ROWS_MAX]
     ]
-    each = _table("deaths", ["heard at", "who", "cause"], rows, len(deaths), numbers=(0,))
+    each = _table("deaths", ["reported at", "process", "cause"], rows, len(deaths), numbers=(0,))
     yield tag("details", tag("summary", f"{_count(len(deaths), 'death')}, one by one"), each)
 
 
@@ -348,7 +348,7 @@ def _about(run: Run, data_name: str) -> Iterable[Markup]:
     rows = [["began", run.began], ["seed", f"{run.seed}"], ["workload", run.workload], ["cluster", run.cluster]]
     rows += [[name, value] for name, value in run.machine.items()]
     yield _table("the run", [], [row for row in rows if row[1]])
-    yield tag("p", "All of it for programs: ", tag("code", data_name), ", beside this page.", class_="quiet")
+    yield tag("p", "The full data is in ", tag("code", data_name), ", beside this page.", class_="quiet")
 
 
 def _table(

@@ -40,10 +40,10 @@ WORKLOADS: dict[str, Offered] = {
     "words": Offered(
         "ftray.chaos.workloads.words", "map, shuffle and reduce over the source of the standard library", actors=True
     ),
-    "shuffle": Offered("ftray.chaos.workloads.shuffle", "large objects, each cut up for all tasks of the next stage"),
-    "sort": Offered("ftray.chaos.workloads.sort", "keys are sorted, of more data than one node holds", sized=True),
+    "shuffle": Offered("ftray.chaos.workloads.shuffle", "an all-to-all shuffle of large objects"),
+    "sort": Offered("ftray.chaos.workloads.sort", "a sort of more data than one node holds", sized=True),
     "counter": Offered(
-        "ftray.chaos.workloads.counter", "clients that count on one actor; each call counts once", actors=True,
+        "ftray.chaos.workloads.counter", "clients that increment a counter actor; each call counts once", actors=True,
         tasks=False,
     ),
     "queue": Offered(
@@ -54,7 +54,7 @@ WORKLOADS: dict[str, Offered] = {
         "ftray.chaos.workloads.names", "clients that find an actor by its name, and use it as a table", actors=True,
         tasks=False,
     ),
-    "stream": Offered("ftray.chaos.workloads.stream", "generators, whose items are read while they are made"),
+    "stream": Offered("ftray.chaos.workloads.stream", "streaming generators, read while they run"),
     "training": Offered(
         "ftray.chaos.workloads.training", "a parameter server, and workers that compute gradients", actors=True
     ),

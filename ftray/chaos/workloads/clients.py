@@ -48,7 +48,7 @@ class Clients:
         """Raises WrongError if the history is not linearizable."""
         report = check(self._recorder.history(), model)
         if not report.ok:
-            text = f"what clients saw of {self._name} is impossible"
+            text = f"the history of {self._name} is not linearizable"
             raise WrongError(text, *str(report).splitlines(), check=LINEARIZABLE)
         self._place.judged[LINEARIZABLE] += self._operations
 
