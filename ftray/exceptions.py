@@ -43,7 +43,7 @@ def _rebuild(
 
 
 class FtrayError(Exception):
-    """Base of all errors of ftray. Catch it to tell the runtime's failures from your own code's."""
+    """Base of all errors of ftray. Catch it to separate runtime failures from application errors."""
 
     says: ClassVar[str] = "ftray failed"
     """The cause and remedy: the first paragraph of the class's docstring, shown in the message."""
@@ -135,27 +135,27 @@ class _DeathError(FtrayError):
 
 
 class WorkerCrashedError(_DeathError):
-    """The worker died while it ran the task. If the cause may pass, allow the task more `max_retries`.
+    """The worker died while it ran the task. If the cause is transient, raise the task's `max_retries`.
 
     Attributes of all process-death errors: `death` is the cause if known; otherwise `reason` is a text.
     """
 
 
 class OutOfMemoryError(_DeathError):
-    """The node ran short of memory, and the worker was killed to save it. Ask for `memory=`, or run fewer at a time."""
+    """The worker was killed because the node was low on memory. Request `memory=`, or run fewer tasks at a time."""
 
     message = property(str)
 
 
 class NodeDiedError(_DeathError):
-    """The node is dead. `ftray status` shows those that live; tasks are retried there while `max_retries` allow it."""
+    """The node is dead. `ftray status` shows the live nodes; tasks are retried there up to `max_retries` times."""
 
     who = "node process"
     message = property(str)
 
 
 class LocalRayletDiedError(NodeDiedError):
-    """The node process of this machine is dead; its log says why. Call `ftray.shutdown()`, then `ftray.init()` anew."""
+    """The node process of this machine is dead; its log says why. Call `ftray.shutdown()`, then `ftray.init()`."""
 
 
 # --- tasks ----------------------------------------------------------------------------------------------------------
@@ -351,7 +351,7 @@ def _make_dual(error: TaskError, cause: BaseException) -> TaskError:
 
 
 class UnserializableException(FtrayError):
-    """Stands in for an exception that could not be carried between processes. Make its type importable and picklable.
+    """Stands in for an exception that could not be sent between processes. Make its type importable and picklable.
 
     Attributes: `type_name`, `message` (its `str`), `traceback_str`, `why` it could not be serialized.
     """
@@ -391,7 +391,7 @@ class RuntimeEnvSetupError(FtrayError):
 
 
 class PendingCallsLimitExceeded(FtrayError):
-    """The actor has `max_pending_calls` calls waiting. Get some of the results before calling on."""
+    """The actor has `max_pending_calls` calls waiting. Get some results before making more calls."""
 
 
 # --- actors ---------------------------------------------------------------------------------------------------------
@@ -424,7 +424,7 @@ class ActorError(FtrayError):
 
 
 class ActorDiedError(ActorError):
-    """The actor is dead. With `max_restarts` an actor comes back; with `max_task_retries` its calls are repeated.
+    """The actor is dead. Set `max_restarts` to restart an actor, and `max_task_retries` to retry its calls.
 
     Attributes: `death` (DeathCause) when its process died, `init_error` (TaskError) when its constructor raised.
     """
@@ -447,7 +447,7 @@ class ActorDiedError(ActorError):
 
 
 class ActorUnavailableError(ActorError):
-    """The actor can't be reached for now; the call may have run. Repeat it, or allow the actor `max_task_retries`."""
+    """The actor is temporarily unreachable; the call may have run. Retry it, or set `max_task_retries`."""
 
 
 class ActorUnschedulableError(ActorError):
@@ -461,7 +461,7 @@ class ActorPlacementGroupRemoved(ActorError):
 
 
 class ActorExistsError(FtrayError, ValueError):
-    """A live actor has the name. Choose another one, or pass `get_if_exists=True` to have that actor."""
+    """A live actor has the name. Choose another one, or pass `get_if_exists=True` to get that actor."""
 
     error_message = property(str)
 
@@ -477,7 +477,8 @@ class ActorExit(BaseException):
 
 
 class ObjectLostError(FtrayError):
-    """All copies of the object are gone. Results are made again while `max_retries` allow it; `put` other objects anew.
+    """All copies of the object are lost. Task results are reconstructed up to `max_retries` times; `put` objects
+    are not.
 
     Attributes of all object errors: `object_id`, `owner` (a worker id), `node_id` (all hex), `reason`, and `death`
     (DeathCause) of the process that held or owned it, when known.
@@ -506,7 +507,7 @@ class ObjectFreedError(ObjectLostError):
 
 
 class OwnerDiedError(ObjectLostError):
-    """The process that made the object died, and the object with it. Make it in the driver or a longer-lived actor."""
+    """The object was lost because its owner died. Create it in the driver or a longer-lived actor."""
 
 
 class ObjectFetchTimedOutError(ObjectLostError):
@@ -518,20 +519,20 @@ class ReferenceCountingAssertionError(ObjectLostError, AssertionError):
 
 
 class ObjectReconstructionFailedError(ObjectLostError):
-    """The object is lost and could not be made again. Call its task again if the value is still needed."""
+    """The object is lost and could not be reconstructed. Call its task again if the value is still needed."""
 
 
 class ObjectReconstructionFailedMaxAttemptsExceededError(ObjectReconstructionFailedError):
-    """The object is lost and its task's retries are spent. Allow the task more `max_retries`."""
+    """The object is lost and its task's retries are exhausted. Raise the task's `max_retries`."""
 
 
 class ObjectReconstructionFailedLineageEvictedError(ObjectReconstructionFailedError):
-    """The object is lost and how it was made is forgotten. Raise `lineage_bytes_max`, or drop references sooner."""
+    """The object is lost and its lineage was evicted. Raise `lineage_bytes_max`, or drop references sooner."""
 
 
 class ObjectStoreFullError(FtrayError):
-    """The object store is full, and files for what does not fit cannot be written. Name a folder in
-    `FTRAY_SPILL_DIRECTORY` where they can, or drop references."""
+    """The object store is full, and spill files cannot be written. Name a writable folder in
+    `FTRAY_SPILL_DIRECTORY`, or drop references."""
 
 
 class OutOfDiskError(FtrayError):
@@ -539,7 +540,7 @@ class OutOfDiskError(FtrayError):
 
 
 class GetTimeoutError(FtrayError, TimeoutError):
-    """The objects were not there within the timeout; their tasks go on. Wait longer."""
+    """The objects were not ready within the timeout; their tasks continue. Wait longer."""
 
 
 class CrossLanguageError(FtrayError):
@@ -562,19 +563,19 @@ class SerializationError(FtrayError, TypeError):
 
 
 class ReentrantCallError(FtrayError, RuntimeError):
-    """A finaliser (`__del__`) or signal handler called ftray while it had interrupted ftray itself. Hand the call to a
+    """A finaliser (`__del__`) or signal handler called ftray while interrupting ftray itself. Move the call to a
     thread, or set a flag and call later.
     """
 
 
 class InternalError(FtrayError):
-    """Something happened that must not: a bug in ftray. Please report it with this message."""
+    """An internal invariant failed: a bug in ftray. Please report it with this message."""
 
     client_exc = property(str)
 
 
 class NotInitializedError(FtrayError, RuntimeError):
-    """No session runs in this process, and this call begins none. Call `ftray.init()` first."""
+    """No session runs in this process, and this call does not start one. Call `ftray.init()` first."""
 
 
 class AlreadyInitializedError(FtrayError, RuntimeError):
@@ -582,7 +583,7 @@ class AlreadyInitializedError(FtrayError, RuntimeError):
 
 
 class ForeignRefError(FtrayError, ValueError):
-    """The reference belongs to another cluster or an earlier `ftray.init()`. Make the object anew in this one."""
+    """The reference belongs to another cluster or an earlier `ftray.init()`. Create the object again in this one."""
 
 
 class ProtocolError(FtrayError, ConnectionError):
@@ -606,7 +607,7 @@ class ClusterNotFoundError(FtrayError, ConnectionError):
 
 
 class GcsUnavailableError(FtrayError, ConnectionError):
-    """No head of the cluster answered in time; tasks that run go on. Check `ftray status`, then try again."""
+    """No head of the cluster answered in time; running tasks continue. Check `ftray status`, then try again."""
 
 
 # --- Ray aliases ----------------------------------------------------------------------------------------------------
