@@ -1,1 +1,1 @@
-"""Raylet: the node process, with its worker pool, template, log capture and sessions."""
+"""Raylet: the node process, with its worker pool, fork server, log capture and sessions."""

@@ -1,4 +1,4 @@
-"""The actors that this node hosts: started and stopped as the GCS says, reported as they become ready and die.
+"""Starts and stops this node's actors for the GCS, and reports when they are ready or dead.
 
 Role: shell, under the reactor's lock.
 
@@ -6,14 +6,13 @@ Role: shell, under the reactor's lock.
                      │ resources        │ a worker           │ constructor       │
                      └───────── stop, or the worker's death, in any state ───────┴──► reported (ActorDied), forgotten
 
-One with a runtime environment is QUEUED while its packages are fetched, and CREATING while its worker applies it.
-One whose arguments are being reconstructed goes from CREATING back to QUEUED, since that may need its resources. Its
-worker waits for the arguments and then exits, and only then are the resources requested again.
+An actor with a runtime environment is QUEUED during the package download, and CREATING while its worker applies it. If
+its arguments need reconstruction, it returns from CREATING to QUEUED, since that may need its resources. Its worker
+waits for the arguments and exits; only then are the resources requested again.
 
-Rules: everything is told apart by actor and incarnation, so what the GCS repeats does no harm; what is said of an
-earlier incarnation is answered `ActorDied` (nothing runs of it). Resources are free as soon as the worker is gone;
-the report waits up to `CAUSE_WAIT_MS` for the exit status, longer where no restart waits for it. A worker that has been
-an actor is never used again.
+Rules: requests are keyed by actor and incarnation, so GCS retries are harmless. A request about an earlier incarnation
+gets `ActorDied`. Resources are freed as soon as the worker is gone. The report waits up to `CAUSE_WAIT_MS` for the exit
+status, longer if no restart is waiting. An actor's worker is never reused.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 CAUSE_WAIT_MS = 100
-"""The death of an actor that is restarted is reported without its exit status after this time."""
+"""How long the death report of a restartable actor waits for the exit status."""
 GONE_WAIT_MS = 2_000
-"""The same for one that is not, whose callers are told the cause, or that was to be stopped, where the GCS waits for
-certainty, not for speed."""
+"""The same for an actor that is not restarted (its callers get the cause) or was being stopped (the GCS needs
+certainty, not speed)."""
 
 
 class Stage(enum.IntEnum):
@@ -57,7 +56,7 @@ class Stage(enum.IntEnum):
 
 
 class Hosted:
-    """One life of an actor on this node."""
+    """One incarnation of an actor on this node."""
 
     __slots__ = (
         "actor_id", "class_name", "creation", "environment", "gpus", "incarnation", "job_id", "lease_id", "moving",
@@ -84,11 +83,11 @@ class Hosted:
         self.stopping = ""
         """Why it is being stopped, if it is."""
         self.moving = ""
-        """Why it is to begin again on another node, if it is."""
+        """Why it is moving to another node, if it is."""
 
 
 class Actors:
-    """See the module."""
+    """The actors hosted on this node."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
@@ -97,7 +96,7 @@ class Actors:
         """The same by actor and incarnation."""
         self._in_worker: dict[bytes, Hosted] = {}
         self._awaiting_arguments: dict[bytes, Hosted] = {}
-        """By the worker that waits for them."""
+        """By the id of the waiting worker."""
 
     def in_worker(self, worker_id: bytes) -> Hosted | None:
         """The actor that this worker is or is becoming."""
@@ -111,11 +110,11 @@ class Actors:
         known = self.hosted.get(token)
         if known is not None:
             if known.stage is Stage.ALIVE:
-                self._report_alive(known)  # the GCS asks again because it has not heard
+                self._report_alive(known)  # the GCS retries because it missed the report
             return
         for other in list(self._lives.get(message.actor_id, {}).values()):
             if other.incarnation > message.incarnation:
-                return  # an old request that was under way for long
+                return  # a delayed, stale request
             self._kill(other, "a later life of the actor begins")
         actor = Hosted(message, creation)
         environment = environment_in(creation)
@@ -127,7 +126,7 @@ class Actors:
         except ValueError as error:
             self._environment_failed(actor, str(error))
             return
-        self._host(actor)  # the GCS may repeat itself, or stop it, meanwhile
+        self._host(actor)  # the GCS may retry or stop it meanwhile
 
         def prepared(error: str) -> None:
             if self.hosted.get(token) is not actor:
@@ -152,7 +151,7 @@ class Actors:
         self.raylet.leases.settle_soon()
 
     def stop(self, message: StopActor) -> None:
-        """The GCS wants this incarnation gone; it is told when it is, also if it never was here."""
+        """Stops an incarnation and reports its death, even if it never ran here."""
         actor = self.hosted.get((message.actor_id, message.incarnation))
         if actor is None:
             cause = DeathCauseRecord(self.raylet.node_id.hex(), reason=message.reason)
@@ -167,12 +166,12 @@ class Actors:
         self._kill(actor, message.reason or "it was stopped")
 
     def move(self, token: Hashable, reason: str, now: bool) -> None:
-        """The node is drained: the actor ends here, and the GCS sees to the rest. With `now` it finishes nothing."""
+        """Ends an actor of a draining node, for the GCS to move. With `now` it finishes no calls."""
         actor = self._of_token(token)
         if actor is None:
             return
         client = self.raylet.clients.by_id.get(actor.worker_id)
-        if client is None:  # it has not begun
+        if client is None:  # not started yet
             self.raylet.leases.pool.cancel(actor.token)
             self._forget(actor)
             self._unplaced(actor, reason)
@@ -184,7 +183,7 @@ class Actors:
             client.link.send(ExitWorker(reason, moves=True))
 
     def end(self, token: Hashable, reason: str) -> None:
-        """The same of one that may not begin again: that is the end of it."""
+        """Permanently ends a non-restartable actor of a draining node."""
         actor = self._of_token(token)
         client = self.raylet.clients.by_id.get(actor.worker_id) if actor is not None else None
         if actor is not None and client is not None:
@@ -196,7 +195,7 @@ class Actors:
         if actor.worker_id:
             self.raylet.leases.pool.retire(actor.worker_id)
             if self.raylet.processes.kill(actor.worker_id, reason):
-                return  # its end is reported when it has come
+                return  # the death is reported after the exit
         self.raylet.leases.pool.cancel(actor.token)
         cause = DeathCauseRecord(self.raylet.node_id.hex(), what=actor.class_name, reason=reason)
         self._report_died(actor.actor_id, actor.incarnation, cause)
@@ -205,7 +204,7 @@ class Actors:
     # --- resources, worker, constructor ------------------------------------------------------------------------------
 
     def granted(self, token: Hashable, lease_id: int, gpus: tuple[int, ...]) -> None:
-        """The scheduler has taken the actor's resources."""
+        """The scheduler has allocated the actor's resources."""
         actor = self._of_token(token)
         if actor is None:
             self.raylet.leases.scheduler.end_lease(lease_id)
@@ -217,20 +216,20 @@ class Actors:
         self.raylet.leases.pool.request(token, actor.job_id, dedicated=True, environment=key)
 
     def end_lease(self, lease_id: int, reason: str) -> None:
-        """What the actor holds under this lease is no more: it ends, and is started anew where its options allow."""
+        """Kills the actor whose lease was revoked. It restarts if its options allow."""
         for actor in list(self.hosted.values()):
             if actor.lease_id == lease_id:
                 self._kill(actor, reason)
 
     def infeasible(self, token: Hashable, missing: str) -> None:
-        """This node can't ever hold the actor: the GCS must choose another."""
+        """The actor can never fit on this node: the GCS must choose another."""
         actor = self._of_token(token)
         if actor is not None:
             self._forget(actor)
             self._unplaced(actor, missing)
 
     def served(self, token: Hashable, worker: Worker, client: Client) -> None:
-        """A worker has been found for it."""
+        """The pool has provided a worker."""
         actor = self._of_token(token)
         if actor is None:
             self.raylet.leases.released(worker.worker_id)
@@ -249,7 +248,7 @@ class Actors:
         client.link.send(CreateActor(actor.actor_id, actor.incarnation, actor.job_id, actor.owner), actor.creation)
 
     def _set_up(self, actor: Hosted, client: Client, error: str) -> None:
-        """Its worker has applied its environment, or could not (and is killed for that)."""
+        """The worker has applied the environment, or failed to (and is killed)."""
         if self.hosted.get(actor.token) is not actor:
             return
         if error:
@@ -284,7 +283,7 @@ class Actors:
             reason=bytes(payload).decode("utf-8", "replace"),
         )  # fmt: skip
         self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=False)
-        self.raylet.leases.pool.retire(client.worker_id)  # it leaves by itself, and its lease ends with it
+        self.raylet.leases.pool.retire(client.worker_id)  # it exits by itself, which ends its lease
         self._forget(actor, with_lease=False)
 
     def _await_arguments(self, actor: Hosted, client: Client) -> None:
@@ -296,15 +295,14 @@ class Actors:
         actor.lease_id = client.lease_id = 0
 
     def worker_gone(self, client: Client) -> int:
-        """The link of a worker has closed: if it was an actor, that is over. Returns how many ms its exit status is
-        waited for at most."""
+        """Ends the actor, if any, of a disconnected worker. Returns the longest wait for its exit status, in ms."""
         if (waiting := self._awaiting_arguments.pop(client.worker_id, None)) is not None:
             self._allocate(waiting)
         actor = self._in_worker.pop(client.worker_id, None)
         if actor is None:
             return CAUSE_WAIT_MS
         self._forget(actor)
-        if actor.moving and (client.goodbye in (None, actor.moving) or client.exit_code):  # else it chose to end
+        if actor.moving and (client.goodbye in (None, actor.moving) or client.exit_code):  # else it exited itself
             self._report_moved(actor, client)
             return CAUSE_WAIT_MS
         code = client.exit_code
@@ -353,7 +351,7 @@ class Actors:
     def _report_alive(self, actor: Hosted) -> None:
         client = self.raylet.clients.by_id.get(actor.worker_id)
         if client is None:
-            return  # dead already, and about to be reported so
+            return  # already dead; that report follows
 
         def told(result: Result) -> None:
             if not result.ok and actor.token in self.hosted and not self.raylet.stopping:
@@ -377,7 +375,7 @@ class Actors:
         )
 
         def told(result: Result) -> None:
-            if result.code is Code.UNAVAILABLE:  # there are heads of a version that does not know of this
+            if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
                 self._report_died(actor.actor_id, actor.incarnation, cause)
 
         self.raylet.gcs.command(ActorMoved(actor.actor_id, actor.incarnation, cause), told)
@@ -389,12 +387,12 @@ class Actors:
 
 
 def environment_in(creation: bytes) -> str:
-    """The runtime environment that a creation spec names; nobody but the worker understands the rest of it."""
+    """The runtime environment in a creation spec. Only the worker interprets the rest."""
     try:
         return msgspec.msgpack.decode(creation, type=ActorCreation).environment
     except msgspec.MsgspecError:
-        return ""  # the worker will say what is wrong with it
+        return ""  # the worker will report the error
 
 
 def _ignored(result: Any) -> None:
-    """Refusals mean that the GCS knows better by now."""
+    """A refusal means that the GCS has newer information."""

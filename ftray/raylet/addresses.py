@@ -1,12 +1,12 @@
-"""What an address means: which live sessions of this machine `init` and the commands find by it.
+"""Resolves an address to live sessions on this machine, for `init` and the CLI.
 
     auto                    the newest cluster of `ftray start`; without one, the newest session of a program
     HOST:PORT[,HOST:PORT]   the cluster whose head (or one of them) listens there
     /tmp/.../session_...    the session with this folder: that of a program listens on unix sockets only
 
-Role: shell, as `session.py`. Endpoints, as the runtime itself names them (`tcp:HOST:PORT`, `unix:PATH`), do as well.
+Role: shell, like `session.py`. Internal endpoints (`tcp:HOST:PORT`, `unix:PATH`) are also accepted.
 
-Rejected: a TCP port for each session (whoever can connect may try tokens); the pid of the program (soon another's).
+Rejected: a TCP port per session (anyone who can connect could guess tokens); the driver's pid (pids are reused).
 """
 
 from __future__ import annotations
@@ -27,16 +27,15 @@ _HEAD_SOCKET = "/sockets/gcs.sock"
 
 
 def address_of(session: Mapping[str, Any]) -> str:
-    """The address that leads to this session. It needs `gcs_endpoints` and `session_dir`."""
+    """The address of a session, from its `gcs_endpoints` and `session_dir`."""
     heads = [each.removeprefix("tcp:") for each in session["gcs_endpoints"] if each.startswith("tcp:")]
     return ",".join(heads) or str(session["session_dir"])
 
 
 def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict[str, Any]]:
-    """The live sessions of one cluster, newest first; empty if none is there. Raises ValueError for what is no address.
-    Those that live elsewhere can't be joined.
+    """The live sessions of one cluster, newest first, if any. Raises ValueError for an invalid address.
 
-    `root` is where sessions are looked for that are not named by their folder.
+    Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder.
     """
     address = address.strip().removeprefix("ftray://")
     folder = _folder(address)
@@ -54,14 +53,14 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
 
 
 def started_by_command(session: Mapping[str, Any]) -> bool:
-    """Whether the session is one of `ftray start`: it can be reached by TCP, or has joined one that can."""
+    """Whether `ftray start` created the session: it listens on TCP, or has joined one that does."""
     if session.get("embedded"):
         return False
     return any(str(endpoint).startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
 
 
 def _folder(address: str) -> str:
-    """The session folder that the address names, or nothing."""
+    """The session folder that the address names, or ''."""
     path = address.removeprefix("unix:")
     if path == address and os.sep not in path:
         return ""
@@ -76,7 +75,7 @@ def _head(part: str) -> tuple[str, int]:
 
 
 def _with_head(sessions: list[dict[str, Any]], wanted: set[tuple[str, int]]) -> list[dict[str, Any]]:
-    """The sessions that know one of these heads: by the same name, or else by another name of the same machine."""
+    """The sessions that list one of these heads, by the same host name or else by an alias."""
     pairs = [
         (session, host, known)
         for session in sessions

@@ -1,12 +1,11 @@
-"""An object on its way into this node: where its bytes go, how much of it is here, and who waits for more.
+"""An object being received: its destination, its progress, and the nodes that wait for more of it.
 
-Role: shell, in the thread of `transfers.py`; `store/spreading.py` decides. Its bytes go to their place in shared
-memory, or into a new file. What has come into memory can be sent on before the rest is here (`feed`), with the
-checksums that it came with.
+Role: shell, in the thread of `transfers.py`; `store/spreading.py` decides. Data goes to shared memory or a new file.
+Chunks in memory can be forwarded (`feed`) with their original checksums before the rest arrives.
 
-Rules: a piece counts when its checksum is right. Who is fed has all when that is known here to be whole: what has come
-may still turn out to be from a damaged file. When the object does not come after all its room is soon used for
-something else: what is just being sent from there then has the wrong checksum, and nothing more is.
+Rules: a chunk counts once its checksum matches. A forwarded transfer completes only when the object is verified here,
+because the data may come from a damaged file. If the transfer fails, its space is soon reused: a chunk in flight then
+fails its checksum, and no more are sent.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Arriving:
-    """See the module."""
+    """Receives one object and forwards its chunks."""
 
     def __init__(self, fetch: Fetch, arena: Arena) -> None:
         import trio
@@ -35,30 +34,30 @@ class Arriving:
         self.fetch = fetch
         self.plan = Arrival(fetch.size, fetch.node_id)
         self.asked: tuple[str, Any] = "", None
-        """The address of who is asked, and what ends that."""
+        """The current source's address, and the handle that cancels the request."""
         self.whole: bool | None = None
-        """Whether it has come, when that is known."""
+        """Whether the transfer succeeded; None until it ends."""
         self._arena = arena
         self._file: _NewFile | None = None
         self._checksums: dict[int, tuple[int, int]] = {}
-        """Where a piece begins -> its length and checksum."""
+        """Chunk offset -> length and checksum."""
         self._changed = trio.lowlevel.ParkingLot()
         self._fed = 0
-        """So many nodes wait for more."""
+        """The number of nodes waiting for more data."""
 
     def goes_on_at(self, fetch: Fetch) -> None:
-        """Another node has all of it."""
+        """Switches to another node that has a complete copy."""
         self.fetch = fetch
         self.plan.goes_on_at(fetch.node_id)
 
     @property
     def checksum(self) -> int:
-        """Of its file, if it is one."""
+        """The file's checksum, or 0 in memory."""
         return self._file.checksum if self._file is not None else 0
 
     async def digest(self, count: int) -> int:
-        """Of the first `count` bytes, which are here: all that are, if it is a file. Raises OSError if it turns out
-        that it does not come."""
+        """The digest of the first `count` received bytes (for a file, of all). Raises OSError if the transfer failed.
+        """
         if self._file is not None:
             return int(self._file.digest.intdigest())
         digest = await digest_of(self._arena.write_view(self.fetch.offset, count, fresh=True)) if count else 0
@@ -66,7 +65,7 @@ class Arriving:
         return digest
 
     async def receive(self, stream: Stream) -> None:
-        """Takes pieces until nothing is missing. Raises OSError for one that is out of place or damaged."""
+        """Receives all missing chunks. Raises OSError for a misplaced or damaged chunk."""
         import trio
         from xxhash import xxh3_64_intdigest
 
@@ -90,34 +89,34 @@ class Arriving:
             else:
                 self._checksums[plan.have] = length, checksum
             self.grew(length)
-            if self._fed:  # they are to have it now, also when more is there already
+            if self._fed:  # forward it now, even if more is ready to read
                 await trio.lowlevel.checkpoint()
 
     def missing(self) -> memoryview:
-        """The room in memory of what is not here yet."""
+        """The memory for the part not yet received."""
         fetch, have = self.fetch, self.plan.have
         return self._arena.write_view(fetch.offset + have, fetch.size - have)
 
     def grew(self, count: int) -> None:
-        """So many bytes more are where they belong."""
+        """Records `count` more stored bytes."""
         self.plan.received(count)
         self._changed.unpark_all()
 
     def end(self, whole: bool) -> None:
-        """It is here, or will not be."""
+        """Ends the transfer in success or failure."""
         self.whole = whole
         self._changed.unpark_all()
         if self._file is not None:
             self._file.close(keep=whole)
 
-    # --- sending it on -----------------------------------------------------------------------------------------------
+    # --- forwarding --------------------------------------------------------------------------------------------------
 
     def may_feed(self, start: int, origin: bytes, place: int) -> bool:
-        """Whether a node may wait here for what comes after `start`, as `Arrival.may_feed` says."""
+        """Whether a node may wait here for the data after `start`; see `Arrival.may_feed`."""
         return self.whole is True or (self.whole is None and self.plan.may_feed(start, origin, place))
 
     async def feed(self, stream: Stream, start: int) -> None:
-        """Sends all from `start` on, as it comes. Raises OSError, also if it does not."""
+        """Forwards the data from `start` as it arrives. Raises OSError if either side fails."""
         self._fed += 1
         try:
             await self._feed(stream, start)
@@ -149,7 +148,7 @@ class Arriving:
 
 
 class _NewFile:
-    """For what has no room in memory."""
+    """The file for an object that does not fit in memory."""
 
     def __init__(self, path: str) -> None:
         from xxhash import xxh3_64

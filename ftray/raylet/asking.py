@@ -1,7 +1,7 @@
-"""Questions of tools that only the drivers and workers of this node can answer, and what those that left have said.
+"""Sends CLI queries to this node's drivers and workers, and keeps the task events of exited workers.
 
-Role: shell, under the reactor's lock. A question goes to any number of processes at once; the answer is given when all
-have spoken or gone, or when time is up: who has not answered by then is named.
+Role: shell, under the reactor's lock. A query goes to many processes at once. It completes when all have replied or
+exited, or at the timeout; the result names those that did not reply.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ BUSY = "it does not answer: its interpreter is busy, or it is stopped"
 
 
 class Said(NamedTuple):
-    """One process's answer: `answer` is None if it has not spoken, and `error` says why."""
+    """One process's reply. Without one, `answer` is None and `error` says why."""
 
     worker_id: bytes
     pid: int
@@ -42,14 +42,14 @@ class _Question:
 
 
 class Asking:
-    """See the module."""
+    """The pending queries to local processes."""
 
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
         self._questions: dict[int, _Question] = {}
         self._next = 0
         self.left_events: deque[str] = deque(maxlen=LEFT_EVENTS_MAX)
-        """What workers that have left remembered of their tasks, as JSON: as dicts they take far more room."""
+        """Task events of exited workers, as JSON: dicts take far more memory."""
         self.lives: deque[tuple[float, int, str, str]] = deque(maxlen=LIVES_MAX)
         """(seconds since the epoch, process id, "ended", what it ran) of processes that are gone."""
 
@@ -61,7 +61,7 @@ class Asking:
         timeout_ms: float,
         done: Callable[[list[Said]], None],
     ) -> None:
-        """Asks all of them; `done` gets what they said, once, in no order."""
+        """Queries the clients and calls `done` once with their replies, unordered."""
         question = _Question(done)
         self._next += 1
         request = self._next
@@ -75,7 +75,7 @@ class Asking:
         question.timer = self._reactor.call_later(timeout_ms, lambda: self._late(request))
 
     def answered(self, client: Client, message: ClientAnswer, payload: bytes | bytearray) -> None:
-        """A process has answered; request 0 is what one that leaves says of its own accord."""
+        """Handles a reply. Request 0 is the unsolicited report of an exiting process."""
         if message.request == 0:
             for row in json.loads(bytes(payload)).get("events", ()):
                 row["pid"] = client.pid
@@ -89,7 +89,7 @@ class Asking:
         self._finish_if_all(message.request, question)
 
     def gone(self, client: Client, what: str) -> None:
-        """A process is dead: nobody waits for its answer."""
+        """Records a process's death and stops waiting for its replies."""
         self.lives.append((system.wall_time(), client.pid, "ended", what))
         for request, question in list(self._questions.items()):
             if question.waiting.pop(client.worker_id, None) is not None:

@@ -1,22 +1,21 @@
-"""Who holds a folder: how everybody knows whether its process lives, in whichever container or on whichever machine.
+"""Folder locks, which show whether a folder's process is alive, across containers and machines.
 
-Role: shell. A process claims a folder by a lock on the file `holder` in it, which the kernel takes back when the
-process ends, however it ends. The file says which process that is. Others ask for the folder's `State`:
+Role: shell. A process claims a folder by locking the file `holder` in it, which identifies the process. The kernel
+releases the lock on any exit. Other processes query the folder's `State`:
 
-| its process | the lock | the state |
+| holder | lock | state |
 | --- | --- | --- |
-| would be seen from here | need not be asked | HERE if the process lives, else OVER |
-| has an id that means another one here | is held | ELSEWHERE |
-| the same | is free, on a disk of this machine | OVER |
-| the same | is free or refused, on a share | ELSEWHERE, and OVER after `SILENCE_S` without a sign of life |
+| in this pid namespace | not checked | HERE if the process is alive, else OVER |
+| in another one | held | ELSEWHERE |
+| in another one | free, on a local disk | OVER |
+| in another one | free or unsupported, on a share | ELSEWHERE; OVER after `SILENCE_S` without a heartbeat |
 
-Rules: a folder appears with its lock held, or not at all. What is forked from the holder holds nothing. The folder
-itself is locked too: `systemd-tmpfiles` tries `flock` on each folder, and leaves those alone that are somebody's. Ages
-are measured by the clock of the file system, since those of machines differ.
+Rules: a folder appears with its lock already held. Forked children do not hold it. The folder itself is locked too,
+because `systemd-tmpfiles` skips folders that it cannot `flock`. Ages use the file system's clock, since machine clocks
+differ.
 
-Rejected: process ids alone (in another container they mean others, or nobody); `fcntl` locks (a process loses them when
-it closes any descriptor of the file, after asking for its own state, say); locks alone (on many shares each machine has
-its own).
+Rejected: pids alone (meaningless in another container); `fcntl` locks (lost when the process closes any descriptor of
+the file, such as after querying its own state); locks alone (many shares lock per machine).
 """
 
 from __future__ import annotations
@@ -31,23 +30,23 @@ from typing import Any
 
 HOLDER = "holder"
 SIGN_PERIOD_S = 300
-"""How often a holder gives a sign of life, for those who can't see its lock."""
+"""The holder's heartbeat period, for processes that cannot see its lock."""
 SILENCE_S = 3600
 NEW = ".new-"
-"""How folders are called that are about to appear."""
+"""The name prefix of folders under construction."""
 _LOCAL = frozenset((
     0xEF53, 0x58465342, 0x9123683E, 0xF2F52010, 0x2FC12FC1, 0xCA451A4E, 0x3153464A,  # ext, XFS, btrfs, F2FS, ZFS, ...
     0x01021994, 0x858458F6, 0x794C7630,  # tmpfs, ramfs, overlay
 ))  # fmt: skip
-"""File systems, by their magic numbers, of which no other kernel has the same files."""
+"""Magic numbers of file systems that no other kernel shares."""
 
 _held: dict[str, list[int]] = {}
-"""Folder -> the descriptors by which this process holds it."""
+"""Folder -> the descriptors that hold its locks."""
 _forks_watched = False
 
 
 class State(enum.Enum):
-    """What has become of a folder's holder."""
+    """The state of a folder's holder."""
 
     HERE = "it lives, and its process ids and memory are at hand"
     ELSEWHERE = "it lives, or may live, in another container or on another machine"
@@ -58,8 +57,8 @@ class State(enum.Enum):
 
 
 def make(root: str, name: str) -> str:
-    """Makes a folder that this process holds until it ends or lets go; returns its path, which has a number if the name
-    is taken. Raises OSError."""
+    """Creates a folder, held until exit or `release`. Returns its path, numbered if the name is taken. Raises OSError.
+    """
     new = os.path.join(root, NEW + os.urandom(8).hex())
     os.mkdir(new, 0o700)
     fds: list[int] = []
@@ -99,7 +98,7 @@ def _lock(folder: str) -> list[int]:
 
 
 def spare(folder: str) -> None:
-    """Has those who clean up old files leave this folder alone for as long as this process lives."""
+    """Protects the folder from temporary-file cleaners while this process lives."""
     _keep(folder, _spared(folder))
 
 
@@ -126,7 +125,7 @@ def _let_go() -> None:
 
 
 def release(folder: str) -> None:
-    """Holds the folder no longer."""
+    """Releases the folder's locks."""
     _close(_held.pop(folder, []))
 
 
@@ -136,25 +135,25 @@ def _close(fds: list[int]) -> None:
 
 
 def show_life() -> None:
-    """The sign of life, for all that this process holds. Due every `SIGN_PERIOD_S`."""
+    """The heartbeat: touches all held folders. Due every `SIGN_PERIOD_S`."""
     for fds in _held.values():
         for fd in fds:
             try:
                 os.utime(fd)
             except OSError:
-                pass  # a full disk, or a share that is away: the next one may reach it
+                pass  # a full disk or an unreachable share: the next heartbeat may succeed
 
 
-# --- the others -------------------------------------------------------------------------------------------------------
+# --- other processes --------------------------------------------------------------------------------------------------
 
 
 def state_of(folder: str) -> State | None:
-    """What has become of the folder's holder; None if it never had one."""
+    """The state of the folder's holder; None if it never had one."""
     try:
         fd = os.open(os.path.join(folder, HOLDER), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
-    except OSError:  # another user's, or out of reach
+    except OSError:  # another user's, or unreachable
         return State.ELSEWHERE
     try:
         holder = _read(fd)
@@ -171,7 +170,7 @@ def state_of(folder: str) -> State | None:
 
 
 def _try(fd: int, how: int) -> bool | None:
-    """Takes a lock if it is free; None if there are no locks here."""
+    """Tries to lock without blocking; None if locks are unsupported."""
     try:
         fcntl.flock(fd, how | fcntl.LOCK_NB)
         return True
@@ -190,7 +189,7 @@ def _read(fd: int) -> dict[str, Any]:
 
 
 def is_silent(path: str, root: str) -> bool:
-    """Whether nothing has touched what is below that root for long."""
+    """Whether `path` is untouched for `SILENCE_S`, by the clock of `root`."""
     try:
         os.utime(root)
         return os.stat(root).st_mtime - os.stat(path).st_mtime > SILENCE_S
@@ -199,7 +198,7 @@ def is_silent(path: str, root: str) -> bool:
 
 
 def is_local(folder: str) -> bool:
-    """Whether all who have this folder share this machine's kernel, so that they see each other's locks."""
+    """Whether all users of the folder share this kernel, and so see each other's locks."""
     import ctypes
 
     status = ctypes.create_string_buffer(512)
@@ -213,7 +212,7 @@ def is_local(folder: str) -> bool:
 
 
 def processes() -> str:
-    """Names the space in which this process's ids are valid: a container on a machine since its last start."""
+    """Identifies this pid namespace on this boot of the machine."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             machine = file.read().strip()
@@ -237,7 +236,7 @@ def start_ticks(pid: int) -> int:
 
 
 def lives(process: dict[str, Any]) -> bool:
-    """Whether a process with this `pid` runs here, and it is the same one: an id alone is soon another's."""
+    """Whether this same process still runs here. Also compares start times, since pids are reused."""
     pid = process.get("pid")
     if not isinstance(pid, int) or pid <= 0:
         return False

@@ -1,7 +1,7 @@
-"""Who is connected: drivers and workers, and the jobs that they belong to.
+"""The connected drivers and workers, and their jobs.
 
-Role: plain data of the shell. `Client` is a registered link; `Job` is what a worker needs to know of a job before it
-may serve it, and outlives its driver as long as detached actors do.
+Role: plain data of the shell. `Client` is a registered link. `Job` has the data that a worker needs to serve a job, and
+outlives its driver as long as detached actors do.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ UNREPORTED_MAX = 2_048
 
 
 class Client:
-    """A driver or worker with a link to this raylet. `worker_id` is its name everywhere."""
+    """A driver or worker with a link to this raylet, identified by `worker_id`."""
 
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "environment", "environments", "exit_code", "goodbye",
@@ -51,7 +51,7 @@ class Client:
     def __init__(self, link: Link | FarLink, hello: RegisterClient, node_id: bytes = b"") -> None:
         self.link: Any = link
         self.node_id = node_id
-        """Of one on another node (`visitors.py`); empty for those here."""
+        """The node of a remote client (`visitors.py`); empty for a local one."""
         self.worker_id = hello.worker_id
         self.pid = hello.pid
         self.endpoint = hello.endpoint
@@ -61,28 +61,28 @@ class Client:
         self.wants_peer_states = hello.wants_peer_states
         self.job_id = b""
         self.goodbye: str | None = None
-        """Why it leaves, if it has said so."""
+        """The exit reason that it announced, if any."""
         self.exit_code = 0
-        """That which it has said goodbye with."""
+        """The exit code that it announced."""
         self.gone = False
         self.lease_id = 0
-        """The lease under which it works now (an actor's too), or 0."""
+        """Its current lease (task or actor), or 0."""
         self.since_ms = 0.0
         """When it got that lease."""
         self.running = ""
-        """What it says that it runs."""
+        """The work that it reports running."""
         self.sealed: deque[bytes] = deque(maxlen=UNREPORTED_MAX)
-        """The objects that it has stored last. If it dies, their owners may not have heard of them."""
+        """Its most recently stored objects. If it dies, their owners may not know of them."""
         self.class_names: dict[int, str] = {}
         """Names of its scheduling classes, for status and for errors."""
         self.environments: dict[int, ClassEnvironment] = {}
         """By scheduling class, for those that have one."""
         self.environment: Environment | None = None
-        """What it has applied, or is applying, as a worker."""
+        """The environment that this worker has applied or is applying."""
         self.once: set[int] = set()
-        """Classes whose tasks go round the nodes: a lease for each."""
+        """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
         self.not_retriable: set[int] = set()
-        """Scheduling classes whose tasks may run once only."""
+        """Scheduling classes whose tasks cannot be retried."""
 
 
 class Clients:
@@ -90,9 +90,9 @@ class Clients:
 
     def __init__(self) -> None:
         self.by_id: dict[bytes, Client] = {}
-        """Those of this node."""
+        """Local clients."""
         self.elsewhere: dict[bytes, Client] = {}
-        """Those of other nodes that have leases here, or have asked for any."""
+        """Remote clients that hold or have requested leases here."""
         self.jobs: OrderedDict[bytes, Job] = OrderedDict()
 
     def add_job(self, job: Job) -> None:
@@ -105,10 +105,10 @@ class Clients:
                     break
 
     def owner(self, worker_id: bytes) -> Client | None:
-        """Who may have leases here, on whichever node."""
+        """The local or remote client with this id."""
         return self.by_id.get(worker_id) or self.elsewhere.get(worker_id)
 
     def link_of(self, worker_id: bytes) -> Link | None:
-        """What leads to a client, also to one on another node."""
+        """The link to a local or remote client."""
         client = self.owner(worker_id)
         return client.link if client is not None else None

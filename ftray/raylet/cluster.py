@@ -1,19 +1,18 @@
-"""The other nodes of the cluster: what this one's drivers and workers have to do with them.
+"""Connects this raylet to its peers, and relays its clients' requests to them.
 
-Role: shell, under the reactor's lock. A node keeps a link to each other one that the control service knows to live. Its
-clients talk to it alone: what concerns another node is passed on, and the answers come back (`ClientSays`,
-`ClientTold`); `visitors.py` is the other end of that, and `dividing.py` says what is wanted of each node. Tasks, calls
-and references go from process to process, and never through here.
+Role: shell, under the reactor's lock. A node keeps a link to each node that the GCS lists as alive. Clients talk only
+to their own node, which relays requests and replies (`ClientSays`, `ClientTold`). `visitors.py` is the other end, and
+`dividing.py` computes each node's demand. Tasks, calls and references go directly between processes.
 
 Rules
 - Nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is suspect
   (`gcs/state/health.py`): nothing here waits for its answers, and the drivers and workers are notified.
-- A link that breaks is no death: it is made anew, and then both sides say all that the other one must know. Who is dead
-  is said by the control service alone. Then every driver and worker here is told (`NodeGone`).
-- What can't be said anew, since nothing is left of it here (an object was freed), is kept for a while (`tell`).
+- A broken link is not a death: the node reconnects, and both sides resend their state. Only the GCS declares a node
+  dead. All local drivers and workers are then notified (`NodeGone`).
+- Events that leave no state to resend, such as a freed object, are kept for replay (`tell`).
 
-Rejected: a link from each owner to each node (thousands, where a few do; an owner's death would be seen by many, one
-after the other); loads by way of the leader (a hop more, and nothing while there is none).
+Rejected: a link from each owner to each node (thousands instead of a few, and nodes would see an owner's death at
+different times); load reports through the leader (an extra hop, and none without a leader).
 """
 
 from __future__ import annotations
@@ -84,16 +83,16 @@ log = logging.getLogger("ftray.raylet")
 
 NOTHING: Mapping[bytes, Whereabouts] = {}
 WORKERS_KNOWN = 100_000
-"""Of so many workers elsewhere it is remembered on which node they were: who had leased one may ask how it died."""
+"""How many remote workers' nodes are remembered, since a former lease holder may ask how one died."""
 DEAD_KNOWN = 10_000
 ANSWER_MS = 200.0
-"""How long other nodes may take to say their load, if somebody waits for that."""
+"""The timeout for requested load reports."""
 LAST_OUTPUT_MS = 2_000.0
-"""And to send the last lines of a program that ends. An old load does no harm, but these would never be shown."""
+"""The timeout for an exiting driver's last output. Longer, since a stale load is harmless but late lines are lost."""
 
 
 class Other:
-    """Another node that lives."""
+    """A live peer node."""
 
     __slots__ = (
         "address", "avoidable", "causes", "doubts", "heard_ms", "incarnation", "link", "node_id", "recent", "tries",
@@ -110,37 +109,37 @@ class Other:
         """Its release knows `AvoidNode`."""
         self.heard_ms = 0.0
         self.doubts: dict[tuple[bytes, bytes], str] = {}
-        """(client here, process there) -> its endpoint: who has asked whether that lives."""
+        """(local client, remote process) -> its endpoint, for each liveness query."""
         self.causes: dict[tuple[bytes, int], AskDeathCause] = {}
-        """By client here and request, what it has not answered."""
+        """Unanswered death-cause queries, by local client and request."""
         self.recent = Recent()
 
 
 class Cluster:
-    """See the module. Until `begin` there is one node, and nothing of this costs anything."""
+    """The peer nodes and the links to them. Inactive, and free of cost, until `begin`."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self.node_id = raylet.node_id
         self.others: dict[bytes, Other] = {}
         self.dead: OrderedDict[bytes, str] = OrderedDict()
-        """Nodes that have died, and why."""
+        """Dead nodes, with the reason."""
         self.on_death: list[Callable[[bytes, str], None]] = []
-        """Parts of this node that want to know."""
+        """Callbacks for a node's death."""
         self.dividing = Dividing(self)
         self.suspicion = Suspicion(raylet.config.node_late_ms, raylet.reactor.now_ms())
         self._checking = False
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
-        """Workers on other nodes that clients here have, or have had, leased -> the node."""
+        """Remote worker that a local client has or had leased -> its node."""
         self._listed = False
-        """The control service has told of this node, and with it of all others."""
+        """The GCS has sent this node's record, and so all others."""
         self._searches = CopySearches(raylet.reactor)
         self._requests = 0
         self._load_questions: list[_Question] = []
         self._output_questions: list[_Question] = []
 
     def begin(self) -> None:
-        """This node is a member of a cluster that others can join."""
+        """Starts working as a member of a cluster that other nodes can join."""
         raylet = self.raylet
         handlers = raylet.handlers
         self.suspicion = Suspicion(raylet.config.node_late_ms, raylet.reactor.now_ms())  # with the cluster's settings
@@ -158,7 +157,7 @@ class Cluster:
         links = self.raylet.visitors.links
         return self._listed and all(each.link is not None and each.node_id in links for each in self.others.values())
 
-    # --- which nodes there are ---------------------------------------------------------------------------------------
+    # --- membership --------------------------------------------------------------------------------------------------
 
     def _changed(self, change: Change) -> None:
         record, node_id = change.record, change.key
@@ -215,13 +214,13 @@ class Cluster:
         self._stop_waiting_for(other)
 
     def _free_in_place_of(self, dead: Other) -> None:
-        """It may not have passed on to those who have copies that objects were freed."""
+        """Drops copies of freed objects, since the dead node may not have forwarded the frees."""
         told = (decode(each.header) for each in dead.recent)
         freed = (each for each in told if isinstance(each, CopiesFreed) and each.attempt < 0)
         self.drop_copies([object_id for each in freed for object_id in each.object_ids])
 
     def drop_copies(self, object_ids: list[bytes]) -> None:
-        """These were freed, and nobody knows who has copies."""
+        """Drops all copies of freed objects whose locations are unknown."""
         if object_ids:
             self.raylet.store.drop_copies(object_ids)
             for node_id in self.others:
@@ -230,7 +229,7 @@ class Cluster:
     # --- links -------------------------------------------------------------------------------------------------------
 
     def tell(self, node_id: bytes, message: Message) -> None:
-        """Says something that arrives once, whatever becomes of links, unless that node dies."""
+        """Delivers a message exactly once, across reconnects, unless the node dies."""
         other = self.others.get(node_id)
         if other is not None:
             self._requests += 1
@@ -255,7 +254,7 @@ class Cluster:
         )
 
     def _opened(self, link: Link) -> None:
-        """Both sides may have forgotten, or missed, anything: all is said anew."""
+        """Resends all state, since either side may have lost or missed any of it."""
         other: Other = link.tag
         node_id = other.node_id
         if self.others.get(node_id) is not other:
@@ -286,7 +285,7 @@ class Cluster:
         self.raylet.reactor.call_later(pause_ms(1), partial(self._dial, other))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Another node answers, or has news."""
+        """Handles a peer's reply or report."""
         other: Other = link.tag
         other.heard_ms = self.raylet.reactor.now_ms()
         if self.suspicion.on_heartbeat(other.node_id, other.heard_ms):
@@ -363,15 +362,15 @@ class Cluster:
         self._no_answers(other.node_id)
         self._searches.skip(other.node_id)
 
-    # --- what clients here say ---------------------------------------------------------------------------------------
+    # --- requests of local clients -----------------------------------------------------------------------------------
 
     def pass_on(self, other: Other, client: Client, message: Message) -> None:
-        """Says to another node what a client here has to say."""
+        """Forwards a local client's message to a peer."""
         if other.link is not None:
             other.link.send(ClientSays(client.worker_id, client.job_id, encode(message)))
 
     def avoid(self, client: Client, message: AvoidNode) -> None:
-        """Passes an owner's report on to the node that it is about."""
+        """Forwards an owner's report to the node that it is about."""
         if message.node_id == self.node_id:
             self.raylet.quarantine.begin(message.reason)
         elif message.node_id in self.others and self.others[message.node_id].avoidable:
@@ -383,7 +382,7 @@ class Cluster:
         if type(message) is LogLines and not message.lines and not message.dropped:
             self._answered(other.node_id, self._output_questions)
             return
-        if client is None or isinstance(message, LeaseInfeasible):  # of what that node has it is asked no more
+        if client is None or isinstance(message, LeaseInfeasible):  # demand stays within that node's resources
             return
         if isinstance(message, ObjectsPrefetched):
             self.raylet.prefetches.answered(other.node_id, client, message)
@@ -393,7 +392,7 @@ class Cluster:
             return
         if isinstance(message, LeaseGranted):
             if not self.dividing.granted(other.node_id, client, message):
-                # A node that was out of reach has not heard that the class is forgotten, and would grant anew.
+                # An unreachable node missed that the class was dropped, and would grant again.
                 self.pass_on(other, client, LeaseDemand(message.class_id, 0, last=True))
                 self.pass_on(other, client, ReturnLeases((message.lease_id,)))
                 return
@@ -411,7 +410,7 @@ class Cluster:
         client.link.send(message, payload)
 
     def _about_worker(self, here: Callable[[Client, Any], None], client: Client, message: Any) -> None:
-        """Of a worker that is, or was, on another node that node knows more."""
+        """Routes a request about a worker to the node that runs or ran it."""
         node_id = self._workers.get(message.worker_id)
         other = self.reachable(node_id) if node_id is not None else None
         if node_id is None:
@@ -425,7 +424,7 @@ class Cluster:
             self._cause_unknown(node_id, client, message)
 
     def _causes_unknown(self, other: Other) -> None:
-        """It will not answer what it was asked: tasks wait for that before they fail."""
+        """Answers the peer's pending death-cause queries, since tasks wait for them before they fail."""
         while other.causes:
             (worker_id, _), message = other.causes.popitem()
             if worker_id in self.raylet.clients.by_id:
@@ -449,7 +448,7 @@ class Cluster:
             other.doubts[client.worker_id, message.worker_id] = message.endpoint
             if other.link is not None:
                 self.pass_on(other, client, message)
-            else:  # its node lives, as far as anybody knows
+            else:  # its node is not known to be dead
                 client.link.send(LifeKnown(message.worker_id, Word.HERE))
 
     def client_gone(self, client: Client, heir: bool) -> None:
@@ -462,15 +461,14 @@ class Cluster:
             if other.link is not None:
                 other.link.send(ClientGone(worker_id, heir))
 
-    # --- questions to all others -------------------------------------------------------------------------------------
+    # --- queries to all peers ----------------------------------------------------------------------------------------
 
     def ask_loads(self, done: Callable[[], object], limit_ms: float = ANSWER_MS) -> None:
-        """Calls `done` when all others have said what is free there, after all that was told them before; or after
-        `limit_ms`."""
+        """Calls `done` when all peers have processed earlier messages and reported their load, or after `limit_ms`."""
         self._ask_all(self._load_questions, lambda other: other.link.send(AskLoad()), done, limit_ms)
 
     def last_output(self, driver: Client, done: Callable[[], object]) -> None:
-        """Calls `done` when the workers of a driver have printed all, on all nodes."""
+        """Calls `done` when all nodes have sent the output of the driver's workers."""
         leaves = Unregister("the driver leaves")
         self._ask_all(self._output_questions, lambda other: self.pass_on(other, driver, leaves), done, LAST_OUTPUT_MS)
 
@@ -489,21 +487,21 @@ class Cluster:
         def late() -> None:
             if question in questions:
                 question.done = lambda: None
-                if questions is not self._load_questions:  # those are all answered, and late answers must find theirs
+                if questions is not self._load_questions:  # loads are always answered; keep it to match late replies
                     questions.remove(question)
                 done()
 
         self.raylet.reactor.call_later(limit_ms, late)
 
     def _no_answers(self, node_id: bytes) -> None:
-        """The link to this node is gone, and with it what was asked."""
+        """Stops waiting for replies that were lost with the node's link."""
         for questions in (self._load_questions, self._output_questions):
             for _ in range(len(questions)):
                 self._answered(node_id, questions)
 
     @staticmethod
     def _answered(node_id: bytes, questions: list[_Question]) -> None:
-        """The first question that this node has not answered is the one."""
+        """Matches a reply to the node's oldest unanswered query."""
         for question in questions:
             if node_id in question.waits:
                 question.waits.discard(node_id)
@@ -530,7 +528,7 @@ class Cluster:
 
 
 class _Question:
-    """What all other nodes are asked at once."""
+    """A query to all peers."""
 
     __slots__ = ("done", "waits")
 

@@ -1,7 +1,7 @@
-"""Why processes died: gathered from the closed link, the template's report and the last words, told to who asks.
+"""Collects causes of process deaths from the closed link, the fork server's report and the last stderr lines.
 
-Role: shell-side bookkeeping, with the reactor's timers. Freeing what a dead worker held never waits for its cause;
-whoever needs the cause waits here, for a bounded time, and then gets what is known.
+Role: shell-side bookkeeping, with the reactor's timers. Freeing a dead worker's resources never waits for the cause. A
+caller that needs it waits here for a bounded time, and then gets the known part.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _Question:
 
 
 class Deaths:
-    """See the module. Under the reactor's lock."""
+    """Recent death causes and the queries that wait for them. Under the reactor's lock."""
 
     def __init__(self, reactor: Reactor, node_id: bytes) -> None:
         self._reactor = reactor
@@ -41,7 +41,7 @@ class Deaths:
         self._questions: dict[bytes, list[_Question]] = {}
 
     def link_closed(self, client: Client, what: str, reason: str) -> None:
-        """The process is gone or of no use; how it ended is not known yet."""
+        """Records a partial cause: the link has closed, but the exit status is unknown."""
         if client.worker_id in self._whole:
             return
         text = client.goodbye if client.goodbye is not None else f"its connection was closed ({reason})"
@@ -49,7 +49,7 @@ class Deaths:
         _keep(self._partial, client.worker_id, record)
 
     def reaped(self, process: Process, what: str) -> None:
-        """The template knows how the process ended, and all its output is read."""
+        """Records the full cause, once the exit status is known and all output is read."""
         partial = self._partial.pop(process.worker_id, None)
         status = process.status
         code = status if status is not None and status >= 0 else None
@@ -68,11 +68,11 @@ class Deaths:
             question.callback(record)
 
     def known(self, worker_id: bytes) -> DeathCauseRecord | None:
-        """What is known now, be it only a part."""
+        """The cause as known now, possibly partial."""
         return self._whole.get(worker_id) or self._partial.get(worker_id)
 
     def ask(self, worker_id: bytes, wait_ms: float, callback: Told) -> None:
-        """Tells the cause when it is known, or after `wait_ms` what is known by then (None: nothing)."""
+        """Calls back with the full cause, or after `wait_ms` with the partial one or None."""
         record = self._whole.get(worker_id)
         if record is not None:
             callback(record)
@@ -92,7 +92,7 @@ class Deaths:
 
 
 def how(record: DeathCauseRecord) -> str:
-    """For people: 'was killed by SIGKILL', 'exited with code 1', or 'died'."""
+    """For display: 'was killed by SIGKILL', 'exited with code 1', or 'died'."""
     if record.signal is not None:
         try:
             return f"was killed by {signal.Signals(record.signal).name}"
@@ -102,7 +102,7 @@ def how(record: DeathCauseRecord) -> str:
 
 
 def with_what(record: DeathCauseRecord, what: str) -> DeathCauseRecord:
-    """The record, saying what the process was."""
+    """The record, with `what` filled in if missing."""
     return replace(record, what=what) if what and not record.what else record
 
 

@@ -1,12 +1,11 @@
-"""The demand of this node's drivers and workers for leases, divided over the nodes of the cluster.
+"""Divides the lease demand of this node's drivers and workers over the cluster.
 
-Role: shell around `scheduling/demands.py`, under the reactor's lock. `cluster.py` has the links to the other nodes and
-brings what they say of leases.
+Role: shell around `scheduling/demands.py`, under the reactor's lock. `cluster.py` has the peer links and delivers their
+lease messages.
 
 Rules
-- What is free elsewhere is known from the nodes' own reports.
-- Nodes hear first that fewer are wanted, and then what is given back: what was given back while it was wanted would be
-  granted anew.
+- Peers' free resources are known from their own reports.
+- A node receives the lower demand before a returned lease; otherwise it would grant that lease again.
 - Leases of retriable tasks are cut off when their node has been unreachable for the longer heartbeat timeout.
 """
 
@@ -33,7 +32,7 @@ AWAITING_SHOWN = 10
 
 
 class Dividing:
-    """See the module."""
+    """Tracks local clients' demand, and sends each node its share."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -44,18 +43,18 @@ class Dividing:
         self.avoided: Mapping[bytes, str] = self._demands.avoided
         self._awaiting_elsewhere: dict[bytes, tuple[tuple[str, str], ...]] = {}
         self._said: dict[Key, LeaseDemand] = {}
-        """What clients have said of each class, with all that they say only once."""
+        """The first demand of each class, which has the fields that are sent only once."""
         self._own_changed = False
-        """The view is told when it is next needed: with many placement groups there is much to tell."""
+        """The view is updated lazily, since that is costly with many placement groups."""
         self._given_up: dict[bytes, list[tuple[bytes, int]]] = {}
-        """By node out of reach, client and lease. It is still told of them as held, so that it kills their workers when
-        it is asked to, and does not take them for idle."""
+        """Unreachable node -> (client, lease). These are still reported as held, so that the node kills their workers
+        on request and does not treat them as idle."""
         self._due = False
 
-    # --- what clients here say ---------------------------------------------------------------------------------------
+    # --- from local clients ------------------------------------------------------------------------------------------
 
     def demand(self, client: Client, message: LeaseDemand) -> None:
-        """A client wants so many leases of a class, wherever."""
+        """Sets a client's cluster-wide demand for one class."""
         key = (client.worker_id, message.class_id)
         if key not in self._demands:
             try:
@@ -65,7 +64,7 @@ class Dividing:
             if not self.cluster.others:
                 self.report_own()
             if message.resources is None or request is None or not client.job_id:
-                self.raylet.leases.demand(client, message)  # which says what is wrong with it
+                self.raylet.leases.demand(client, message)  # which reports the error
                 return
             self._demands.declare(key, request, message.prefer, message.spread, message.where)
             self._said[key] = message
@@ -73,7 +72,7 @@ class Dividing:
         self._divide(message.arguments)
 
     def returned(self, client: Client, message: ReturnLeases) -> None:
-        """A client gives leases back."""
+        """Handles a client's returned leases."""
         own: list[int] = []
         away: list[tuple[int, Other]] = []
         for lease_id in message.lease_ids:
@@ -102,7 +101,7 @@ class Dividing:
             self.soon()
 
     def knows(self, client: Client, class_id: int) -> bool:
-        """Whether a demand has come here before."""
+        """Whether the class has been declared here."""
         return bool(self._demands) and (client.worker_id, class_id) in self._demands
 
     def client_gone(self, worker_id: bytes) -> None:
@@ -110,23 +109,23 @@ class Dividing:
         for key in [key for key in self._said if key[0] == worker_id]:
             del self._said[key]
 
-    # --- what other nodes say ----------------------------------------------------------------------------------------
+    # --- from other nodes --------------------------------------------------------------------------------------------
 
     def linked(self, node_id: bytes) -> None:
-        """A node can be reached (again): it hears all that is wanted of it."""
+        """Sends a newly connected or reconnected node its full demand."""
         for level in self._demands.linked(node_id):
             self._say(level)
         self._given_up.pop(node_id, None)
 
     def leases_at(self, node_id: bytes) -> dict[bytes, tuple[int, ...]]:
-        """The leases there that each client of this node has."""
+        """Each local client's leases on that node."""
         leases: dict[bytes, list[int]] = {worker_id: [] for worker_id in self.raylet.clients.by_id}
         for worker_id, lease_id in (*self._demands.leases_at(node_id), *self._given_up.get(node_id, ())):
             leases.get(worker_id, []).append(lease_id)
         return {worker_id: tuple(ids) for worker_id, ids in leases.items()}
 
     def lost(self, node_id: bytes, dead: bool) -> None:
-        """The link to a node has ended, or the node has."""
+        """The node has disconnected or died."""
         self._demands.forget_node(node_id, dead=dead)
         if dead:
             self._awaiting_elsewhere.pop(node_id, None)
@@ -134,7 +133,7 @@ class Dividing:
         self.soon()
 
     def give_up(self, node_id: bytes) -> None:
-        """A node has been out of reach for long."""
+        """Cuts off the retriable leases on a node that has long been unreachable."""
         for key, lease_id in self._demands.replaceable_at(node_id):
             if self._said[key].retriable:
                 self.raylet.clients.by_id[key[0]].link.send(LeaseCutOff(lease_id))
@@ -162,7 +161,7 @@ class Dividing:
             client.link.send(message)
 
     def leaves(self, node_id: bytes) -> None:
-        """A node is being drained: what waits for it is asked for elsewhere."""
+        """Moves queued demand away from a draining node."""
         self.view.leave(node_id)
         self.soon()
 
@@ -172,7 +171,7 @@ class Dividing:
         self.soon()
 
     def load(self, node_id: bytes, message: NodeLoad) -> None:
-        """A node says what is free there."""
+        """Handles a node's load report."""
         self.view.report(node_id, message.total, message.available, message.store_used)
         self._awaiting_elsewhere[node_id] = message.awaiting
         self.set_avoided(node_id, message.avoided or "")
@@ -197,7 +196,7 @@ class Dividing:
     # --- this node ---------------------------------------------------------------------------------------------------
 
     def settled(self) -> None:
-        """The leases of this node have been looked at: what is free may have changed."""
+        """Local leases were scheduled, so free resources may have changed."""
         if self.cluster.others:
             self._own_changed = True
             if self._demands.unmet:
@@ -219,7 +218,7 @@ class Dividing:
     # --- dividing ----------------------------------------------------------------------------------------------------
 
     def soon(self) -> None:
-        """What is waited for is divided anew, once in this turn."""
+        """Divides the demand again, once in this loop iteration."""
         if not self._due:
             self._due = True
             self.raylet.reactor.call_later(0, self._again)
@@ -230,8 +229,8 @@ class Dividing:
             self._divide()
 
     def _divide(self, arguments: Mapping[bytes, Whereabouts] = NOTHING) -> None:
-        """Tells the nodes what is wanted of them. `arguments` are for the one that is to run the next task; if several
-        may, the one that does fetches them itself."""
+        """Sends each node its demand. `arguments` go to the node of the next task; if there are several candidates, the
+        chosen one fetches them later."""
         if self._own_changed:
             self.report_own()
         levels = self._demands.divide()

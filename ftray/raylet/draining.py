@@ -1,20 +1,19 @@
-"""This node is to end, and hands on what it has: the shell around `scheduling/draining.py`.
+"""Drains this node: the shell around `scheduling/draining.py`.
 
-Role: shell, under the reactor's lock. It begins when the GCS knows that the node is drained, so that nobody sends it
-anything new. Then it looks at what is here every `LOOK_MS`, has the planner say what is to be done, and does it. When
-the planner says so, the node ends.
+Role: shell, under the reactor's lock. The drain starts once the GCS has recorded it, so no new work arrives. It polls
+the node's contents every `LOOK_MS` and runs the planner's effects, until the planner stops the node.
 
     draining node ──TakeObjects──► another one ──fetches, keeps──► ObjectsTaken
     draining node ──ObjectsMoved──► their owner ──► MoveSeen: the copy here may go
 
 Rules
-- What is asked of owners goes to them by way of their nodes, and may be said twice.
-- An object has left when its owner knows where it is. So nobody has to look for it when this node is gone.
-- Programs and what belongs to their jobs end with their node: if it is told to stop, nobody waits for them.
+- Requests to owners go through their nodes, and may be delivered twice.
+- An object has moved once its owner knows the new location, so no search is needed afterwards.
+- Drivers and their jobs end with their node. A node that is told to stop does not wait for them.
 - At the deadline workers are interrupted, not killed, so that those that own objects leave successors.
-- Who watches is told the end before the connection closes.
+- Watchers get the result before their connection closes.
 
-Rejected: events for each thing that ends (there are a dozen, and the last one to be missed would keep the node).
+Rejected: events instead of polling (there are a dozen kinds, and one missed event would keep the node alive).
 """
 
 from __future__ import annotations
@@ -44,25 +43,25 @@ log = logging.getLogger("ftray.raylet")
 
 LOOK_MS = 20.0
 LOOK_US_EACH = 5.0
-"""With so many objects a look takes longer, and the next one comes later."""
+"""Extra delay per object, since many objects make a poll slower."""
 DOOMED_WAIT_MS = 1_000.0
-"""How long the owner of a task may take to know that its worker is about to be ended."""
+"""How long a task's owner may take to acknowledge that its worker will be ended."""
 EXIT_MS = 2_000.0
 """An interrupted worker is killed after this time."""
 OWNER_EXIT_MS = 30_000.0
-"""One that owns what others hold gets this much more. It exits sooner by itself, unless native code holds the GIL."""
+"""Extra time for a worker with borrowed-out objects. It exits sooner by itself, unless native code holds the GIL."""
 TELL_AGAIN_MS = 1_000.0
-"""An owner that has not answered is told again where its objects are."""
+"""The period for resending new locations to an owner that has not replied."""
 WATCH_MS = 1_000.0
-"""Who watches is answered at the latest after this time."""
+"""The longest that a watcher waits for a reply."""
 LAST_WORD_MS = 200.0
-"""How long the node waits at its end for a watcher who has just been answered to ask again."""
+"""How long the exiting node waits for a just-answered watcher to poll again."""
 
 Declare = Callable[[str, Callable[[Result], None]], None]
 
 
 class Draining:
-    """See the module. `declare` has the GCS know, `stop` ends the node."""
+    """Runs this node's drain. `declare` notifies the GCS, and `stop` ends the node."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
@@ -71,30 +70,30 @@ class Draining:
         self.declare: Declare = lambda reason, told: None
         self.stop: Callable[[str], None] = lambda reason: None
         self.is_needed_for: Callable[[], str] = lambda: ""
-        """What would end with this node, whatever it hands on."""
+        """Returns why this node cannot be drained at all, or ''."""
         self.left: dict[str, int] = {}
         self.lost: dict[str, int] | None = None
-        """At the end: what had no time."""
+        """Set at the end: counts of the items that were not moved in time."""
         self._staying: list[str] = []
         """The actors that can't move, each with the reason."""
         self._ended: list[str] = []
-        """The same of actors and tasks that were ended for good at the deadline."""
+        """Actors and tasks that were ended permanently at the deadline, each with the reason."""
         self._drain: d.Drain | None = None
         self._programs = True
-        """Programs that are connected here are waited for."""
+        """Whether the drain waits for local drivers."""
         self._doomed: set[bytes] = set()
         self._exiting: dict[bytes, Client] = {}
-        """Workers that were told to exit. A successor has the same id, and is another client."""
+        """Workers that were told to exit. A successor has the same id, but is another client."""
         self._handing_over: dict[bytes, Client] = {}
-        """Those of them that ran nothing."""
+        """The exiting workers that were idle."""
         self._told: dict[bytes, tuple[bytes, float]] = {}
-        """Objects that have left, and whose owners have not said that they know: where to, and when it was told."""
+        """Moved objects that their owners have not acknowledged -> new node and time of the notification."""
         self._received: dict[bytes, list[bytes]] = {}
         """Primary copies that this node has taken over, by the draining node that they came from."""
         self._watchers: dict[Link, int | None] = {}
-        """Tools that watch, each with the question that is to be answered, if there is one."""
+        """Watching CLI clients, each with its pending request, if any."""
 
-    # --- how it begins -----------------------------------------------------------------------------------------------
+    # --- start -------------------------------------------------------------------------------------------------------
 
     def others(self) -> int:
         """How many nodes could take over."""
@@ -103,24 +102,24 @@ class Draining:
 
     @property
     def on(self) -> bool:
-        """Nothing new begins here, but for what workers here submit that no other node can run: they wait for it."""
+        """No new work starts, except tasks that local workers wait for and no other node can run."""
         return self._drain is not None
 
     @property
     def late(self) -> bool:
-        """The time for tasks is over: nothing at all begins here."""
+        """The task deadline has passed: no work at all starts."""
         return self._drain is not None and self.raylet.reactor.now_ms() >= self._drain.tasks_ms
 
     def is_needed(self) -> bool:
-        """Whether anybody would lose anything with this node who does not end with it."""
+        """Whether stopping now would lose anything for processes that outlive this node."""
         return self.others() > 0 and bool(self._here(programs=False).left())
 
     def begin(
         self, reason: str, tasks_ms: float, limit_ms: float, told: Callable[[str], None], programs: bool = True
     ) -> None:
-        """Hands on all that is here within these times from now, and ends the node. `told` hears why not, or ''.
+        """Drains the node within these times from now, and stops it. `told` gets an error or ''.
 
-        One that is being drained goes on by the new times.
+        A running drain adopts the new deadlines.
         """
         now_ms = self.raylet.reactor.now_ms()
         if self._drain is not None:
@@ -151,7 +150,7 @@ class Draining:
 
         self.declare(reason, declared)
 
-    # --- what is here ------------------------------------------------------------------------------------------------
+    # --- the node's contents -----------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         raylet, drain = self.raylet, self._drain
@@ -175,7 +174,7 @@ class Draining:
         raylet.reactor.call_later(LOOK_MS + len(here.objects) * LOOK_US_EACH / 1000.0, self._look)
 
     def _here(self, programs: bool) -> d.Here:
-        """All of it; without `programs` that connected here, and what ends with them."""
+        """The node's contents. Without `programs`, omits local drivers and their jobs."""
         raylet = self.raylet
         clients = raylet.clients
         drivers = [client for client in clients.by_id.values() if client.driver]
@@ -206,16 +205,16 @@ class Draining:
         return d.Here(tasks, actors, bundles, objects, sorted(owners), len(drivers) if programs else 0, homeless)
 
     def _is_exiting(self, client: Client) -> bool:
-        """Whether it needs a successor is known only from a worker's very last message."""
+        """Only a worker's very last message shows whether it needs a successor."""
         return client.goodbye is not None or self._exiting.get(client.worker_id) is client
 
     def _is_homeless(self, actor: Hosted) -> bool:
-        """One in a placement group waits for that, however long it takes."""
+        """Whether no other node could host the actor. One in a placement group waits for the group indefinitely."""
         if not actor.worker_id or group_among(actor.resources) is not None:
             return False
         return not self.raylet.cluster.dividing.view.has_place_for(ResourceSet.of(actor.resources), actor.where)
 
-    # --- what is done about it ---------------------------------------------------------------------------------------
+    # --- effects -----------------------------------------------------------------------------------------------------
 
     def _carry_out(self, effect: d.Effect, here: d.Here) -> None:
         raylet, why = self.raylet, f"its node is drained ({self.reason})"
@@ -285,10 +284,10 @@ class Draining:
         self.raylet.reactor.call_later(DOOMED_WAIT_MS, partial(self._unseen, lease.worker_id))
 
     def _unseen(self, worker_id: bytes) -> None:
-        self.doom(worker_id)  # if its owner has not answered
+        self.doom(worker_id)  # if its owner has not replied
 
     def doom(self, worker_id: bytes) -> bool:
-        """The owner of what a worker runs knows that it ends. False if that is not for this reason."""
+        """Interrupts a worker once its lease holder is warned. False if the drain has not marked it."""
         if worker_id not in self._doomed:
             return False
         self._doomed.discard(worker_id)
@@ -313,7 +312,7 @@ class Draining:
             other.link.send(TakeObjects(objects))
 
     def taken(self, node_id: bytes, message: ObjectsTaken) -> None:
-        """Another node has taken over objects, or could not."""
+        """Handles a peer's report of the objects that it took or failed to take."""
         if self._drain is None:
             return
         for object_id, why in message.failed.items():
@@ -348,13 +347,13 @@ class Draining:
         again: dict[bytes, list[bytes]] = {}
         for object_id, (node_id, told_ms) in list(self._told.items()):
             if told_ms < late_ms:
-                del self._told[object_id]  # unless it is here no more
+                del self._told[object_id]  # re-added if the object is still here
                 again.setdefault(node_id, []).append(object_id)
         for node_id, object_ids in again.items():
             self._tell_owners(node_id, object_ids)
 
     def move_seen(self, client: Client, message: MoveSeen) -> None:
-        """An owner on another node knows where its objects are."""
+        """A remote owner has acknowledged its objects' new location."""
         for object_id in message.object_ids:
             self._told.pop(object_id, None)
         self.raylet.store.demote(message.object_ids)
@@ -364,7 +363,7 @@ class Draining:
         if self._drain is not None:
             self._drain.unanswered(node_id)
 
-    # --- the end, and who watches ------------------------------------------------------------------------------------
+    # --- finishing, and watchers -------------------------------------------------------------------------------------
 
     def _finish(self, lost: dict[str, int]) -> None:
         self.lost = lost
@@ -378,7 +377,7 @@ class Draining:
         self.stop(f"drained: {self.reason}")
 
     def asked(self, link: Link, request: int, arguments: dict[str, Any]) -> None:
-        """A tool wants the node drained. Raises ValueError for a deadline that is none."""
+        """Handles a CLI drain request. Raises ValueError for an invalid deadline."""
         deadline_s, reason = arguments.get("deadline_s"), arguments.get("reason", "by request")
         if not isinstance(deadline_s, int | float) or isinstance(deadline_s, bool) or not deadline_s >= 0:
             raise ValueError(f"deadline_s must be a number of seconds from 0 on, not {deadline_s!r}")
@@ -394,7 +393,7 @@ class Draining:
         self.begin(str(reason), deadline_s * 1000.0, float("inf"), told)
 
     def watched(self, link: Link, request: int) -> None:
-        """A tool wants to know when something has changed."""
+        """Handles a CLI long poll for the drain's progress."""
         if self._drain is None:
             raise ValueError("this node is not being drained")
         self._watchers[link] = request
@@ -424,7 +423,7 @@ class Draining:
 
 
 def _why_it_stays(actor: Hosted, here: d.Here) -> str:
-    """For people; empty if it can move, or ends with its program."""
+    """For display; empty if the actor can move, or ends with its driver."""
     movable = here.actors.get(actor.token)
     if movable is None or (movable and actor.token not in here.homeless):
         return ""

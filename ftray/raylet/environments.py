@@ -1,15 +1,14 @@
-"""The runtime environments of a node: downloaded and unpacked once, kept while they are used, and a while after.
+"""Downloads, unpacks and caches a node's runtime environments.
 
-Role: shell, under the reactor's lock. An `Environment` is what a program has said, packed (`ftray/runtime_env.py`); it
-is ready when all its packages lie unpacked in `<session>/environments`. What it means here (`meaning`) is sent to each
-worker that is to have it.
+Role: shell, under the reactor's lock. An `Environment` is a driver's packed specification (`ftray/runtime_env.py`). It
+is ready when all its packages are unpacked in `<session>/environments`. Workers get its locally resolved form
+(`meaning`).
 
 Rules:
-- Reading from the control service is done in callbacks, unpacking in a thread: the loop never waits.
-- Who needs an environment holds it (`hold`, `drop`): a scheduling class of a client until it is forgotten, an actor, a
-  worker that has applied it. Packages of environments that nobody holds stay until all take more than
-  `environment_bytes_max`; then the one that was used longest ago goes first.
-- A failure is told to those who waited, and not remembered: who asks later, tries again.
+- GCS reads use callbacks and unpacking uses a thread, so the loop never blocks.
+- Environments are reference-counted (`hold`, `drop`) by clients' scheduling classes, actors, and workers that have
+  applied them. Unused packages are evicted, least recently used first, when the total exceeds `environment_bytes_max`.
+- A failure goes to the current waiters and is not cached: a later request retries.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ AGAIN_MS = 500.0
 """Between two attempts to start a thread."""
 
 Done = Callable[[str], None]
-"""Told "" when it is done, or else why it could not be."""
+"""Gets "" on success, or else the error."""
 
 
 class Package:
@@ -59,13 +58,13 @@ class Package:
         self.folder = os.path.join(root, match[1])
         self.ready = False
         self.bytes = 0
-        """Its size when packed, as a measure."""
+        """Its packed size, as an estimate."""
         self.users = 0
-        """Environments that somebody holds."""
+        """The number of held environments that use it."""
         self.waiters: list[Done] = []
 
     def import_paths(self) -> list[str]:
-        """Where Python finds what is in it. A wheel has parts that an installer would move."""
+        """The package's import paths, including the parts of a wheel that an installer would move."""
         found = [self.folder]
         if self.suffix == "whl":
             for name in sorted(os.listdir(self.folder)):
@@ -76,7 +75,7 @@ class Package:
 
 
 class Environment:
-    """One runtime environment, for all who have said the same."""
+    """One runtime environment, shared by all equal specifications."""
 
     __slots__ = ("deaths", "env", "holders", "key", "meaning", "packages", "text", "texts", "timeout_ms")
 
@@ -84,15 +83,15 @@ class Environment:
         self.key = key
         self.text = text
         self.texts: list[str] = []
-        """In which forms it has been said."""
+        """The equivalent texts that have named it."""
         self.env = env
         self.packages = packages
         self.timeout_ms = env.setup_timeout_s * 1000.0
         self.meaning = "" if packages else _meaning(text, env, [])
-        """What a worker gets; empty while it is not ready."""
+        """The form sent to workers; empty until ready."""
         self.holders = 0
         self.deaths = 0
-        """Workers in a row that died while they applied it."""
+        """Consecutive workers that died while applying it."""
 
 
 def _meaning(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
@@ -103,24 +102,24 @@ def _meaning(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
 
 
 class Environments:
-    """See the module."""
+    """The node's cache of runtime environments and their packages."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self.by_key: dict[str, Environment] = {}
         self.packages: OrderedDict[str, Package] = OrderedDict()
-        """The one that was used last is the last."""
+        """Least recently used first."""
         self.root = os.path.join(raylet.info.session_dir, "environments")
         self._by_text: dict[str, Environment] = {}
         self._bytes = 0
-        """Of all packages that are ready."""
+        """The total size of ready packages."""
         self._stopped = False
         self._threads: list[threading.Thread] = []
 
-    # --- who has them -------------------------------------------------------------------------------------------------
+    # --- reference counts ---------------------------------------------------------------------------------------------
 
     def hold(self, text: str) -> Environment:
-        """The environment that a client has said, held until `drop`. Raises ValueError with a text for the program."""
+        """Holds the environment for this text until `drop`. Raises ValueError with a message for the user."""
         environment = self._by_text.get(text)
         if environment is None:
             environment = self._make(text)
@@ -131,11 +130,11 @@ class Environments:
         return environment
 
     def hold_again(self, environment: Environment) -> None:
-        """Somebody more has it."""
+        """Adds a holder."""
         environment.holders += 1
 
     def drop(self, environment: Environment) -> None:
-        """One who held it needs it no more."""
+        """Removes a holder."""
         environment.holders -= 1
         if environment.holders:
             return
@@ -173,14 +172,14 @@ class Environments:
         return package
 
     def _evict(self) -> None:
-        """Lets go of packages that nobody uses, as long as all together take too much."""
+        """Evicts unused packages while the total exceeds the limit."""
         limit = self.raylet.config.environment_bytes_max
         if self._bytes <= limit:
             return
         for package in [each for each in self.packages.values() if each.ready and not each.users]:
             del self.packages[package.uri]
             self._bytes -= package.bytes
-            old = f"{package.folder}.old-{os.urandom(4).hex()}"  # it may be wanted again before this one is gone
+            old = f"{package.folder}.old-{os.urandom(4).hex()}"  # it may be needed again during removal
             try:
                 os.rename(package.folder, old)
             except OSError as error:
@@ -190,10 +189,10 @@ class Environments:
             if self._bytes <= limit:
                 return
 
-    # --- making them ready --------------------------------------------------------------------------------------------
+    # --- preparation --------------------------------------------------------------------------------------------------
 
     def prepare(self, environment: Environment, done: Done) -> None:
-        """Has its packages here; `done` is told, at once if they are."""
+        """Fetches the packages and calls `done`, at once if they are ready."""
         if environment.meaning:
             done("")
             return
@@ -232,7 +231,7 @@ class Environments:
             _Download(self, package)
 
     def _fetched(self, package: Package, error: str, size_bytes: int = 0) -> None:
-        """Told by a download, once."""
+        """Called once by each download."""
         waiters, package.waiters = package.waiters, []
         if error:
             error = f"package {package.uri}: {error}"
@@ -249,7 +248,7 @@ class Environments:
     # --- threads ------------------------------------------------------------------------------------------------------
 
     def _in_thread(self, work: Callable[[], Any]) -> None:
-        """Runs what blocks, beside the loop: as soon as there is a thread for it."""
+        """Runs blocking work in a thread, retrying until one can be started."""
         if self._stopped:
             return
         self._threads = [thread for thread in self._threads if thread.is_alive()]
@@ -260,7 +259,7 @@ class Environments:
             self.raylet.reactor.call_later(AGAIN_MS, lambda: self._in_thread(work))
 
     def unpack(self, package: Package, data: bytes) -> None:
-        """Unpacks what has been downloaded, in a thread, and goes on under the lock."""
+        """Unpacks a download in a thread, then continues under the lock."""
         reactor = self.raylet.reactor
         bytes_max = self.raylet.config.package_bytes_max
 
@@ -281,7 +280,7 @@ class Environments:
         self._in_thread(work)
 
     def close(self) -> None:
-        """The node stops: what is being unpacked ends after the file it is at."""
+        """Stops unpacking after the current file, at node shutdown."""
         self._stopped = True
         for thread in self._threads:
             thread.join()
@@ -292,7 +291,7 @@ def _each(env: RuntimeEnv, field: str) -> list[tuple[str, Any]]:
 
 
 class _Download:
-    """Reads a package from the control service, chunk after chunk."""
+    """Reads a package from the GCS in chunks."""
 
     def __init__(self, environments: Environments, package: Package) -> None:
         self.environments = environments

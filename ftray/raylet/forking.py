@@ -1,7 +1,7 @@
-"""The node's end of the template: starts it, sends it requests, hears its reports, replaces it when it dies.
+"""The fork server's client: starts it, sends requests, receives reports, and restarts it.
 
-Role: shell. The first template is forked from the node while that is still a plain program; a template that dies later
-(its workers die with it) is replaced by an executed one, which costs the interpreter's start once.
+Role: shell. The first fork server is forked before the node has threads. If it dies, its workers die too, and a
+replacement is executed, which costs one interpreter start.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ CLOSE_MS = END_MS + 1_000
 
 
 class TemplateSpec(NamedTuple):
-    """How to make a template."""
+    """The arguments for starting a fork server."""
 
     arena_fd: int
     log_path: str
@@ -42,7 +42,7 @@ class TemplateSpec(NamedTuple):
 
 
 class TemplateProcess:
-    """A running template: its process, and our end of the socketpair."""
+    """A running fork server: its process, and our end of the socketpair."""
 
     __slots__ = ("pid", "sock")
 
@@ -52,7 +52,7 @@ class TemplateProcess:
 
 
 def fork_template(spec: TemplateSpec) -> TemplateProcess:
-    """Forks a template. Only before threads. Raises OSError."""
+    """Forks a fork server. Only safe before threads start. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     kept = (spec.arena_fd,) if spec.arena_fd >= 0 else ()
     child = partial(run_template, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
@@ -67,14 +67,14 @@ def fork_template(spec: TemplateSpec) -> TemplateProcess:
 
 
 def spawn_template(spec: TemplateSpec) -> TemplateProcess:
-    """Executes a template, from a process that can't fork safely. Raises OSError."""
+    """Executes a fork server, when forking is unsafe. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     top = max(theirs.fileno(), spec.arena_fd, 2) + 1
     inherited = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), top)]
     if spec.arena_fd >= 0:
-        # Onto itself: that takes off close-on-exec, and workers find the arena under the same number as ever.
+        # dup2 onto itself clears close-on-exec, and keeps the arena's descriptor number for workers.
         inherited.append((os.POSIX_SPAWN_DUP2, spec.arena_fd, spec.arena_fd))
-    # With this process's path, whatever has become of it: the starter may have had it from anywhere.
+    # Pass the current `sys.path`, since the launcher may have got it from anywhere.
     code = f"import sys; sys.path[:] = {sys.path!r}; from {template.__name__} import main; main(sys.argv[1:])"
     command = [
         sys.executable, "-P", "-c", code, str(top), str(system.getpid()),
@@ -91,10 +91,10 @@ def spawn_template(spec: TemplateSpec) -> TemplateProcess:
 
 
 class Forker:
-    """Talks to the template on the reactor.
+    """Talks to the fork server on the reactor.
 
-    `on_report` gets its reports. `on_lost(how)` is told that it died, and all workers with it; `on_restarted` that
-    there is one again.
+    `on_report` gets its reports. `on_lost(how)` is called when it dies with all workers, and `on_restarted` when it is
+    replaced.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Forker:
 
     @property
     def pid(self) -> int:
-        """The template's process id."""
+        """The fork server's pid."""
         return self._process.pid
 
     def _watch(self) -> None:
@@ -144,7 +144,7 @@ class Forker:
                     system.send_fds(self._process.sock, [data], list(fds))
                 else:
                     self._process.sock.send(data)
-            except BlockingIOError:  # it is busy forking; nothing tells when a queue of packets has room
+            except BlockingIOError:  # it is busy forking; no event signals free space in a packet queue
                 self._resend_due = True
                 self._reactor.call_later(RESEND_MS, self._flush)
                 return
@@ -199,7 +199,7 @@ class Forker:
 
     def _wait(self) -> str:
         try:
-            system.kill(self.pid, signal.SIGKILL)  # it has closed its socket: it is dead or of no use
+            system.kill(self.pid, signal.SIGKILL)  # it has closed its socket: dead or unusable
             _, status = system.waitpid(self.pid, 0)
         except (ChildProcessError, ProcessLookupError):
             return "is gone"
@@ -207,7 +207,7 @@ class Forker:
         return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
     def close(self) -> None:
-        """Ends the template, which ends all workers and reaps them; waits for that. Not on the reactor any more."""
+        """Stops the fork server, which ends and reaps all workers, and waits. Call after the reactor has stopped."""
         self._closed = True
         while self._queue:
             _close(self._queue.popleft()[1])
@@ -224,7 +224,7 @@ class Forker:
         self._process.sock.close()
 
     def _hears_its_end(self) -> bool:
-        """Asks the template to end by an end-of-file, and waits for its own. False if that takes too long."""
+        """Sends end-of-file and waits for the fork server's. False on timeout."""
         sock = self._process.sock
         poll = system.poll()
         poll.register(sock, select.POLLIN)

@@ -1,7 +1,7 @@
-"""Whole tables of the GCS for a tool, as any head knows them, and nobody waits for long.
+"""Reads whole GCS tables for the CLI, from any head and with a short timeout.
 
-Role: shell, under the reactor's lock. A cluster without a leader can be looked at: what is read may come from a head
-that does not lead, and then the answer says so.
+Role: shell, under the reactor's lock. It works without a leader: the data may come from a follower, and the reply then
+says so.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ Tables = dict[Table, dict[bytes, Record]]
 
 
 def read_tables(gcs: GcsClient, tables: Sequence[Table], done: Callable[[Tables, dict[str, Any]], None]) -> None:
-    """`done(tables, source)` once: tables that did not come within `GCS_WAIT_MS` are missing, and `source` says which
-    head has answered."""
+    """Calls `done(tables, source)` once. Omits tables that take over `GCS_WAIT_MS`; `source` names the head."""
     found: Tables = {}
     source: dict[str, Any] = {}
     if not gcs.served_by:
@@ -52,7 +51,7 @@ def read_tables(gcs: GcsClient, tables: Sequence[Table], done: Callable[[Tables,
 
 
 def _note(gcs: GcsClient) -> str:
-    """What to know of an answer that did not come from a leader."""
+    """The caveat for a reply that did not come from a leader."""
     head = gcs.served_by
     why = gcs.failures.get(head, "it does not lead")
     return (

@@ -1,9 +1,9 @@
-"""The GPUs of this machine, found without the libraries of who made them.
+"""Detects this machine's GPUs without vendor libraries.
 
-Role: shell, at the start of a node: reads files of the kernel's drivers, and the variables with which the node was
-started, which may leave it only some. What becomes of the devices is decided in `scheduling/devices.py`.
+Role: shell, at node start. Reads the kernel drivers' files, and the environment variables that may restrict the node to
+some devices. `scheduling/devices.py` assigns them.
 
-Rejected: asking `nvidia-smi` (it takes a second, and is missing in most containers).
+Rejected: `nvidia-smi` (it takes a second, and is missing in most containers).
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ NVIDIA_DEVICE = re.compile(r"nvidia\d+")
 
 
 class Gpus(NamedTuple):
-    """The devices of a node, as the variables of the libraries name them."""
+    """A node's devices, as named in the libraries' environment variables."""
 
     ids: tuple[str, ...] = ()
     amd: bool = False
     variable: str = ""
-    """That with which the node was started and which has named them, if there was one."""
+    """The environment variable that listed them at node start, if any."""
     model: str = ""
-    """As `accelerator_type` names it: 'A100'. Empty if the driver does not tell."""
+    """The `accelerator_type` name, such as 'A100'. Empty if the driver reports none."""
 
     def shown(self, numbers: Iterable[int]) -> tuple[dict[str, str], tuple[int | str, ...]]:
-        """The variables for a worker that has these devices, and how its code is told them: as numbers, or as the node
-        was told them."""
+        """The variables for a worker with these devices, and the ids that its code sees: numbers, or the node's own
+        strings."""
         ids = [self.ids[number] for number in numbers]
         return visible(ids, self.amd), tuple(ids) if self.variable else tuple(map(int, ids))
 
@@ -42,9 +42,9 @@ NO_GPUS = Gpus()
 
 
 def find_gpus(environ: Mapping[str, str], num_gpus: float | None = None, root: str = "/") -> Gpus:
-    """What a node on this machine uses: as many as `num_gpus` says, or all that are there and that it was left.
+    """The node's GPUs: `num_gpus` of them, or else all visible ones.
 
-    `root` is where `/proc`, `/dev` and `/sys` are. Raises ValueError for more than a variable names.
+    `root` contains `/proc`, `/dev` and `/sys`. Raises ValueError if a variable lists too few.
     """
     if num_gpus is not None and num_gpus > GPUS_MAX:
         raise ValueError(f"num_gpus={num_gpus:g}: a node has {GPUS_MAX:,} GPUs at most")
@@ -65,7 +65,7 @@ def _found(environ: Mapping[str, str], num_gpus: float | None, root: Path) -> Gp
     else:
         if not amd or "ROCR_VISIBLE_DEVICES" not in environ:
             return Gpus(_counted(wanted), amd)
-        # A layer below the others: those that it leaves are counted from 0.
+        # This variable applies below the others: the remaining devices are numbered from 0.
         name = "ROCR_VISIBLE_DEVICES"
         ids = list(_counted(len(listed(environ[name]))))
     if num_gpus is not None and wanted > len(ids):
@@ -78,14 +78,14 @@ def _counted(count: int) -> tuple[str, ...]:
 
 
 def _nvidia(root: Path) -> int:
-    """Device files say what a container may use; on a machine that has just started only the driver's list is there."""
+    """Device files show what a container may use. Just after boot, only the driver's list exists."""
     return sum(bool(NVIDIA_DEVICE.fullmatch(name)) for name in _names(root / "dev")) or len(
         _names(root / "proc/driver/nvidia/gpus")
     )
 
 
 def _nvidia_model(root: Path) -> str:
-    """The model of the first device: machines have equal ones."""
+    """The first device's model; a machine's devices are assumed equal."""
     folder = root / "proc/driver/nvidia/gpus"
     for name in sorted(_names(folder)):
         try:
@@ -99,7 +99,7 @@ def _nvidia_model(root: Path) -> str:
 
 
 def model_of(name: str) -> str:
-    """What a device is called in `accelerator_type`: 'A100' of 'NVIDIA A100-SXM4-40GB'."""
+    """A device's `accelerator_type`: 'A100' for 'NVIDIA A100-SXM4-40GB'."""
     words = [word for word in name.split() if word not in ("NVIDIA", "Tesla")]
     if words and re.fullmatch(r"[A-Z]+\d+[A-Z]*(-.*)?", words[0]):
         return words[0].partition("-")[0]
@@ -107,7 +107,7 @@ def model_of(name: str) -> str:
 
 
 def _amd(root: Path) -> int:
-    """Nodes of the driver's topology that compute; the others are processors."""
+    """Counts the GPU nodes in the driver's topology; the others are CPUs."""
     folder = root / "sys/class/kfd/kfd/topology/nodes"
     count = 0
     for name in _names(folder):

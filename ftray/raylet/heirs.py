@@ -1,20 +1,21 @@
-"""Processes that go on in place of others, so that what these owned outlives them.
+"""Starts a successor process that takes over the objects of an owner that exits gracefully.
 
-Role: shell, under the reactor's lock. A driver or worker that ends in good order, while others hold objects of its,
-has left what its heir must know (`Bequeath`, `worker/succession.py`). When its process is gone the node starts a worker
-with the same id, and gives it that. A node that is drained has another one do so, which tells all others.
+Role: shell, under the reactor's lock. An exiting driver or worker whose objects are still held sends its state
+(`Bequeath`, `worker/succession.py`). After the exit, the node passes that to a new worker with the same id. A draining
+node delegates this to another node, which notifies all others.
 
-    process ──Bequeath──► its node ──(HostOwner──► another one)──► a new worker with its id ──Inherited──► it is there
+    process ──Bequeath──► its node ──(HostOwner──► another node)──► a new worker with its id ──Inherited──► ready
 
 Rules
-- Until the heir is there the process counts as one that lives: who has lost its connection tries again.
-- Most who hold something of a program, or of its workers, end with it. So the heirs of these wait for `WAIT_MS`, or
-  until that is known, and are not started if nobody is left who needs them.
-- A draining node keeps asking for a successor while any other node lives, also if all are suspect or their links break.
+- Until the successor is ready, the process counts as alive, and disconnected peers retry.
+- Most borrowers of a job's objects end with the job. So its successors wait for `WAIT_MS`, or until that is known, and
+  are not started if no borrower remains.
+- A draining node keeps asking for a successor while any other node lives, even if all are suspect or their links break.
   It never asks a second node while the first one lives: there would be two owners.
-- The draining node is answered when all nodes know of the successor. Otherwise they would bury the owner with its node.
+- The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
+  with its node.
 
-Rejected: keeping the process itself (a program wants to end, and so does a node).
+Rejected: keeping the process itself alive (drivers and nodes need to exit).
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ log = logging.getLogger("ftray.raylet")
 
 WAIT_MS = 100.0
 GONE_MAX = 10_000
-"""So many deaths are remembered."""
+"""How many deaths are remembered."""
 
 
 class _Will:
@@ -54,36 +55,36 @@ class _Will:
         self.job_id = job_id
         self.payload = payload
         self.holders = holders
-        """Who held something of it."""
+        """The borrowers of its objects."""
         self.may_lapse = may_lapse
-        """Its job is over: those who held something may all end with that, and then nobody needs an heir."""
+        """Its job has ended. If all borrowers end with it, no successor is needed."""
         self.asker = asker
-        """The node that is drained, if it was of that one."""
+        """The draining node that requested the successor, if any."""
 
 
 class Heirs:
-    """See the module."""
+    """Starts successors and tracks their locations."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self._wills: dict[bytes, _Will] = {}
-        """Of processes whose heirs are not in place yet."""
+        """The state of processes whose successors are not ready yet."""
         self._away: dict[bytes, bytes] = {}
-        """Those that another node was asked to start, and which."""
+        """Delegated successors -> the node that was asked."""
         self._here: set[bytes] = set()
         self._hosted: dict[tuple[bytes, bytes], None] = {}
         """Successors that were started here for nodes that are still alive, each with that node."""
         self.endpoints: dict[bytes, str] = {}
-        """Where heirs are, on this node or others: references name the place of their former process."""
+        """Endpoints of local and remote successors, since references name the original process's."""
         self.over = False
-        """The node stops: nobody begins here any more."""
+        """The node is stopping, and starts no more successors."""
         self._gone: dict[bytes, None] = {}
-        """Processes that are dead and have no heirs."""
+        """Dead processes without successors."""
 
     # --- a process of this node ends ---------------------------------------------------------------------------------
 
     def left(self, client: Client, message: Bequeath, payload: bytes) -> None:
-        """A driver or worker is about to end. It may be an heir itself."""
+        """Stores the state of an exiting driver or worker, which may itself be a successor."""
         self._here.discard(client.worker_id)
         job = self.raylet.clients.jobs.get(client.job_id)
         over = client.driver or (job is not None and job.ended)
@@ -95,15 +96,15 @@ class Heirs:
         return worker_id in self._wills
 
     def coming(self) -> Set[bytes]:
-        """Processes that have ended, and whose heirs are not in place yet."""
+        """Exited processes whose successors are not ready yet."""
         return self._wills.keys()
 
     def client_gone(self, client: Client) -> bool:
-        """A process has ended. Returns whether another one goes on in its place."""
+        """Handles a process's exit. Returns whether it gets a successor."""
         worker_id = client.worker_id
         will = self._wills.get(worker_id)
         if will is None or worker_id in self._here:
-            self._here.discard(worker_id)  # that was the heir
+            self._here.discard(worker_id)  # that was the successor
             self.endpoints.pop(worker_id, None)
             self._wills.pop(worker_id, None)
             self.is_gone(worker_id)
@@ -113,7 +114,7 @@ class Heirs:
         return True
 
     def is_gone(self, worker_id: bytes) -> None:
-        """A process is dead, here or elsewhere, and nobody goes on for it."""
+        """Records that a local or remote process is dead and has no successor."""
         self._gone[worker_id] = None
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
@@ -122,7 +123,7 @@ class Heirs:
         self.raylet.reactor.call_later(WAIT_MS if will.may_lapse else 0, partial(self._begin, worker_id))
 
     def reaped(self, worker_id: bytes) -> None:
-        """A worker's process is gone, so that another one can have its id; or it is the heir, which has never come."""
+        """A worker was reaped, so its id can be reused. It may be a successor that never became ready."""
         will = self._wills.get(worker_id)
         if will is not None:
             if worker_id in self._here:
@@ -180,7 +181,7 @@ class Heirs:
             raylet.fork_failed(worker_id, error)
 
     def _drop(self, worker_id: bytes) -> None:
-        """Nobody goes on for it: what it owned is gone."""
+        """Gives up on a successor: the process's objects are lost."""
         raylet = self.raylet
         cause = raylet.deaths.known(worker_id) or DeathCauseRecord(raylet.node_id.hex(), worker_id=worker_id.hex())
         raylet.gcs.command(WorkerDied(worker_id, raylet.node_id, cause), _ignored)
@@ -191,7 +192,7 @@ class Heirs:
         self.ended(worker_id)
 
     def ended(self, worker_id: bytes) -> None:
-        """There is no heir, here or elsewhere."""
+        """Records that no node has a successor for the process."""
         self._here.discard(worker_id)
         self._away.pop(worker_id, None)
         self.endpoints.pop(worker_id, None)
@@ -199,10 +200,10 @@ class Heirs:
         if self._wills.pop(worker_id, None) is not None:
             self.raylet.vouching.ended(worker_id)
 
-    # --- the heir ----------------------------------------------------------------------------------------------------
+    # --- the successor -----------------------------------------------------------------------------------------------
 
     def registered(self, client: Client) -> None:
-        """A worker has registered. If it is an heir it serves nobody, and learns whose."""
+        """If a newly registered worker is a successor, keeps it from leases and sends it the owner's state."""
         will = self._wills.get(client.worker_id)
         if will is not None:
             client.job_id = will.job_id
@@ -210,7 +211,7 @@ class Heirs:
             client.link.send(Inherit(), will.payload)
 
     def inherited(self, client: Client) -> None:
-        """It is in place."""
+        """The successor is ready."""
         raylet, worker_id = self.raylet, client.worker_id
         will = self._wills.pop(worker_id, None)
         if will is None:
@@ -224,7 +225,7 @@ class Heirs:
                 other.link.send(OwnerHere(worker_id, client.endpoint))
         if will.asker:
             raylet.gcs.command(OwnerMoved(worker_id, raylet.node_id), lambda _: self._confirm(worker_id, will.asker))
-        if raylet.draining.on:  # since it was asked for
+        if raylet.draining.on:  # the drain began after the request
             raylet.draining.hand_over(worker_id)
 
     def _confirm(self, worker_id: bytes, asker: bytes) -> None:
@@ -233,12 +234,12 @@ class Heirs:
             if link is not None:
                 link.send(OwnerHosted(worker_id))
 
-        self.raylet.cluster.ask_loads(known, OWNERS_STUCK_MS)  # who has answered has heard what was said before
+        self.raylet.cluster.ask_loads(known, OWNERS_STUCK_MS)  # a reply confirms receipt of earlier messages
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
     def host(self, node_id: bytes, message: HostOwner, payload: bytes) -> None:
-        """A node that is to end wants the heir of one of its processes here. It may ask more than once."""
+        """Starts a successor for a draining node. Idempotent."""
         worker_id = message.worker_id
         if (worker_id, node_id) in self._hosted:
             if not self.is_coming(worker_id):
@@ -251,24 +252,24 @@ class Heirs:
         self._start(worker_id)
 
     def hosted(self, message: OwnerHosted) -> None:
-        """The heir of a process of this node is in place elsewhere, and all nodes know."""
+        """A delegated successor is ready, and all nodes know."""
         self._wills.pop(message.worker_id, None)
         self._away.pop(message.worker_id, None)
 
     def is_at(self, node_id: bytes, message: OwnerHere) -> None:
-        """A node says that an heir is there."""
-        if self._away.get(message.worker_id, node_id) != node_id:  # the one that was asked has handed it on
+        """A node announces a successor that runs there."""
+        if self._away.get(message.worker_id, node_id) != node_id:  # the requested node has passed it on
             self.hosted(OwnerHosted(message.worker_id))
         self.endpoints[message.worker_id] = message.endpoint
         self.raylet.store.owner_at(message.worker_id, node_id)
         self.raylet.vouching.goes_on(message.worker_id, message.endpoint)
 
     def here(self) -> dict[bytes, str]:
-        """The heirs on this node, and their endpoints."""
+        """The successors on this node, and their endpoints."""
         return {worker_id: self.endpoints[worker_id] for worker_id in sorted(self._here & self.endpoints.keys())}
 
     def node_died(self, node_id: bytes, why: str) -> None:
-        """With it are the heirs that were there; those that it was to start are started elsewhere."""
+        """Forgets the dead node's successors, and starts its pending ones elsewhere."""
         self._hosted = {key: None for key in self._hosted if key[1] != node_id}
         for worker_id in [x for x, endpoint in self.endpoints.items() if place_of(endpoint).node_id == node_id]:
             del self.endpoints[worker_id]

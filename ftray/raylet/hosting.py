@@ -1,11 +1,11 @@
-"""The GCS of a head: alone in its cluster, or one of several.
+"""Hosts a head's GCS, as a single replica or one of several.
 
-Role: shell, a part of `node.py`. It makes the replica, and everything that listens for the GCS's clients.
+Role: shell, a part of `node.py`. Creates the replica and the listeners for GCS clients.
 
-Rules: the journal of a session without `gcs_dir` ends with the session. One of several heads is asked for its clients'
-sake: what it says of a quorum is in their errors.
+Rules: without `gcs_dir`, the journal ends with the session. A replicated head reports its quorum status, which appears
+in its clients' errors.
 
-Rejected: the replica of several heads for every cluster (its library takes 60 ms to import, and `init` 190 in all).
+Rejected: the Raft replica for every cluster (its library takes 60 ms to import, and all of `init` takes 190).
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 HEADS_JOURNAL = "heads.journal"
 """As in `gcs/raft_host.py`, which would be slow to import."""
 RESIGN_TIMEOUT_MS = 500.0
-"""How long a head that stops may take to hand over."""
+"""How long a stopping head may take to transfer leadership."""
 
 
 class _FormerHead:
-    """Handler of clients' links to a head that was removed, whose node goes on."""
+    """Handles client links to a removed head whose node still runs."""
 
     def __init__(self, where: Callable[[], tuple[str, Sequence[str]]]) -> None:
         self._where = where
@@ -48,13 +48,16 @@ class _FormerHead:
             link.send(message)
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """Nothing is kept for a client."""
+        """Clients have no state here."""
 
 
 class Hosting:
-    """See the module. `parts` gets what is to be undone; `on_failed` is told why this head has stopped by itself.
+    """A head's replica and listeners. `parts` collects cleanup callbacks; `on_failed` gets the error if the head stops
+    by itself.
+
     `listen(port, accept)` opens the node's TCP port and returns the advertised endpoint. Connections that are not for
-    the head go to `others`: one port serves all."""
+    the head go to `others`: one port serves all.
+    """
 
     def __init__(
         self,
@@ -73,10 +76,10 @@ class Hosting:
         self._listen = listen
         self._others = others
         self.listens = ""
-        """Where other machines reach this node; empty if it listens for none."""
+        """The endpoint for other machines; empty if there is none."""
         self._former: _FormerHead | None = None
         self.endpoints: list[str] = []
-        """Where the clients on this node find the GCS; first here."""
+        """GCS endpoints for local clients, this head first."""
         fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
         directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
         if spec.head_endpoint is None:
@@ -131,7 +134,7 @@ class Hosting:
         self.endpoints += [endpoint, *(each for each in host.endpoints() if each != endpoint)]
 
     def adopt_config(self, config: Config) -> None:
-        """The settings of the cluster are known."""
+        """Applies the cluster's settings."""
         if self.host is not None:
             self.host.server.config = config
 
@@ -141,14 +144,14 @@ class Hosting:
         return self.host.accept(link) if self.host is not None else None
 
     def retire(self, where: Callable[[], tuple[str, Sequence[str]]]) -> None:
-        """One of several heads that was removed: ends it. Whoever still comes here for the GCS, because this head
-        stands in an old list of addresses, is told `where()` the leader is ('' if unknown), and all heads."""
+        """Closes a removed head. Clients with an old address list are redirected: `where()` gives the leader ('' if
+        unknown) and all heads."""
         if self.host is not None:
             self.host.close()
             self._former = _FormerHead(where)
 
     def resign(self, reactor: Reactor, pump: Callable[[float, Callable[[], bool]], bool]) -> None:
-        """Lets another head lead before this one stops, if this one does."""
+        """Transfers leadership, if this head has it, before stopping."""
         host = self.host
         if host is None:
             return

@@ -1,8 +1,7 @@
-"""Jobs as this node knows them: those of drivers here, and of others that have workers here.
+"""Tracks the jobs of local drivers, and remote jobs that have workers here.
 
-Role: shell, under the reactor's lock. What workers must know of a job that was begun on another node is in the GCS.
-The leader says when a job has ended; after a time without a connection this node asks, since nobody keeps for it what
-it has missed.
+Role: shell, under the reactor's lock. Workers' settings for a remote job come from the GCS. The leader announces a
+job's end. After a reconnect this node asks, because missed announcements are not kept.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
 
 JOBS = "ftray.jobs"
-"""The namespace of the key-value table that says of each job what workers on other nodes must know."""
+"""The key-value namespace with each job's settings for workers on other nodes."""
 
 
 class JobFacts(msgspec.Struct, array_like=True):
-    """See `JOBS`."""
+    """A job's entry in `JOBS`."""
 
     sys_path: tuple[str, ...]
     cwd: str
@@ -37,20 +36,20 @@ class JobFacts(msgspec.Struct, array_like=True):
 
 
 class Jobs:
-    """See the module."""
+    """Registers, looks up and finishes jobs."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self._reading: dict[bytes, list[Callable[[], None]]] = {}
-        """Jobs that are asked for, and what waits for them."""
+        """Jobs being read from the GCS -> waiting callbacks."""
 
     # --- drivers here ------------------------------------------------------------------------------------------------
 
     def add(self, client: Client, hello: RegisterClient) -> None:
-        """A driver has come: it is answered when the cluster knows its job."""
+        """Registers a driver's job, and replies when the GCS has committed it."""
         raylet = self.raylet
         job_id = raylet.reactor.draw(JOB_ID_BYTES)
-        # Without a name, a namespace of its own: what one program names is not met by another by chance.
+        # The default namespace is unique, so that names of different drivers never collide.
         namespace = hello.namespace or raylet.reactor.draw(16).hex()
         timer: Timer
 
@@ -99,7 +98,7 @@ class Jobs:
         raylet.gcs.command(described, lambda result: committed(added[0] if added else result))
 
     def finish(self, client: Client, job: Job, cause: DeathCauseRecord | None) -> None:
-        """The driver is gone; with a `cause` it has died."""
+        """Finishes the job of an exited driver. A `cause` means that it died."""
         raylet = self.raylet
         job.ended = True
         raylet.logs.stop_forwarding(job.job_id)
@@ -111,7 +110,7 @@ class Jobs:
     # --- jobs of other nodes -----------------------------------------------------------------------------------------
 
     def with_job(self, job_id: bytes, then: Callable[[], None]) -> None:
-        """Calls `then` when it is known what workers must know of the job: its driver may be on another node."""
+        """Calls `then` once the job's settings are known. Its driver may be on another node."""
         raylet = self.raylet
         waiting = self._reading.get(job_id)
         if waiting is not None:
@@ -146,10 +145,10 @@ class Jobs:
             else:
                 known()
 
-        raylet.gcs.read(Table.JOBS, job_id, read, immutable=True)  # as far as it is looked at here
+        raylet.gcs.read(Table.JOBS, job_id, read, immutable=True)  # the fields used here are immutable
 
     def ended(self, job_id: bytes) -> None:
-        """Its driver is gone, on whichever node that was."""
+        """The job's driver has exited, on any node."""
         raylet = self.raylet
         job = raylet.clients.jobs.get(job_id)
         if job is not None:
@@ -159,7 +158,7 @@ class Jobs:
         raylet.leases.kill_idle_of(job_id)
 
     def gcs_connected(self) -> None:
-        """What the leader has said meanwhile was lost."""
+        """Rechecks remote jobs, since announcements were lost while disconnected."""
         raylet = self.raylet
         for job in raylet.clients.jobs.values():
             if not job.ended and job.driver_id not in raylet.clients.by_id:
@@ -175,4 +174,4 @@ def _ignored(result: Result) -> None:
 
 
 def _no_answer(code: str, text: str) -> None:
-    """It is asked again with the next connection."""
+    """The next connection retries."""
