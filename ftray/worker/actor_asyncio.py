@@ -1,9 +1,9 @@
-"""Calls of an async actor as tasks of asyncio loops.
+"""Runs the calls of an async actor as asyncio tasks.
 
 Role: shell, in the actor's worker; see `actor_loops.py`. The constructor runs in the main loop.
 
-Rules: a reply is written at once when nothing else runs or the last writing was over a millisecond ago, else with those
-of the same turn of the loop; a tick of the background loop sees to those that a coroutine which computes would hold up.
+Rules: a reply is written at once if nothing else runs or the last write was over a millisecond ago. Otherwise it is
+batched with the replies of that loop iteration. A background tick flushes replies that a CPU-bound coroutine delays.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 FLUSH_AFTER_S = 0.001
 TICK_MS = 25
-"""Each tick wakes another thread, and the loop needs one only where a coroutine computes."""
+"""Each tick wakes another thread, and only CPU-bound coroutines need it."""
 
 
 class AsyncioLane(Lane):
@@ -33,7 +33,7 @@ class AsyncioLane(Lane):
         self._flush_scheduled = False
         self._flushed_s = 0.0
         self._pause: asyncio.Future[None] | None = None
-        """What `idle` waits for."""
+        """The future that `idle` awaits."""
 
     # --- from any thread ---------------------------------------------------------------------------------------------
 
@@ -41,7 +41,7 @@ class AsyncioLane(Lane):
         try:
             self.loop.call_soon_threadsafe(function)
         except RuntimeError:
-            pass  # closed, by the user's code
+            pass  # closed by user code
 
     def has(self, task_id: bytes) -> bool:
         return any(message.task_id == task_id for _, message in list(self.tasks.values()))
@@ -66,7 +66,7 @@ class AsyncioLane(Lane):
         executor = self.executor
         if executor.exiting:
             self.mode.exits()
-        elif task.cancelled():  # before it began: `call` has not run at all
+        elif task.cancelled():  # before it started: `call` never ran
             with executor.core.lock:
                 executor.replies.cancelled(link, message)
             self.answered()
@@ -105,13 +105,13 @@ class AsyncioLane(Lane):
             await self._pause
 
     def resume(self) -> None:
-        """Has `idle` look again."""
+        """Wakes `idle` to check again."""
         if self._pause is not None:
             self._pause.set_result(None)
             self._pause = None
 
     async def leave(self) -> None:
-        """Cancels all calls, and waits for them for a while."""
+        """Cancels all calls and waits up to `LEAVE_S` for them."""
         tasks = list(self.tasks)
         for task in tasks:
             task.cancel()
@@ -198,7 +198,7 @@ class AsyncioMode(LoopMode):
             self._loop.stop()
 
     def _leave(self) -> None:
-        """What runs is cancelled, in all loops at once."""
+        """Cancels the running calls in all loops at once."""
         self.leave_in_time()
         leaving = [
             asyncio.run_coroutine_threadsafe(lane.leave(), lane.loop) for lane in self.others if lane.thread is not None
@@ -209,7 +209,7 @@ class AsyncioMode(LoopMode):
             try:
                 future.result(max(0.0, deadline - system.monotonic()))
             except TimeoutError:
-                pass  # it computes
+                pass  # its loop is busy
 
     def finish(self, executor: Executor) -> None:
         async def all_idle() -> None:

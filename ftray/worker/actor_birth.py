@@ -1,7 +1,7 @@
-"""How a worker becomes an actor: the constructor runs, and the raylet hears of it.
+"""Turns a worker into an actor: runs the constructor and reports to the raylet.
 
-Role: shell, in the worker's main thread. Constructors of trio actors run inside the trio run that later serves their
-calls (`TrioMode`), all others before anything is served.
+Role: shell, in the worker's main thread. A trio actor's constructor runs inside the trio run that later serves its
+calls (`TrioMode`). Other constructors run before serving starts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> None:
-    """Runs the constructor, and reports. One that raised ends the worker."""
+    """Runs the constructor and reports. The worker exits if it raises."""
     core = executor.core
     if executor.assigned.message is None:
         block(core.reactor, executor.assigned.waiter, None)
@@ -46,7 +46,7 @@ def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> No
 def make_mode(
     executor: Executor, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]
 ) -> ActorMode:
-    """Constructs the instance and what runs its methods. Raises what the constructor raises."""
+    """Constructs the instance and its execution mode. Propagates constructor errors."""
     if spec.asynchronous == "asyncio":
         from ftray.worker.actor_asyncio import AsyncioMode
 
@@ -65,7 +65,7 @@ class Birth:
         self.spec = spec
 
     def run(self, make: Callable[[type, list[Any], dict[str, Any]], ActorMode]) -> None:
-        """Loads the arguments, constructs by `make`, and reports."""
+        """Loads the arguments, constructs with `make`, and reports."""
         executor, message, spec = self.executor, self.message, self.spec
         core = executor.core
         token = (message.actor_id, message.incarnation)
@@ -97,7 +97,7 @@ class Birth:
             executor.actor = mode
             ready = ActorReady(message.actor_id, message.incarnation, mode is not None)
             link = core.raylet.link
-            # Its creator may let go of the arguments once it is alive: what it keeps of them is registered before.
+            # Register kept references first: the creator may release the arguments once the actor is alive.
             if core.table.end_task(token) or mode is None:
                 if link is not None:
                     link.send(ready, text)

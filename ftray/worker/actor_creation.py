@@ -1,13 +1,12 @@
-"""Actors made by this process: registration, what their constructors' arguments hold, end of scope.
+"""Actors created by this process: registration, constructor arguments, and going out of scope.
 
-Role: shell, a part of `ActorClient` (`actors.py`). An actor is registered with the GCS as soon as the references among
-its constructor's arguments are there. What the arguments hold is kept for as long as the constructor may run (again):
-until the actor is dead, or alive with no restart left.
+Role: shell, part of `ActorClient` (`actors.py`). An actor is registered with the GCS once the references among its
+constructor's arguments are ready. They are held while the constructor may still run: until the actor is dead, or alive
+with no restarts left.
 
-Rules: an actor that is not detached ends when its handle object is freed here, at its owner. A detached one has no
-owner; who made it keeps what its constructor needs, and watches its record for that even when it has no handle. The
-handle object is ready when the GCS knows the actor, and failed when it never will: that is how others who have a handle
-learn of an actor that was not made (`actors.py`).
+Rules: a non-detached actor ends when its owner frees its handle object. A detached actor has no owner: its creator
+holds the arguments and watches its record, even without a handle. The handle object becomes ready when the GCS knows
+the actor, and fails if it never will. That is how other handle holders learn of a failed creation (`actors.py`).
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Deps = tuple[tuple[int | str, bytes], ...]
 
 
 class CreationWaiter:
-    """Counts down the references among a constructor's arguments; the first that has failed is the last."""
+    """Counts down a constructor's reference arguments. A failed one ends the wait."""
 
     __slots__ = ("fn", "left")
 
@@ -57,24 +56,24 @@ class CreationWaiter:
 
 
 class ActorCreator:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """Registers actors and holds their arguments. Methods run under the core's lock unless noted."""
 
     def __init__(self, actors: ActorClient) -> None:
         self.actors = actors
         self.core = actors.core
         self.owned: set[bytes] = set()
-        """Actors made here and not detached."""
+        """Non-detached actors created here."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
-        """Actors made here -> the object ids that their constructors' arguments hold."""
+        """Actors created here -> the object ids in their constructor arguments."""
         self.waiting: set[bytes] = set()
-        """Those whose arguments are awaited: the GCS does not know them yet."""
+        """Actors waiting for arguments, not yet known to the GCS."""
 
     def create(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool
     ) -> bytes:
-        """Registers an actor, and returns its id (another's with `get_if_exists`). Not under the lock.
+        """Registers an actor and returns its id (an existing one with `get_if_exists`). Not under the lock.
 
-        With `wait` (named actors) the GCS's answer is waited for. Raises ValueError when the name is taken.
+        With `wait` (named actors), waits for the GCS's reply. Raises ValueError if the name is taken.
         """
         core = self.core
         actor_id = creation.task_id
@@ -106,7 +105,7 @@ class ActorCreator:
         self.waiting.discard(actor_id)
         calls = self.actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
-            return  # its last handle went while the arguments were awaited, or it was killed: nobody would end it
+            return  # killed, or its last handle was released, while waiting for arguments: nothing would end it
         waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
         waiter.left, failed = core.objects.hang_all([object_id for _, object_id in deps], waiter)
         if waiter.left:
@@ -142,7 +141,7 @@ class ActorCreator:
         core.gcs.command(msgspec.structs.replace(register, creation=msgspec.msgpack.encode(creation)), answered)
 
     def _answered(self, creation: ActorCreation, register: RegisterActor, answer: Answer) -> bytes:
-        """Waits for the GCS's word on a named actor. Not under the lock."""
+        """Waits for the GCS's reply about a named actor. Not under the lock."""
         core = self.core
         actor_id = creation.task_id
         wait_for_gcs(core, answer, f"the creation of actor {register.name!r}")
@@ -166,14 +165,14 @@ class ActorCreator:
         raise GcsUnavailableError(f"actor {creation.class_name} could not be registered")
 
     def not_made(self, actor_id: bytes) -> None:
-        """The name is another actor's: there is nothing to end."""
+        """Another actor has the name, so there is nothing to kill."""
         self.let_go(actor_id)
         self.owned.discard(actor_id)
         self._forget_facts(actor_id)
         self.actors.forget(actor_id)
 
     def not_registered(self, actor_id: bytes, error: Exception) -> None:
-        """The actor is dead, and if the GCS does not know it, nobody else would hear of that."""
+        """Fails the handle object: the GCS cannot report the death of an actor it does not know."""
         self._settle_handle(actor_id, error)
 
     def _settle_handle(self, actor_id: bytes, error: Exception | None = None) -> None:
@@ -187,11 +186,11 @@ class ActorCreator:
             self.core.states.fail(object_id, entry, error)
 
     def may_repeat(self) -> bool:
-        """Whether detached actors may be made anew from arguments that are held here."""
+        """Whether detached actors may restart from arguments held here."""
         return not self.holds.keys() <= self.owned
 
     def let_go(self, actor_id: bytes) -> None:
-        """No constructor will run again."""
+        """Releases the arguments: the constructor will not run again."""
         self.waiting.discard(actor_id)
         holds = self.holds.pop(actor_id, None)
         if holds:
@@ -199,7 +198,7 @@ class ActorCreator:
             self.core.run_effects()
 
     def handle_freed(self, calls: ActorCalls) -> bool:
-        """No handle is left here, or (for an actor owned here) anywhere. False if its record is to be watched on."""
+        """No handle is left here (for an owned actor, anywhere). False if its record must still be watched."""
         actor_id = calls.actor_id
         if actor_id in self.owned:
             self.owned.discard(actor_id)
@@ -209,7 +208,7 @@ class ActorCreator:
                 self.core.gcs.command(ActorOutOfScope(actor_id, self.core.worker_id), _ignored)
             return True
         if actor_id in self.holds and calls.state != DEAD:
-            return False  # detached, and it may be constructed anew
+            return False  # detached, and it may restart
         self.let_go(actor_id)
         return True
 
@@ -221,4 +220,4 @@ class ActorCreator:
 
 
 def _ignored(result: Any) -> None:
-    """Whatever the answer, there is nothing to be done about it."""
+    """Discards a reply that needs no action."""

@@ -1,17 +1,15 @@
-"""What async actors share, whether asyncio (`actor_asyncio.py`) or trio (`actor_trio.py`) runs their calls.
+"""Code shared by asyncio actors (`actor_asyncio.py`) and trio actors (`actor_trio.py`).
 
-Role: shell, in the actor's worker. Each call is a task of an event loop; each concurrency group is a `Lane`, and has as
-many of them at once as it allows. An actor without groups has one loop, in the main thread, which reads the task
-channels itself. With groups each has a loop of its own, so that a coroutine that computes holds up its own group alone:
-the default group's is in the main thread, where the constructor has run, the others' are in threads, and one thread
-more reads the channels for all.
+Role: shell, in the actor's worker. Each call is an event loop task. Each concurrency group is a `Lane`, which limits
+its concurrent calls. An actor without groups has one loop, in the main thread, which also reads the task channels.
+Otherwise each group has its own loop, so a CPU-bound coroutine delays only its group. The default group's loop runs in
+the main thread, as the constructor did. The others run in threads, and one more thread reads the channels.
 
-Rules: as in `actor_modes.py`. What belongs to a loop (tasks, cancel scopes, those who wait for their group) is touched
-by the loop's thread alone; others `post` calls, and have functions run there by `soon`. A call that was posted is in
-`_queued` until it begins.
+Rules: as in `actor_modes.py`. Only a loop's thread touches its state (tasks, cancel scopes, waiting calls). Other
+threads `post` calls and schedule functions with `soon`. A posted call is in `_queued` until it starts.
 
-Rejected: the reading thread for actors without groups too (a handover for each call); the main loop reading for all
-(what computes there would hold up everything).
+Rejected: a reader thread for actors without groups (a handoff per call); reading in the main loop for all groups (a
+CPU-bound call there would delay them all).
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ if TYPE_CHECKING:
     from ftray.worker.execution import Executor
 
 LEAVE_S = 1.0
-"""Coroutines that an exiting actor leaves behind are cancelled, and waited for so long."""
+"""How long an exiting actor waits for the coroutines it cancels."""
 LEAVE_AT_LAST_S = 6.0
 """After this time the process of an exiting actor ends in any case."""
 
@@ -45,13 +43,13 @@ Call = tuple[Link, PushActorTask, Any]
 
 
 class Lane:
-    """One concurrency group, and the loop that runs its coroutines."""
+    """One concurrency group and its event loop."""
 
     def __init__(self, mode: LoopMode, name: str, limit: int) -> None:
         self.mode = mode
         self.executor = mode.executor
         self.name = name
-        """Of its thread; the default group has the main one."""
+        """The thread's name. The default group uses the main thread."""
         self.limit = limit
         self.running = 0
         self.waiting: deque[Call] = deque()
@@ -62,7 +60,7 @@ class Lane:
     # --- from any thread ---------------------------------------------------------------------------------------------
 
     def soon(self, function: Callable[[], Any]) -> None:
-        """Has a function called in the loop. Dropped when that is over."""
+        """Schedules a function in the loop. Dropped if the loop has ended."""
         raise NotImplementedError
 
     def has(self, task_id: bytes) -> bool:
@@ -74,7 +72,7 @@ class Lane:
         raise NotImplementedError
 
     def post(self, call: Call) -> None:
-        """Hands over a call that the reading thread has found."""
+        """Queues a call from the reader thread."""
         self._inbox.append(call)
         if not self._called:
             self._called = True
@@ -87,19 +85,19 @@ class Lane:
                 self.thread = start_thread(self.name, self.run)
 
     def run(self) -> None:
-        """The life of that thread."""
+        """The thread's main function."""
         raise NotImplementedError
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def _take(self) -> None:
-        self._called = False  # first: what comes from here on calls anew
+        self._called = False  # cleared first, so that a later post schedules this again
         while self._inbox:
             self.waiting.append(self._inbox.popleft())
         self.next()
 
     def next(self) -> None:
-        """Begins calls that wait, as many as may run."""
+        """Starts waiting calls, up to the limit."""
         queued = self.mode._queued
         while self.waiting and self.running < self.limit and not self.executor.exiting:
             link, message, payload = self.waiting.popleft()
@@ -107,7 +105,7 @@ class Lane:
                 self.start(link, message, payload)
 
     def start(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        """Makes a task of the loop that runs the call."""
+        """Creates a loop task that runs the call."""
         raise NotImplementedError
 
     def cancel(self, task_id: bytes) -> None:
@@ -115,7 +113,7 @@ class Lane:
         raise NotImplementedError
 
     def answered(self) -> None:
-        """A reply is ready: it is written now, or very soon, whatever the other coroutines do."""
+        """Writes a ready reply now or very soon, regardless of other coroutines."""
         raise NotImplementedError
 
     async def call(self, link: Link, message: PushActorTask, payload: Any) -> None:
@@ -147,14 +145,14 @@ class Lane:
         except BaseException as error:
             args = kwargs = result = None  # type: ignore[assignment]
             if executor.exiting and not isinstance(error, Exception | ActorExit | SystemExit):
-                return  # cancelled because the actor exits: that is what its caller is to learn
+                return  # cancelled by the actor's exit, which the caller must see instead
             if not leaves(executor, error):
                 executor.replies.fail(link, message, error, started, held, context.function_name)
         self.answered()
 
 
 class LoopMode(BaseMode):
-    """See the module."""
+    """Base class that routes an async actor's calls to its lanes."""
 
     takes_over = True
 
@@ -182,7 +180,7 @@ class LoopMode(BaseMode):
     # --- an actor without groups: in the main loop -------------------------------------------------------------------
 
     def arrived(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        """Starts a call, or lets it wait."""
+        """Starts or queues a call."""
         lane = self.main
         if self._was_cancelled(link, message):
             return
@@ -193,30 +191,30 @@ class LoopMode(BaseMode):
             lane.start(link, message, payload)
 
     def _was_cancelled(self, link: Link, message: PushActorTask) -> bool:
-        """Answers a call that was cancelled before it came."""
+        """Replies to a call that was cancelled before it arrived."""
         executor = self.executor
         if not executor.cancelled or message.task_id not in executor.cancelled:
             return False
         executor.replies.cancelled(link, message)
-        self.flush()  # nothing else may run that would do it
+        self.flush()  # there may be no other call to flush it
         return True
 
     def read(self) -> None:
-        """Takes in what has come."""
+        """Polls the task channels."""
         self.executor.reactor.poll(0)
         if self.executor.dead_callers:
             self.executor._bury_callers()
 
     def flush(self) -> None:
-        """Writes what has been answered."""
+        """Writes the queued replies."""
         self.executor.flush_prints()
         with self.executor.reactor.lock:
             self.executor.reactor.flush_dirty()
 
-    # --- one with groups: a thread reads for all ---------------------------------------------------------------------
+    # --- an actor with groups: one reader thread ---------------------------------------------------------------------
 
     def begin_reading(self) -> None:
-        """Until the actor exits, there is something for the main thread to do, or `end_reading`: then `stop_main`."""
+        """Reads until actor exit, work for the main thread, or `end_reading`; then calls `stop_main`."""
         self._reading = True
         self._reader = None
         until_started(self.executor.core, self._start_reader)
@@ -227,7 +225,7 @@ class LoopMode(BaseMode):
                 self._reader = start_thread("ftray-calls", self._read_all)
 
     def end_reading(self) -> None:
-        """The main thread leaves its loop."""
+        """Stops the reader when the main thread leaves its loop."""
         with self.starting:
             self._reading = False
         self.executor.wake()
@@ -236,7 +234,7 @@ class LoopMode(BaseMode):
         self.executor.receiver = self.executor.main_thread
 
     def stop_main(self) -> None:
-        """Has the main thread leave its loop. From the reading thread."""
+        """Stops the main thread's loop. From the reader thread."""
         raise NotImplementedError
 
     def _read_all(self) -> None:
@@ -269,7 +267,7 @@ class LoopMode(BaseMode):
     # --- both --------------------------------------------------------------------------------------------------------
 
     def exits(self) -> None:
-        """A call has ended the actor: what runs beside it, in any loop, is cancelled."""
+        """A call has ended the actor: cancels the other calls in all loops."""
         raise NotImplementedError
 
     def cancel(self, executor: Executor, task_id: bytes) -> bool:
@@ -277,13 +275,13 @@ class LoopMode(BaseMode):
         if not running and self._cancel_queued(executor, task_id):
             return True
         for lane in self.lanes.values():
-            # Also when it was not found: it may have been on its way from the one place to the other.
+            # Even if it was not found: it may be moving from the queue to the loop.
             lane.soon(lambda lane=lane: lane.cancel(task_id))  # type: ignore[misc]
         return running
 
     def leave_in_time(self) -> None:
-        """The actor exits. Should a coroutine not let go in time, the process ends without it; sooner if it computes,
-        and keeps the main thread in its loop."""
+        """Ends the exiting actor's process if a coroutine does not stop in time; sooner if it is CPU-bound and keeps
+        the main thread in its loop."""
         core = self.executor.core
         if self._leaving:
             return

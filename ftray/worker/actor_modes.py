@@ -1,13 +1,11 @@
-"""How an actor runs its calls: one at a time or on several threads (as coroutines: `actor_loops.py`).
+"""Runs an actor's calls serially or in threads (for coroutines, see `actor_loops.py`).
 
 Role: shell, in the actor's worker.
-
 - `SerialMode`: in the main thread, in arrival order.
-- `ThreadMode`: the threads of a concurrency group, as many as it allows, share one queue; the main thread receives.
+- `ThreadMode`: a concurrency group's threads, up to its limit, share one queue; the main thread receives.
 
-Rules: a call waits for its own group alone. Calls that wait inside a mode are in `_queued` until they begin: whoever
-takes a call out of there, the mode or `cancel`, has it. An actor that exits does so at once: what waits, and what runs
-beside the call that has ended it, is left unanswered, so that its caller learns of the actor's end.
+Rules: a call waits only for its own group. A waiting call is in `_queued` until the mode or `cancel` claims it by
+removing it. An actor exits at once: queued and concurrent calls get no reply, so their callers see the actor's death.
 """
 
 from __future__ import annotations
@@ -33,41 +31,41 @@ if TYPE_CHECKING:
 
 TERMINATE = "__ftray_terminate__"
 READ_AHEAD_MAX = 64
-"""Reads of the task channels in search of a call that is to be cancelled."""
+"""Maximum task channel reads when searching for a call to cancel."""
 
 
 class ActorMode(Protocol):
-    """What the executor calls."""
+    """The interface that the executor calls."""
 
     instance: Any
     takes_over: bool
     """`serve` is called instead of waiting for arrivals."""
 
     def dispatch(self, executor: Executor, link: Link, message: Any, payload: Any) -> None:
-        """Runs a call, or sees to it that it runs."""
+        """Runs or schedules a call."""
 
     def serve(self, executor: Executor) -> None:
-        """Receives and runs until the executor exits or something else is to be done."""
+        """Receives and runs calls until the executor exits or has other work."""
 
     def finish(self, executor: Executor) -> None:
-        """Waits until what was dispatched is done."""
+        """Waits for all dispatched calls."""
 
     def running(self) -> Iterable[bytes]:
-        """The calls that have begun and are not answered. From any thread."""
+        """Calls that have started and have no reply yet. From any thread."""
 
     def drop_queued(self) -> None:
-        """Calls that have not begun are not to begin any more. From any thread."""
+        """Drops the calls that have not started. From any thread."""
 
     def cancel(self, executor: Executor, task_id: bytes) -> bool:
-        """Cancels a call, under the core's lock, from the loop's thread. False if there is none: not yet, or no more.
+        """Cancels a call, under the core's lock, in the loop's thread. False if it has not arrived or has ended.
 
-        One that has not begun is answered so; a coroutine is cancelled; a synchronous call is only told so
+        A queued call is answered as cancelled. A coroutine is cancelled. A synchronous call only gets a flag
         (`TaskContext.cancelled`).
         """
 
 
 class BaseMode:
-    """What the modes share: finding method and group, and one call from its push to its reply."""
+    """Shared by the modes: method and group lookup, and running a call from push to reply."""
 
     takes_over = False
 
@@ -78,7 +76,7 @@ class BaseMode:
         self._methods: dict[str, Callable[..., Any]] = {
             "__ftray_ready__": _ready, "__ftray_call__": self._with_instance, TERMINATE: _terminate,
         }  # fmt: skip
-        """What needs no further look: plain functions of the class that have been called, and what every actor has."""
+        """Cache of the class's plain functions that have been called, plus the built-in methods."""
         self._groups: dict[str, str] = {}
         self._queued: dict[bytes, tuple[Link, PushActorTask]] = {}
 
@@ -89,23 +87,23 @@ class BaseMode:
         return name
 
     def method(self, message: PushActorTask) -> Callable[..., Any]:
-        """What a call calls."""
+        """The method that a call invokes."""
         return self._methods.get(message.method) or self._find(message.method)
 
     def _find(self, name: str) -> Callable[..., Any]:
-        """The class's own method comes first: the instance may have an attribute of the same name beside it."""
+        """Prefers the class's method to an instance attribute of the same name."""
         cls = type(self.instance)
         found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
         bind = getattr(type(found), "__get__", None)
         method: Any = found if bind is None else bind(found, self.instance, cls)
         if not callable(method):
-            method = getattr(self.instance, name)  # the instance has made it, or answers for it in `__getattr__`
+            method = getattr(self.instance, name)  # set on the instance, or provided by `__getattr__`
         elif isinstance(found, FunctionType):
             self._methods[name] = method
         return cast(Callable[..., Any], method)
 
     def _with_instance(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Calls a function of the caller's as if it were a method."""
+        """Calls the caller's function as if it were a method."""
         return function(self.instance, *args, **kwargs)
 
     def group(self, message: PushActorTask) -> str:
@@ -146,7 +144,7 @@ class BaseMode:
         return [], {}, False
 
     def unprepare(self, executor: Executor, message: PushActorTask) -> None:
-        """The call is not made: what its arguments hold is let go."""
+        """Releases the arguments of a call that will not run."""
         with executor.core.lock:
             executor.core.table.end_task((message.task_id, message.attempt))
             executor.core.settle()
@@ -186,7 +184,7 @@ class BaseMode:
         self._queued.clear()
 
     def _cancel_queued(self, executor: Executor, task_id: bytes) -> bool:
-        """A call that has not begun is answered: it waits in the mode, or has arrived, or can be read."""
+        """Cancels a call that has not started: it is queued in the mode, pending, or still unread."""
         found = self._queued.pop(task_id, None)
         if found is None:
             reactor = executor.reactor
@@ -201,7 +199,7 @@ class BaseMode:
                         found = link, message
                         del executor.pending[index]
                         break
-            executor.wake()  # what was read here is not readable any more
+            executor.wake()  # this read consumed the receiver's readiness event
         if found is None:
             return False
         executor.replies.cancelled(*found)
@@ -209,17 +207,17 @@ class BaseMode:
 
 
 def _ready() -> None:
-    """Answers once the actor is alive."""
+    """Returns once the actor is alive."""
 
 
 def _terminate() -> None:
-    """Ends the actor; in a worker it is no call (`execution.py`)."""
+    """Ends the actor. A worker treats it as a control message (`execution.py`)."""
     raise ActorExit
 
 
 def leaves(executor: Executor, error: BaseException) -> bool:
-    """Whether the exception ends the process as a crash would: `sys.exit` with a code that is not 0. Not answered, so
-    that the call is repeated if it may be, and the actor restarted."""
+    """Whether the exception ends the process like a crash: `sys.exit` with a non-zero code. No reply is sent, so the
+    call is retried if allowed, and the actor restarts."""
     if not isinstance(error, SystemExit) or error.code is None or error.code == 0:
         return False
     if executor.forked:
@@ -272,11 +270,11 @@ class _Pool:
         self.growing = system.Lock()
         self.dispatched = 0
         self.done: list[int] = []
-        """How many calls each thread has done: each counts its own, so that no lock is needed."""
+        """Finished calls per thread. Separate counters need no lock."""
 
     @property
     def short(self) -> bool:
-        """Whether another thread is of use: more calls than threads are unfinished."""
+        """Whether to add a thread: unfinished calls outnumber the threads."""
         count = len(self.threads)
         return count < self.limit and self.dispatched - sum(self.done) > count
 
@@ -299,7 +297,7 @@ class ThreadMode(BaseMode):
             until_started(executor.core, partial(self._grow, pool))
 
     def _grow(self, pool: _Pool) -> None:
-        """Another thread, if it is of use. Raises RuntimeError."""
+        """Adds a thread if needed. Raises RuntimeError."""
         with pool.growing:
             if pool.short:
                 number = len(pool.threads)
@@ -343,7 +341,7 @@ class ThreadMode(BaseMode):
                 pool.limit = 0  # no more threads
             for _ in pool.threads:
                 pool.queue.put(None)
-            if not pool.threads and pool.dispatched:  # there was none to be had
+            if not pool.threads and pool.dispatched:  # no thread could be started
                 pool.queue.put(None)
                 pool.done.append(0)
                 self._work(pool, 0)

@@ -1,7 +1,7 @@
-"""Calls of an async actor as tasks of trio runs.
+"""Runs the calls of an async actor as trio tasks.
 
-Role: shell, in the actor's worker; see `actor_loops.py`. The constructor runs inside the main run, so it may make
-whatever needs one.
+Role: shell, in the actor's worker; see `actor_loops.py`. The constructor runs inside the main trio run, so it may
+create objects that need one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LOOK_S = 0.01
 
 
 class TrioLane(Lane):
-    """Once `over` is set, the run ends with the calls that it has."""
+    """Once `over` is set, the run ends after its current calls."""
 
     def __init__(self, mode: TrioMode, name: str, limit: int) -> None:
         super().__init__(mode, name, limit)
@@ -41,7 +41,7 @@ class TrioLane(Lane):
 
     def soon(self, function: Callable[[], Any]) -> None:
         self._functions.append(function)
-        token = self._token  # without one the run has not begun, and will look by itself
+        token = self._token  # None: the run has not started, and drains the queue when it does
         if token is not None:
             try:
                 token.run_sync_soon(self._call_functions)
@@ -65,7 +65,7 @@ class TrioLane(Lane):
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def opened(self, nursery: trio.Nursery) -> None:
-        """There is a place for calls."""
+        """Starts accepting calls into `nursery`."""
         self.nursery = nursery
         self._token = trio.lowlevel.current_trio_token()
         self._call_functions()
@@ -107,7 +107,7 @@ class TrioLane(Lane):
 
 
 class TrioMode(LoopMode):
-    """See the module."""
+    """Runs an actor's constructor and calls under trio."""
 
     main: TrioLane
     others: list[TrioLane]  # type: ignore[assignment]
@@ -132,7 +132,7 @@ class TrioMode(LoopMode):
         return self
 
     async def _main(self) -> None:
-        """Until a control message or exit."""
+        """Serves until a control message or exit."""
         executor = self.executor
         if self._birth is not None:
             birth, self._birth = self._birth, None
@@ -175,10 +175,10 @@ class TrioMode(LoopMode):
             running = [lane for lane in self.others if lane.thread is not None]
             for lane in running:
                 lane.soon(lane.over.set)
-            # Their calls may need the coroutines here, which go on meanwhile.
+            # Their calls may need this loop's coroutines, which keep running.
             try:
                 await trio.to_thread.run_sync(_join, running, abandon_on_cancel=True)
-            except RuntimeError:  # there is no thread to wait in
+            except RuntimeError:  # no thread could be started
                 while any(lane.thread is not None and lane.thread.is_alive() for lane in running):
                     await trio.sleep(LOOK_S)
 

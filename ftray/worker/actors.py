@@ -1,12 +1,12 @@
-"""Actors called by this process: one channel to each, restarts, deaths. What it makes itself is in `actor_creation.py`.
+"""Actors called by this process: one channel each, restarts and deaths. For creation, see `actor_creation.py`.
 
-Role: shell around `ownership/calls.py`. An actor's life is the GCS's business; this process watches the actors that it
-has handles of, connects to where they live, and pushes calls over one channel each. Handles are counted as references
-to the actor's handle object (return 0 of its creation); when that is freed at the owner, the actor goes out of scope.
+Role: shell around `ownership/calls.py`. The GCS manages actor lifecycles. This process watches the actors it has
+handles to, connects to them, and pushes calls. Handles count as references to the actor's handle object (return 0 of
+its creation). When the owner frees that object, the actor goes out of scope.
 
-Rules: calls in flight when the channel closes wait for the GCS's word on the cause: the error says what happened.
-What a dead process has answered before its end counts: its channel is read to the end before its calls are given up.
-No more than `out_max` bytes of calls wait to be written: an actor that reads slowly must not cost it its channel.
+Rules: calls in flight when the channel closes wait for the GCS to report the cause, so their error can name it. Replies
+from a dead process count: its channel is read to the end before its calls fail. At most `out_max` bytes of calls are
+buffered, so that a slow actor does not cost the caller its channel.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ OUT_BYTES_MAX = 16 << 20
 
 
 def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
-    """The record of a death as exceptions carry it."""
+    """Converts a death record to the form that exceptions carry."""
     if record is None:
         return None
     return DeathCause(
@@ -81,15 +81,15 @@ def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
 
 
 class ActorClient:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """Sends actor calls and tracks actor state. Methods run under the core's lock unless noted."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.calls: dict[bytes, ActorCalls] = {}
         self.doomed: dict[bytes, list[TaskRecord]] = {}
         self.ends: dict[bytes, DeathCauseRecord] = {}
-        """How the last life of an actor ended that is being restarted."""
-        """Calls that a lost channel has left unanswered, until the GCS says why."""
+        """For each restarting actor, how its last incarnation died."""
+        """`doomed` holds calls left unanswered by a lost channel, until the GCS reports why."""
         self.out_max = OUT_BYTES_MAX
         self.creation = ActorCreator(self)
         self._waits = ActorWaits(core.reactor, lambda callback: core.gcs.nodes(callback))
@@ -97,7 +97,7 @@ class ActorClient:
     # --- handles -----------------------------------------------------------------------------------------------------
 
     def watch(self, actor_id: bytes, class_name: str) -> ActorCalls:
-        """The call queue of an actor, made (and its record watched) at first use."""
+        """An actor's call queue. First use creates it and watches the actor's record."""
         calls = self.calls.get(actor_id)
         if calls is None:
             calls = ActorCalls(actor_id, class_name, actor_id + INDEX0)
@@ -107,7 +107,7 @@ class ActorClient:
         return calls
 
     def handle_freed(self, object_id: bytes) -> None:
-        """No handle is left, here or (for an actor made here) anywhere."""
+        """No handle is left here or, for an actor created here, anywhere."""
         calls = self.calls.get(object_id[:16])
         if calls is None:
             return
@@ -117,7 +117,7 @@ class ActorClient:
             calls.unowned = True
 
     def forget(self, actor_id: bytes) -> None:
-        """Nothing here needs the actor any more."""
+        """Drops the state of an actor that is no longer needed here."""
         calls = self.calls.pop(actor_id, None)
         self.ends.pop(actor_id, None)
         self._waits.on_actor(actor_id, None)
@@ -129,7 +129,7 @@ class ActorClient:
                 link.close("no handle is left")
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
-        """Ends an actor now: no later call of this process is answered by it. Not under the lock.
+        """Kills an actor now: it answers no later call from this process. Not under the lock.
 
         Raises GcsUnavailableError.
         """
@@ -147,7 +147,7 @@ class ActorClient:
         if answer.message is None:
             raise GcsUnavailableError("the actor could not be killed: no GCS answers")
         core.check_open()
-        # Its record's change was told before the answer, unless this process reads too slowly for the watch.
+        # The record update arrives before the reply, unless this process reads too slowly for the watch.
         with core.lock:
             calls = self.calls.get(actor_id)
             if no_restart and not answer.message.code and calls is not None and calls.state != DEAD:
@@ -161,7 +161,7 @@ class ActorClient:
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
-        """Sends a call on its way, in order. Not under the lock. Raises PendingCallsLimitExceeded."""
+        """Sends or queues a call, in order. Not under the lock. Raises PendingCallsLimitExceeded."""
         core = self.core
         if core.inside():
             core.check_entry()
@@ -222,7 +222,7 @@ class ActorClient:
                 core.settle()
 
     def resubmit(self, task: TaskRecord) -> None:
-        """Makes a finished call again, because its results are lost."""
+        """Resubmits a finished call whose results are lost."""
         calls: ActorCalls = task.actor
         if calls.state == DEAD:
             self.core.outcomes.fail(task, self._death_error(calls))
@@ -233,7 +233,7 @@ class ActorClient:
             self.pump(calls)
 
     def _hang(self, task: TaskRecord, payload: bytes) -> Entry | None:
-        """Hangs a call on its pending arguments; returns one that has failed, if there is any."""
+        """Makes a call wait for its pending arguments. Returns a failed argument, if any."""
         core = self.core
         task.args = payload
         if core.reconstruction.stranded:
@@ -245,13 +245,13 @@ class ActorClient:
         return failed
 
     def drop_call(self, task: TaskRecord) -> None:
-        """A call that waits for its turn or its arguments will not be made."""
+        """Drops a call that is queued or waiting for arguments."""
         calls: ActorCalls = task.actor
         calls.take_out(task)
         self.pump(calls)
 
     def pump(self, calls: ActorCalls) -> None:
-        """Sends what may go now."""
+        """Sends the calls that are ready."""
         link = calls.link
         if link is None:
             return
@@ -270,7 +270,7 @@ class ActorClient:
                     calls.done(task.task_id)
                     core.outcomes.fail(task, failed.value)
                     continue
-                if submitter.lacks(task):  # it was lost meanwhile, and is being made again
+                if submitter.lacks(task):  # an argument was lost and is being reconstructed
                     calls.done(task.task_id)
                     failed = self._hang(task, task.args)
                     if failed is not None:
@@ -289,7 +289,7 @@ class ActorClient:
             self.core.reactor.dirty.append(link)
 
     def _drained(self, link: Link) -> None:
-        """All that waited for the socket is written: what was held back for that may follow."""
+        """The output buffer is empty: sends the calls that were held back."""
         if isinstance(link.tag, ActorCalls):
             self.pump(link.tag)
 
@@ -324,14 +324,14 @@ class ActorClient:
             core.outcomes.finish(task, message, payload, calls.worker_id, calls.endpoint)
         elif isinstance(message, TaskFailed):
             if message.exits:
-                self.doomed.setdefault(calls.actor_id, []).append(task)  # its error is the actor's end, which follows
+                self.doomed.setdefault(calls.actor_id, []).append(task)  # fails with the actor's death, which follows
             else:
                 core.outcomes.failed(task, message, payload)
         else:
             core.reactor.drop(link, f"an actor answered with an unexpected {kind.__name__}")
 
     def _returned(self, calls: ActorCalls, message: CallsReturned) -> None:
-        """The actor begins again on another node, of which the GCS will tell."""
+        """The actor restarts on another node, which the GCS will report."""
         link = calls.link
         for task in calls.returned(message.begun):
             error = ActorUnavailableError(
@@ -343,10 +343,10 @@ class ActorClient:
         link.tag = None
         link.close("the actor begins again on another node")
 
-    # --- lives and deaths --------------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------------------------
 
     def changed(self, record: ActorRecord | None, actor_id: bytes) -> None:
-        """The GCS has news of an actor (None: it does not know it)."""
+        """Handles an actor update from the GCS (None: unknown actor)."""
         calls = self.calls.get(actor_id)
         if calls is None:
             return
@@ -357,7 +357,7 @@ class ActorClient:
         state = _STATES.get(record.state, calls.state if calls.state != ALIVE else RESTARTING)
         link = calls.link
         if link is not None and (state == DEAD or (state == ALIVE and record.incarnation > calls.linked)):
-            # The old life's channel may not have been read to its end yet: what was answered was answered.
+            # The old incarnation's channel may hold unread replies, which still count.
             self.core.reactor.read_rest(link)
             link = calls.link
         if state == RESTARTING and record.cause is not None:
@@ -375,7 +375,7 @@ class ActorClient:
             self._fail_doomed(calls)
         if calls.state == DEAD:
             if record.detached and record.name:
-                # Nobody owns it who would do so. All who watch it say the same; once is enough.
+                # It has no owner to do this. All watchers send it; the command is idempotent.
                 self.core.gcs.command(KvDelete(HANDLES, actor_id), _ignored)
             self._end(calls)
         elif record.state == ActorState.ALIVE and 0 <= record.max_restarts <= record.restarts:
@@ -384,14 +384,14 @@ class ActorClient:
             self.forget(actor_id)
 
     def _unknown(self, calls: ActorCalls) -> None:
-        """The GCS has never told of the actor: it is to be registered yet, never will be, or ended long ago. Its maker
-        knows (`actor_creation.py`), and if that is dead, the GCS knows all that it ever will."""
+        """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator
+        knows which (`actor_creation.py`). If the creator is dead, the GCS's answer is final."""
         core, handle_id = self.core, calls.handle_id
         entry = core.entries.get(handle_id)
         if calls.incarnation >= 0 or calls.state == DEAD or entry is None:
             return
         if entry.owner is None and entry.state is PENDING:
-            return  # it is being made here
+            return  # it is being created here
 
         def settled(object_id: bytes, entry: Entry) -> None:
             core.gcs.actor(calls.actor_id, lambda record: read(record, entry))
@@ -411,17 +411,17 @@ class ActorClient:
             settled(handle_id, entry)
 
     def _never_made(self, calls: ActorCalls, handle: Entry) -> Exception:
-        """Why the GCS does not know an actor, from what has become of its handle object."""
+        """Why the GCS does not know an actor, judging by its handle object."""
         error: Any = handle.value if handle.state is FAILED else None
         if isinstance(error, bytes):
-            loaded = load_task_error(error)  # of `not_registered` at its owner: there is nothing of users' in it
+            loaded = load_task_error(error)  # from the owner's `not_registered`; contains no user data
             if isinstance(loaded, FtrayError):
                 return loaded
         why = "it ended long ago" if error is None else f"its owner died before it was made: {error}"
         return ActorDiedError(why, actor_id=calls.actor_id.hex(), class_name=calls.name)
 
     def _connect(self, calls: ActorCalls, again: bool = False) -> None:
-        """To where the actor lives now. What is pushed waits for as long as that takes, or for the next incarnation."""
+        """Connects to the actor's current process. Calls wait for the connection or the next incarnation."""
         core = self.core
         link = core.liveness.dial(calls.worker_id, calls.endpoint, ROLE_TASK, self, self._opened)
         self.out_max = min(OUT_BYTES_MAX, core.config.output_backlog_bytes_max // 4)
@@ -433,7 +433,7 @@ class ActorClient:
         link.flush()
 
     def _opened(self, link: Link) -> None:
-        """The actor lives. If it did when the former channel broke, its calls on that one have no answer."""
+        """The actor is alive. If it was when the previous channel broke, the calls sent there get no reply."""
         if isinstance(link.tag, ActorCalls):
             link.tag.ran = ""
             self._fail_doomed(link.tag, lived=True)
@@ -462,7 +462,7 @@ class ActorClient:
         return count
 
     def _again(self, calls: ActorCalls, former: Link) -> None:
-        """The channel broke, and the actor's process lives, as far as is known. If it does not, the GCS will say so."""
+        """Reconnects to an actor believed to be alive. If it is dead, the GCS will report that."""
         same = self.calls.get(calls.actor_id) is calls and calls.state == ALIVE and calls.link is None
         if same and former.tag is calls:
             self._connect(calls, again=True)
@@ -505,7 +505,7 @@ class ActorClient:
         self.core.run_effects()
 
     def dead(self, actor_id: bytes, error: object) -> None:
-        """An actor has failed before the GCS knew it, or is known to be dead before the GCS says so."""
+        """Marks an actor dead before the GCS knows of it, or of its death."""
         calls = self.calls.get(actor_id)
         if calls is not None:
             calls.state = DEAD
@@ -540,7 +540,7 @@ class ActorClient:
         if record.kind == DeathKind.UNSCHEDULABLE:
             return ActorUnschedulableError(cause.reason if cause else "", actor_id=actor_id, class_name=calls.name)
         if record.kind == DeathKind.WORKER_DIED and cause is not None:
-            # Where calls run in their order it was the oldest; else any of them may have run.
+            # If calls run in order, the oldest was running; otherwise any may have been.
             method = task.method if task is not None and calls.out_of_order else calls.ran
             if method and cause.what == calls.name:
                 cause = dataclasses.replace(cause, what=f"{calls.name}.{method}")
@@ -555,7 +555,7 @@ class ActorClient:
         return calls.state.lower() + (f": {reason}" if reason else "")
 
     def describe(self, task_id: bytes) -> str:
-        """What a pending call waits for, in words; empty when it is no call of ours."""
+        """Describes what a pending call waits for. Empty if it is not our call."""
         for calls in self.calls.values():
             if task_id in calls.inflight:
                 return f"{calls.name}.{calls.inflight[task_id].method}, running or queued in the actor"
@@ -566,4 +566,4 @@ class ActorClient:
 
 
 def _ignored(result: Any) -> None:
-    """Whatever the answer, there is nothing to be done about it."""
+    """Discards a reply that needs no action."""

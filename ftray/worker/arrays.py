@@ -1,11 +1,10 @@
-"""Small numpy arrays, many at a time: rebuilt without unpickling each.
+"""Fast path that loads many small numpy arrays without unpickling each.
 
-Role: a memory of pickles. The contents of an array are a buffer beside its pickle, which says only what kind of
-array it is: those of the same type and shape have the same pickle, byte for byte. So what the first one turned out to
-be is remembered, and the others are made of their buffers alone, in a tenth of the time.
+Role: a cache of pickles. An array's data is a buffer outside its pickle, so arrays of the same type and shape have
+identical pickles. The first array's layout is cached. Later ones are built from their buffers, in a tenth of the time.
 
-Rules: only numpy's own pickles of numbers are remembered, and only when what came of one was a plain view of its
-buffer. Arrays are read-only, as all values are.
+Rules: only numpy's own pickles of numeric arrays are cached, and only if the result was a plain view of its buffer.
+Arrays are read-only, like all values.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from typing import Any
 from ftray.worker.pickler import is_ndarray
 
 KNOWN_MAX = 4_096
-"""Kinds of arrays remembered; then it begins anew."""
+"""Maximum cached layouts. A full cache is cleared."""
 _ALIGNED = 64
 _HEAD_BYTES = 24
-"""Of a packed value with one buffer, see `serialization.py`: a length of the pickle in front of one of the buffer."""
+"""Header of a packed value with one buffer (`serialization.py`): pickle length, then buffer length."""
 _pickle_bytes = Struct("<8xQ").unpack_from
 
 _known: dict[bytes, tuple[Any, ...]] = {}
-"""What comes before the buffer -> the type, and its arguments before and after the bytes and their offset."""
+"""The bytes before the buffer -> the type, and its arguments other than the data and offset."""
 
 
 def load_array(data: bytes) -> Any:
-    """The array of a packed value, if one like it has been seen before; else None."""
+    """The array in a packed value if its layout is cached, else None."""
     start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
     known = _known.get(data[:start])
     if known is None:
@@ -37,7 +36,7 @@ def load_array(data: bytes) -> Any:
 
 
 def note_array(data: bytes, value: Any) -> None:
-    """`value` is what `data` holds: if it is an array, others like it need not be unpickled."""
+    """Caches the layout of `value`, loaded from `data`, if it is an array."""
     kind = type(value)
     if not is_ndarray(kind) or value.dtype.kind not in "biufc" or not value.nbytes:
         return

@@ -1,4 +1,4 @@
-"""Puts the parts of a core together; the same for drivers and workers."""
+"""Wires up the components of a core, for drivers and workers alike."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ftray.worker.submit import Submitter
 
 
 def assemble(core: Core, session_dir: str) -> None:
-    """Makes the parts of `core`; no connection is made yet."""
+    """Creates the components of `core`, without connecting."""
     core.objects = ObjectPlane(core)
     core.liveness = Liveness(core)
     core.peers = Peers(core, ObjectRef)

@@ -1,20 +1,19 @@
-"""Functions and classes that travel by value: what goes with them, and what becomes of them where they arrive.
+"""Pickles and restores functions and classes that are sent by value.
 
-Role: shell, called by the pickler and by what it has written. cloudpickle takes functions and classes apart, and puts
-them together again; here is what their own program expects beyond that:
+Role: shell, called by the pickler and by its pickles. cloudpickle does the basic work. This module adds:
 
-- A class that was defined in this process stays as it is when it comes back with a value: its objects come back as
-  objects of that very class. (cloudpickle would overwrite the class's methods and attributes with the copies.)
-- Nested and local classes keep their qualified names, by which `retry_exceptions` recognizes them.
-- Enums have their aliases and the attributes of their members, cached functions and properties travel without their
-  caches, and so do other things that Python would send by a name which only the main program knows (`TABLE`).
-- Submodules that only an inner function, a lambda, a comprehension or a class body names are imported too, and the
-  body of an inner class finds its global variables.
-- Functions that were defined in no file bring their source along (`sources.py`).
-- `share_globals()`: functions of one module share their global variables in this process, as long as it lives. That is
-  what a process of a pool wants, in which an initializer sets what the tasks read.
+- A class defined in this process is unchanged when it comes back in a value, and its instances belong to that same
+  class. (cloudpickle would overwrite its methods and attributes with the copies.)
+- Nested and local classes keep their qualified names, which `retry_exceptions` matches.
+- Enums keep their aliases and member attributes. Cached functions and properties are sent without their caches. Other
+  objects that Python would pickle by a name known only to the main program are sent by value too (`TABLE`).
+- Submodules named only in an inner function, lambda, comprehension or class body are imported too, and the body of an
+  inner class finds its globals.
+- Functions with no source file carry their source (`sources.py`).
+- `share_globals()`: functions of one module share their globals for the life of this process. Pool processes need this,
+  because an initializer sets what the tasks read.
 
-Rejected: replacing functions inside cloudpickle (a replacement is a function like others, and travels along by value).
+Rejected: patching functions inside cloudpickle (the replacement would itself be pickled by value).
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from ftray.worker.sources import learn, source_of
 _arrived: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 """Classes that were not defined in this process, and whether their attributes have been set."""
 _making = system.RLock()
-"""Held while a class is made."""
+"""Held while a class is created."""
 
 
 class _State:
@@ -48,16 +47,16 @@ class _State:
 _state = system.process_local(_State)
 
 _ID_AT = {cloudpickle._make_skeleton_class: 4, cloudpickle._make_skeleton_enum: 5}
-"""Where the arguments of these have the id by which cloudpickle knows a class in all processes."""
+"""Argument index of the id by which cloudpickle tracks a class across processes."""
 SOURCE = "_ftray_source"
-"""What a function's state has its source under."""
+"""The key of the source in a function's state."""
 _KINDS_OF_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
 
 
 def reduced(parts: Any, thing: Any) -> Any:
-    """What cloudpickle has made of a function or class, with our functions to put it together again."""
+    """Adapts cloudpickle's reduction of a function or class to use our restore functions."""
     if type(parts) is not tuple or len(parts) < 3:
-        return parts  # it travels by its name
+        return parts  # pickled by name
     make, arguments, state = parts[:3]
     if make is cloudpickle._make_function:
         _add_for_inner_code(thing, state[1])
@@ -78,8 +77,8 @@ def reduced(parts: Any, thing: Any) -> Any:
 
 
 def _add_for_inner_code(function: FunctionType, slots: dict[str, Any]) -> None:
-    """cloudpickle looks for `package.submodule` in a function's own code, and for global variables not in class bodies.
-    Here is what the code inside it names."""
+    """Adds what nested code names: cloudpickle looks for `package.submodule` only in a function's own code, and ignores
+    globals in class bodies."""
     code = function.__code__
     if not any(type(constant) is CodeType for constant in code.co_consts):
         return
@@ -97,7 +96,7 @@ def _add_for_inner_code(function: FunctionType, slots: dict[str, Any]) -> None:
 
 
 class _InnerCode:
-    """What the code of a function and all code inside it names. It stands for that code where cloudpickle asks."""
+    """The names used by a function and its nested code. Passed to cloudpickle as a code object."""
 
     def __init__(self, code: CodeType) -> None:
         names: dict[str, None] = {}
@@ -112,7 +111,7 @@ class _InnerCode:
             ahead += [constant for constant in each.co_consts if type(constant) is CodeType]
         self.co_names = tuple(names)
         self.read = tuple(read)
-        """Names that the bodies of classes read: their own, or global ones."""
+        """Names that class bodies read, local or global."""
 
 
 _inner: weakref.WeakKeyDictionary[CodeType, _InnerCode] = weakref.WeakKeyDictionary()
@@ -123,7 +122,7 @@ _READS = frozenset(("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"))
 
 
 def _add_members(kind: type[Enum], values: dict[str, Any], attributes: dict[str, Any], slots: dict[str, Any]) -> None:
-    """What cloudpickle leaves out of an enum: other names of members, and what its `__init__` or `__new__` has set."""
+    """Adds what cloudpickle omits from an enum: aliases, and attributes set by `__init__` or `__new__`."""
     for name, member in kind.__members__.items():
         if name not in values:
             values[name] = member.value
@@ -137,10 +136,10 @@ _OF_MEMBERS = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))
 
 
 def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
-    """The class of this process that is meant, or a new one whose attributes are set afterwards.
+    """The matching class of this process, or a new one whose attributes are set afterwards.
 
-    `__init_subclass__` of bases that travel by value has run where the class was defined, with arguments that nobody
-    knows any more; what it did is among the attributes.
+    Skips `__init_subclass__` of bases sent by value. It ran where the class was defined, its arguments are lost, and
+    its effects are among the attributes.
     """
     known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[_ID_AT[make]])
     if known is not None:
@@ -164,16 +163,16 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
 
 
 def _classes_in(arguments: tuple[Any, ...]) -> list[type]:
-    """The bases among the arguments of one of cloudpickle's makers; generic ones stand for their classes."""
+    """The bases among the arguments of a cloudpickle class factory. Generic aliases map to their classes."""
     bases = next(each for each in arguments if type(each) is tuple)
     plain = [getattr(each, "__origin__", each) for each in bases]
     return [each for each in plain if isinstance(each, type)]
 
 
 def set_class_state(made: type, state: Any) -> None:
-    """Sets a class's attributes as they are where it comes from, unless it is from here.
+    """Sets a class's attributes to the sender's, unless it was defined here.
 
-    Where globals are shared, variables of a class that is there already keep what this process has made of them.
+    With shared globals, an existing class's variables keep their values in this process.
     """
     complete = _arrived.get(made)
     if complete is None:
@@ -197,7 +196,7 @@ def set_class_state(made: type, state: Any) -> None:
 
 
 def share_globals() -> None:
-    """From now on functions of one module that arrive here have one set of global variables, until the process ends."""
+    """Makes received functions of one module share their globals until the process exits."""
     if _state.modules is None:
         _state.modules = {}
 
@@ -212,10 +211,10 @@ def make_function(code: CodeType, variables: dict[str, Any], name: Any, defaults
 
 
 def set_function_state(function: Any, state: Any) -> None:
-    """Sets a function's attributes, and the global variables that it uses.
+    """Sets a function's attributes and the globals that it uses.
 
-    Where these are shared, a variable that is there already keeps its value. Functions, classes and modules are always
-    taken from what arrives: a function that was defined anew takes the place of the old one.
+    With shared globals, an existing variable keeps its value. Functions, classes and modules are always overwritten, so
+    a redefined function replaces the old one.
     """
     learn(state[1].pop(SOURCE, None))
     if _state.modules is not None:
@@ -229,11 +228,11 @@ def set_function_state(function: Any, state: Any) -> None:
     cloudpickle._function_setstate(function, state)
 
 
-# --- what else has a name in the main program -------------------------------------------------------------------------
+# --- other objects named in the main program --------------------------------------------------------------------------
 
 
 def _has_a_name(thing: Any) -> bool:
-    """Whether a thing can be found by its name everywhere."""
+    """Whether every process can find the object by name."""
     found = cloudpickle._lookup_module_and_qualname(thing, getattr(thing, "__qualname__", None) or thing.__name__)
     return found is not None and not cloudpickle._is_registered_pickle_by_value(found[0])
 
@@ -246,12 +245,12 @@ def _reduce_cached_function(function: Any) -> Any:
 
 
 def make_cached_function(function: Any, size_max: int | None, typed: bool) -> Any:
-    """An empty cache before a function."""
+    """Wraps a function in an empty cache."""
     return functools.lru_cache(size_max, typed)(function)
 
 
 def _reduce_cached_property(cached: Any) -> Any:
-    """Without the lock that it has before Python 3.12."""
+    """Omits the lock that it has before Python 3.12."""
     return functools.cached_property, (cached.func,), {k: v for k, v in vars(cached).items() if k != "lock"}
 
 
@@ -272,7 +271,7 @@ def _reduce_type_alias(alias: Any) -> Any:
 
 
 def make_type_alias(name: str, value: Any, parameters: tuple[Any, ...]) -> Any:
-    """What `type name[parameters] = value` makes, since Python 3.12."""
+    """The equivalent of `type name[parameters] = value` (Python 3.12+)."""
     kind: Any = getattr(typing, "TypeAliasType")  # noqa: B009
     return kind(name, value, type_params=parameters)
 
@@ -290,6 +289,6 @@ TABLE: dict[type, Callable[[Any], Any]] = {
     weakref.WeakKeyDictionary: _reduce_weak_dict,
     weakref.WeakValueDictionary: _reduce_weak_dict,
 }
-"""Reducers of ours for types whose own ones fail, or give a name that no other process knows."""
+"""Reducers for types whose own reducers fail, or give a name that no other process knows."""
 if hasattr(typing, "TypeAliasType"):
     TABLE[typing.TypeAliasType] = _reduce_type_alias

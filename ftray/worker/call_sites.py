@@ -1,6 +1,6 @@
-"""Where objects were made: a line of the program for each, if `record_call_sites` is set.
+"""Records the line that created each object, if `record_call_sites` is set.
 
-Role: shell around the interpreter's frames. Off by default: it costs a microsecond a call and a string an object.
+Role: shell around the interpreter's frames. Off by default: it costs a microsecond per call and a string per object.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
 def note_site(core: Core, object_id: bytes) -> None:
-    """Remembers the innermost frame outside of this package; `core.sites` must be there."""
+    """Records the innermost frame outside this package. Requires `core.sites`."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
         frame = frame.f_back

@@ -1,16 +1,16 @@
-"""Threads that run what must not run under the core's lock, nor in its loop: reading values, and users' callbacks.
+"""Thread pool for work that must not run under the core's lock or in its loop: loading values, and user callbacks.
 
-Role: shell. Whoever learns under the lock that something can be done hands it over (`submit`) to a thread of these.
+Role: shell. Code that holds the lock passes such work to `submit`.
 
 Rules:
-- One thread is enough for what is quick. Another one is started when nothing has been taken for a while, since those
-  there are may all be waiting for what is still queued: a callback may wait for another future.
-- The threads are daemons, and go on when the main thread has ended: other threads of the program may still be waiting
-  for futures. The program ends when what is queued by then is done (`finish`).
-- What is queued when the session ends is still done. It fails, and so tells those who wait.
+- One thread is enough for quick work. Another starts when the queue stalls, because all threads may be waiting for
+  queued work: a callback may wait for another future.
+- The threads are daemons and outlive the main thread, since other threads may still wait for futures. The program exits
+  once the queued work is done (`finish`).
+- Work queued when the session ends still runs. It fails, which notifies its waiters.
 
-Rejected: `concurrent.futures.ThreadPoolExecutor` (it refuses work as soon as the main thread has ended, and its bound
-is a deadlock for callbacks that wait for each other).
+Rejected: `concurrent.futures.ThreadPoolExecutor` (it refuses work once the main thread has ended, and its size limit
+deadlocks callbacks that wait for each other).
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.worker")
 
 THREADS_KEPT = 4
-"""More than these end when they have nothing to do."""
+"""Threads beyond this number exit when idle."""
 PATIENCE_MS = 5.0
-"""How long nothing is taken before another thread is started, up to `THREADS_KEPT`; it doubles with each one beyond."""
+"""How long the queue may stall before another thread starts. Doubles with each thread beyond `THREADS_KEPT`."""
 PATIENCE_MS_MAX = 1_000.0
 
 
 class Callbacks:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """The callback thread pool. Methods run under the core's lock unless noted."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._todo: deque[Callable[[], object]] = deque()
         self._bell: system.SimpleQueue[None] = system.SimpleQueue()
-        """Rung once for each idle thread that is to look at the queue."""
+        """Gets one item for each idle thread to wake."""
         self.threads: set[int] = set()
         """Their identifiers."""
         self._idle = 0
@@ -50,21 +50,21 @@ class Callbacks:
         self._watching = False
         self._closed = False
         self._at_rest: system.Event | None = None
-        """The program ends, and waits for this: nothing is queued or running."""
+        """Set when nothing is queued or running. The exiting program waits for it."""
 
     def prepare(self) -> None:
-        """Starts the first thread. Not under the lock. Raises RuntimeError when the system has no thread for us."""
+        """Starts the first thread. Not under the lock. Raises RuntimeError if it cannot start."""
         if not self.threads:
             with self._core.lock:
                 if not self.threads:
                     self._start()
             if self._core.is_driver:
-                system.at_exit(self.finish)  # after the session's own, and so called before it
+                system.at_exit(self.finish)  # registered after the session's, so it runs first
 
     def submit(self, work: Callable[[], object]) -> None:
-        """Has `work()` done by a thread; what it raises is logged."""
+        """Runs `work()` in a thread. Exceptions are logged."""
         if self._at_rest is not None and self._core.closed:
-            return  # the program is about to end, and nobody is left to be told that the session did
+            return  # the program is exiting, and no waiter is left to notify
         self._todo.append(work)
         if self._idle:
             self._idle -= 1
@@ -86,7 +86,7 @@ class Callbacks:
                     return
                 except RuntimeError:
                     pass
-            self._run()  # no other thread is to be had
+            self._run()  # no thread could be started
 
         timer = system.Timer(delay_ms / 1000.0, look)
         timer.daemon = True
@@ -97,7 +97,7 @@ class Callbacks:
             raise
 
     def _look(self, taken: int) -> None:
-        """Starts a thread if none has taken anything since."""
+        """Starts a thread if no work was taken since the last check."""
         self._watching = False
         if not self._todo:
             return
@@ -116,7 +116,7 @@ class Callbacks:
         self.threads.add(thread.ident)
 
     def _run(self) -> None:
-        """A thread's life."""
+        """A thread's main loop."""
         lock, todo = self._core.lock, self._todo
         while True:
             work: Callable[[], object] | None = None
@@ -139,11 +139,11 @@ class Callbacks:
                 continue
             try:
                 work()
-            except BaseException:  # a callback may even raise SystemExit: it ends nothing but itself
+            except BaseException:  # even SystemExit ends only the callback
                 log.exception("a callback failed")
 
     def finish(self) -> None:
-        """The program ends: what is queued is done first. Not under the lock."""
+        """Waits for queued work at program exit. Not under the lock."""
         with self._core.lock:
             self._at_rest = at_rest = system.Event()
             if not self._todo and self._idle == len(self.threads):
@@ -151,12 +151,12 @@ class Callbacks:
         at_rest.wait()
 
     def close(self) -> None:
-        """The session is over: the threads end when nothing is queued any more. Not under the lock."""
+        """Ends the threads once the queue is empty, at session end. Not under the lock."""
         system.cancel_at_exit(self.finish)
         alone = False
         with self._core.lock:
             self._closed = True
-            self._watching = False  # the reactor's timers are over
+            self._watching = False  # the reactor's timers no longer fire
             if self._todo:
                 try:
                     self._watch(PATIENCE_MS)
@@ -165,5 +165,5 @@ class Callbacks:
             while self._idle:
                 self._idle -= 1
                 self._bell.put(None)
-        if alone:  # there was no thread for what is queued, and there is none now
+        if alone:  # still no thread for the queued work
             self._run()

@@ -1,27 +1,25 @@
-"""Cancelling tasks: at their owner, who finds a task wherever it is, and in the worker that has it.
+"""Task cancellation: the owner locates the task, and its worker stops it.
 
-Role: shell. `Canceller` is the owner's half, in every driver and worker; `WorkerCancels` acts on what an owner says, in
-workers.
+Role: shell. `Canceller` is the owner's side, in every driver and worker. `WorkerCancels` is the executing side.
 
-What has been cancelled ends in `TaskCancelledError`, whatever it does from then on: the owner marks the record, and
-takes no value of a marked task. A task that has not been pushed fails at once. One that has been is answered for by
-its worker: dropped if it has not begun, interrupted if it runs (`interrupts.py`), or, with `force`, killed with its
-process.
+A cancelled task always ends in `TaskCancelledError`: the owner marks its record and accepts no value from it. A task
+that was not pushed fails at once. Otherwise its worker drops it if it has not started, interrupts it if it is running
+(`interrupts.py`), or, with `force`, dies with it.
 
 Rules:
-- Everything runs under the core's lock. The owner flushes the task channel before it sends a `CancelTask` on the peer
-  link, and the worker reads its task channels before it acts on one, so that the push is there before the cancellation;
-  where it is not (another node), the worker remembers the id for `FORGET_MS`.
-- A worker kills itself for a forced cancellation only while it runs that very task, after it has cancelled the task's
-  children and told its raylet the reason. Until it dies or says that it does not run it, the lease is `ending`: nothing
-  is pushed, and its end is no crash. One that does not react (native code that keeps the interpreter lock) is killed by
-  the owner after `FORCE_MS`.
-- A worker that owns what others hold is interrupted first, and says so to the owner, who is then more patient. It dies
-  only if that has not ended the task within `GRACE_MS`.
-- Children are found by the prefix of their ids, in the tables of the worker that submitted them.
+- Everything runs under the core's lock. The push must precede the cancellation, so the owner flushes the task channel
+  before it sends `CancelTask` on the peer link, and the worker reads its task channels before it acts. If the push is
+  still late (another node), the worker remembers the id for `FORGET_MS`.
+- A worker kills itself for a forced cancellation only while it runs that task, after it has cancelled the task's
+  children and sent its raylet the reason. Until it dies or reports that it is not running the task, the lease is
+  `ending`: nothing is pushed, and the exit is not a crash. The owner kills an unresponsive worker (native code holding
+  the GIL) after `FORCE_MS`.
+- A worker that owns objects held by others is interrupted first, and notifies the owner, which then waits longer. The
+  worker dies only if the task has not ended within `GRACE_MS`.
+- Children are found by id prefix, in the tables of the worker that submitted them.
 
-Rejected: killing from the owner at once (the worker may have begun another task, and its children would not hear of
-it); a set of children for each task (a cost for all tasks, for what is hardly ever asked).
+Rejected: an immediate kill by the owner (the worker may have started another task, and the children would not be
+cancelled); a set of children per task (every task would pay for a rare operation).
 """
 
 from __future__ import annotations
@@ -60,15 +58,15 @@ if TYPE_CHECKING:
 FORCE_MS = 250.0
 """How long a worker may take to react to a forced cancellation before its owner has it killed."""
 GRACE_MS = 200.0
-"""How long a task may take to end when it is interrupted because its process is worth keeping."""
+"""How long an interrupted task may take to end, in a worker that owns objects held by others."""
 PATIENT_MS = 2_000.0
-"""How long the owner waits for a worker that has said so."""
+"""How long the owner waits for such a worker."""
 FORGET_MS = 10_000.0
 """How long a worker remembers the cancellation of a task that it does not have."""
 LOOK_AGAIN_MS = (1.0, 5.0, 50.0, 500.0)
-"""When a worker looks again for a call of its actor that is to be cancelled and cannot be found."""
+"""Retry delays for finding an actor call to cancel."""
 INDEX_MS = 1_000.0
-"""How long what was read for finding queued tasks is kept."""
+"""How long the indexes of queued tasks are kept."""
 DRAIN_MS = 5.0
 OWNER_GONE = "the owner of its task is gone"
 KILL_WAIT_S = 2.0
@@ -77,7 +75,7 @@ DIE_PAUSE_MS = 2.0
 
 
 class Canceller:
-    """See the module: the owner's half."""
+    """The owner's side: finds a submitted task and cancels it."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -86,10 +84,10 @@ class Canceller:
         self._indexes: dict[int, tuple[deque[TaskRecord], QueueIndex]] = {}
         self._forgetting = False
 
-    # --- entries -----------------------------------------------------------------------------------------------------
+    # --- entry points ------------------------------------------------------------------------------------------------
 
     def cancel_object(self, object_id: bytes, force: bool, recursive: bool) -> None:
-        """Cancels the task that makes an object known here, if it has not ended.
+        """Cancels the task that produces an object known here, if it has not ended.
 
         Raises TypeError for an actor's handle object, ValueError for a `put` and for force on an actor call owned here.
         """
@@ -109,7 +107,7 @@ class Canceller:
         self.cancel_task(object_id[:16], force, recursive)
 
     def _unfinished(self, object_id: bytes, entry: Entry) -> bool:
-        """Whether the task that makes an object may still run: a generator may have yielded this one already."""
+        """Whether an object's task may still run: a generator may already have yielded the object."""
         return entry.state is PENDING or object_id[:16] in self.core.outcomes.partial
 
     def cancel_task(self, task_id: bytes, force: bool, recursive: bool) -> None:
@@ -127,24 +125,24 @@ class Canceller:
         self.core.submitter.after()
 
     def asked(self, message: CancelObject) -> None:
-        """A borrower wants the task cancelled that makes an object owned here."""
+        """Handles a borrower's request to cancel the task of an object owned here."""
         entry = self.core.entries.get(message.object_id)
         if entry is None or entry.owner is not None or message.object_id[16:] == PUT_INDEX:
             return
         found = self.find(message.object_id[:16]) if self._unfinished(message.object_id, entry) else None
         if found is not None:
             task, lease = found
-            # Only the owner knows that it is a call of an actor, which force is not for.
+            # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, lease, message.force and task.actor is None, message.recursive)
             self.core.submitter.after()
             self.core.settle()
 
     def cancel_children(self, parent_id: bytes, attempt: int, force: bool) -> None:
-        """Cancels what a task has submitted in this process, in its runs up to `attempt`, and all below."""
+        """Recursively cancels the tasks that a task submitted here, in attempts up to `attempt`."""
         self._cancel_under(tuple(children_prefix(parent_id, run) for run in range(attempt + 1)), force)
 
     def cancel_all(self, force: bool) -> None:
-        """Cancels what the caller has submitted, be it the program or the running task, and all below."""
+        """Recursively cancels the tasks submitted by the caller: the driver or the running task."""
         self._cancel_under((self.core.context().prefix,), force)
 
     def _cancel_under(self, prefixes: tuple[bytes, ...], force: bool) -> None:
@@ -155,7 +153,7 @@ class Canceller:
             self.core.submitter.after()
 
     def _find_under(self, prefixes: tuple[bytes, ...]) -> list[tuple[TaskRecord, Lease | None]]:
-        """Unfinished tasks whose ids begin so, with the leases that they were pushed to."""
+        """Unfinished tasks with one of these id prefixes, and the leases they were pushed to."""
         core = self.core
         submitter = core.submitter
         found: dict[bytes, tuple[TaskRecord, Lease | None]] = {}
@@ -175,13 +173,13 @@ class Canceller:
         return list(found.values())
 
     def error(self, task: TaskRecord) -> TaskCancelledError:
-        """What a cancelled task ends in."""
+        """The error of a cancelled task."""
         return TaskCancelledError(task.task_id.hex(), task.function.name)
 
     def discard(
         self, task: TaskRecord, message: TaskReturns | None = None, worker_id: bytes = b"", endpoint: str = ""
     ) -> None:
-        """A cancelled task has returned all the same: lets go of its values and of the references in them."""
+        """Releases the values, and the references in them, that a cancelled task returned anyway."""
         core = self.core
         if message is not None:
             for index, value in enumerate(message.returns):
@@ -196,7 +194,7 @@ class Canceller:
         submitter = core.submitter
         calls: ActorCalls | None = task.actor
         if lease is not None and task.task_id not in lease.inflight:
-            # Another one was cancelled just before, and writing to the worker has shown that it is dead.
+            # The previous cancellation's write found the worker dead.
             found = self.find(task.task_id)
             if found is None:
                 return
@@ -217,7 +215,7 @@ class Canceller:
         if calls is not None:
             task.cancelled = True
             if any(task is each for each in core.actors.doomed.get(calls.actor_id, ())):
-                return  # its actor's death, found in the same way, is about to fail it
+                return  # its actor's death, found the same way, is about to fail it
             calls.take_out(task)
         elif not task.deps_left and not parked:
             submitter.dispatcher.cancel_queued(task)
@@ -229,7 +227,7 @@ class Canceller:
     def cancel_run(
         self, lease: Lease, task: TaskRecord, force: bool, recursive: bool, stale: bool = False
     ) -> None:
-        """Cancels a task that was pushed to this lease; `stale`: another run of it goes on, or has returned."""
+        """Cancels a task pushed to this lease. `stale`: another attempt is running or has returned."""
         task.cancelled = True
         if lease.link is not None:
             lease.link.flush()
@@ -247,7 +245,7 @@ class Canceller:
     def _end_worker(self, lease: Lease, task: TaskRecord) -> None:
         dispatcher = self.core.submitter.dispatcher
         if lease.lease_id not in dispatcher.leases:
-            return  # it is dead already, as writing to it has shown
+            return  # the write found it already dead
         dispatcher.end_worker(lease)
         self.forced.setdefault(lease.lease_id, set()).add(task.task_id)
         reason = f"{task.function.name} was cancelled with force"
@@ -271,7 +269,7 @@ class Canceller:
         self.core.reactor.call_later(FORCE_MS, insist)
 
     def answered(self, lease: Lease, task_id: bytes) -> None:
-        """The worker does not run this cancelled task (any more): it need not die for it."""
+        """The worker is not running this cancelled task, so it need not die."""
         tasks = self.forced.get(lease.lease_id)
         if tasks is not None:
             tasks.discard(task_id)
@@ -279,7 +277,7 @@ class Canceller:
                 del self.forced[lease.lease_id]
                 self.core.submitter.dispatcher.spare_worker(lease)
 
-    # --- finding -----------------------------------------------------------------------------------------------------
+    # --- lookup ------------------------------------------------------------------------------------------------------
 
     def find(self, task_id: bytes) -> tuple[TaskRecord, Lease | None] | None:
         """An unfinished task, and the lease that it was pushed to if it was."""
@@ -321,7 +319,7 @@ class Canceller:
             task = held[1].find(queue, task_id)
             if task is not None:
                 return task
-        for queue in queues:  # an actor's death may have put it back where the index does not look
+        for queue in queues:  # an actor's death may have requeued it where the index misses it
             for task in queue:
                 if task.task_id == task_id:
                     return task
@@ -334,7 +332,7 @@ class Canceller:
 
 
 class WorkerCancels:
-    """See the module: the worker's half."""
+    """The worker's side: drops, interrupts or kills cancelled tasks."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
@@ -342,7 +340,7 @@ class WorkerCancels:
         self._draining = False
 
     def take(self, message: CancelTask, owner: bytes) -> None:
-        """An owner has cancelled a task. What arrives together is acted on together, with one look at the queue."""
+        """Queues an owner's cancellation. A batch is handled with one scan of the task queue."""
         before = self._asked.get(message.task_id)
         if before is not None:
             message.force |= before[0].force
@@ -352,10 +350,10 @@ class WorkerCancels:
         self._asked[message.task_id] = (message, owner)
 
     def abandon(self, owner: bytes) -> None:
-        """The owner of what runs here is dead: it ends as if it were cancelled with force, and this worker is free."""
+        """The running task's owner is dead: ends the task as if force-cancelled, and frees this worker."""
         executor = self.executor
         core, reactor = executor.core, executor.reactor
-        executor.abandoned.add(owner)  # first: a task that begins now sees it, or is seen below
+        executor.abandoned.add(owner)  # first: a task that starts now sees it, or is seen below
         with reactor.lock:
             reactor.handle(reactor.poll_events(0, 64))
             left = [item for item in executor.pending if item[0] is None or item[0].peer.worker_id != owner]
@@ -387,7 +385,7 @@ class WorkerCancels:
         core = executor.core
         reactor = executor.reactor
         asked, self._asked = self._asked, {}
-        # Known as cancelled first, looked for second: the main thread does it the other way round (`execute`).
+        # Mark as cancelled first, then search. The main thread uses the opposite order (`execute`).
         executor.cancelled.update(asked)
         parents = [(task_id, message) for task_id, (message, _) in asked.items() if message.recursive]
         dropped: list[tuple[Link, PushTask | PushActorTask]] = []
@@ -406,20 +404,20 @@ class WorkerCancels:
                 executor.wake()
         generators = executor.replies.generators
         for task_id, attempt in [key for key in tuple(generators.flows) if key[0] in asked]:
-            generators.told(StreamRead(task_id, attempt, DROPPED))  # it ends where it stands
+            generators.told(StreamRead(task_id, attempt, DROPPED))  # stops the generator
         for link, push in dropped:
             del asked[push.task_id]
             executor.replies.cancelled(link, push)
         for task_id, (message, owner) in asked.items():
             self._not_pending(task_id, message, owner)
-        for task_id, message in parents:  # after it: they would wake it if it waits for them
+        for task_id, message in parents:  # after the parent: they would wake it if it waits for them
             core.canceller.cancel_children(task_id, message.attempt, message.force)
         self._flush()
         core.settle()
 
     def _flush(self) -> None:
-        """Writes what has been answered. The main thread may be busy for long, so that what the sockets do not take at
-        once is written from here too."""
+        """Writes queued replies, including what the sockets do not accept at once, because the main thread may stay
+        busy."""
         reactor = self.executor.reactor
         with reactor.lock:
             reactor.flush_dirty()
@@ -459,7 +457,7 @@ class WorkerCancels:
             executor.interrupts.interrupt(task_id)
 
     def _cancel_call(self, task_id: bytes, tries: int) -> None:
-        """A call that the mode does not know has been answered, or is between the queue and the mode just now."""
+        """Cancels an actor call. One unknown to the mode has been answered, or is between the queue and the mode."""
         executor = self.executor
         core = executor.core
         if executor.actor is None or executor.actor.cancel(executor, task_id):
@@ -469,14 +467,14 @@ class WorkerCancels:
             return
 
         def again() -> None:
-            if task_id in executor.cancelled:  # not answered meanwhile
+            if task_id in executor.cancelled:  # still unanswered
                 self._cancel_call(task_id, tries + 1)
                 self._flush()
 
         core.reactor.call_later(LOOK_AGAIN_MS[tries], again)
 
     def _forget_later(self, task_id: bytes) -> None:
-        """It has ended, or not come yet."""
+        """Expires the cancellation of a task that has ended or not yet arrived."""
         executor = self.executor
 
         def forget() -> None:
@@ -487,7 +485,7 @@ class WorkerCancels:
         executor.core.reactor.call_later(FORGET_MS, forget)
 
     def _say_not_here(self, task_id: bytes, owner: bytes) -> None:
-        """If it has been here, its reply has gone out, or waits for registrations: the owner goes on to expect that."""
+        """Reports the task absent. If it ran here, the owner still expects its reply (sent, or awaiting borrows)."""
         reactor = self.executor.reactor
         with reactor.lock:
             for link in reactor.links.values():
@@ -495,11 +493,11 @@ class WorkerCancels:
                     link.send(TaskFailed(task_id, 0, cancelled=True, absent=True))
 
     def _die(self, running: PushTask | PushActorTask, owner: bytes, tries: int) -> None:
-        """Kills this process for a forced cancellation; no reply leaves it any more."""
+        """Kills this process for a forced cancellation. No further reply is sent."""
         executor = self.executor
         core = executor.core
         if tries < DIE_TRIES and any(link.out for link in core.peers.outgoing.values()):
-            # The task's children are to hear of it first, on links that may have to be opened.
+            # Notify the task's children first, on links that may still be connecting.
             core.reactor.call_later(DIE_PAUSE_MS, lambda: self._die(running, owner, tries + 1))
             return
         with executor.reactor.lock:

@@ -1,6 +1,6 @@
-"""The owner's side of runtime environments: saying them ahead, and what becomes of tasks when one can't be set up.
+"""The owner's side of runtime environments: announcing them early, and failing tasks when setup fails.
 
-Role: shell, under the core's lock unless a function says otherwise.
+Role: shell, under the core's lock unless noted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ log = logging.getLogger("ftray.worker")
 
 
 def environment_failed(core: Core, message: LeaseEnvironmentFailed) -> None:
-    """The node can't set up the environment of a class: the tasks that wait for it fail, later ones try again."""
+    """The node cannot set up a class's environment: waiting tasks fail, and later ones try again."""
     submitter = core.submitter
     cls = submitter.dispatcher.by_id.get(message.class_id)
     if cls is None:
@@ -33,7 +33,7 @@ def environment_failed(core: Core, message: LeaseEnvironmentFailed) -> None:
 
 
 def prepare(core: Core, environment: str) -> None:
-    """Lets the node fetch what an environment needs before a task asks for it. Not under the lock."""
+    """Asks the node to prefetch an environment before a task needs it. Not under the lock."""
     with core.lock:
         submitter = core.submitter
         cls = submitter.dispatcher.class_for(("prepare", environment), {"CPU": 1.0}, "the job")

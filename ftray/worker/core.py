@@ -1,21 +1,20 @@
-"""The heart of a driver or worker: one lock, one reactor, the reference table, and the parts around them.
+"""The core of a driver or worker: one lock, one reactor, the reference table, and their components.
 
-Role: shell. `Core` ties the parts together and runs the effects of the reference table:
-
+Role: shell. `Core` connects the components and runs the effects of the reference table:
 - `objects.ObjectPlane`: values, `get`, `wait`, `put`, the node's store
 - `submit.Submitter`: tasks, leases, retries
-- `actors.ActorClient`: actors made and called here
-- `liveness.Liveness`: who of the others is dead; connections to them
-- `peers.Peers`: other workers: borrowing, values that a borrower asks for
+- `actors.ActorClient`: actors created and called here
+- `liveness.Liveness`: peer connections and failure detection
+- `peers.Peers`: borrowing, and serving values to borrowers
 - `raylet_client.RayletClient`: the link to this node's raylet
-- `outcomes.Outcomes`: what becomes of tasks and calls
+- `outcomes.Outcomes`: results of tasks and calls
 - `recovery.Recovery`: recovers lost objects; `reconstruction` is its logic
 - `cancelling.Canceller`: cancels tasks submitted here
-- `execution.Executor`: in workers, runs what is pushed
-- `callbacks.Callbacks`: threads for what must not run under the lock
+- `execution.Executor`: runs pushed tasks, in workers
+- `callbacks.Callbacks`: threads for work that must not run under the lock
 
-Rules: whoever holds `lock` neither blocks nor calls user code nor serialises. Each entry from a user thread begins with
-`drain` (released references) and ends with `settle` (effects). Finalisers only append to `released` and `unviewed`.
+Rules: no code blocks, calls user code or serialises under `lock`. Each entry from a user thread begins with `drain`
+(released references) and ends with `settle` (effects). Finalisers only append to `released` and `unviewed`.
 """
 
 from __future__ import annotations
@@ -68,11 +67,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.worker")
 
 IDLE_TICK_MS, IDLE_TICK_MAX_MS = 100, 800
-"""How soon released references are taken in when nothing else happens, at first and at last."""
+"""Initial and maximum interval at which an idle process handles released references."""
 
 
 class TaskContext:
-    """What runs in the current thread or coroutine: the parent of whatever it submits."""
+    """The task running in the current thread or coroutine: the parent of the tasks it submits."""
 
     __slots__ = (
         "_prefix", "actor_id", "attempt", "cancelled", "counter", "function_name", "own_name", "place", "task_id",
@@ -88,10 +87,10 @@ class TaskContext:
         self.place = b""
         """The placement group in which the task runs, see `PushTask`."""
         self.cancelled = False
-        """Somebody wants it cancelled: it may ask, and end."""
+        """Cancellation was requested. The task may check this and stop."""
 
     def rename(self, name: str) -> None:
-        """The call was given a name: it shows up under that, and `own_name` keeps the function's."""
+        """Sets the call's display name. `own_name` keeps the function's."""
         self.own_name = self.function_name
         self.function_name = name
 
@@ -113,7 +112,7 @@ current_task: contextvars.ContextVar[TaskContext | None] = contextvars.ContextVa
 
 
 class Core:
-    """See the module. `worker_id` names this process in the cluster."""
+    """The runtime state of one driver or worker. `worker_id` identifies it in the cluster."""
 
     objects: ObjectPlane
     outcomes: Outcomes
@@ -140,10 +139,10 @@ class Core:
         self.endpoint = endpoint
         self.is_driver = is_driver
         self.lock = system.RLock()
-        """Never taken twice by one thread: it knows its owner so that `inside` can tell."""
+        """Never taken recursively. An RLock tracks its owner, which `inside` needs."""
         self.inside: Callable[[], bool] = self.lock._is_owned  # type: ignore[attr-defined]
-        """Whether this thread is in the runtime's tables already: a finaliser or signal handler of user code has
-        interrupted it there. Every call of the public interface asks, since it would wait for itself for ever."""
+        """Whether this thread is already inside the runtime, interrupted by a user finaliser or signal handler. Every
+        public API call checks this to avoid a self-deadlock."""
         self.reactor = Reactor(config, token, cluster_id, self.lock, "driver" if is_driver else "worker")
         self.table = ReferenceTable(worker_id)
         self.entries = self.table.entries
@@ -154,21 +153,21 @@ class Core:
         self.job_id = b""
         self.namespace = ""
         self.environment = ""
-        """The runtime environment of this process as its children inherit it (of a driver: its job's), packed; JSON."""
+        """The packed runtime environment (JSON) that children inherit. In a driver, the job's."""
         self.raylet_endpoint = ""
         self.root_context = TaskContext(b"", b"")
         self.actor_place = b""
-        """That of the actor that this process is."""
+        """The placement group of the actor hosted here."""
         self.executor = None
         self.closed = False
         self.close_reason = ""
         self.sites: dict[bytes, str] | None = None
-        """Where objects were made, for `ftray memory`; None unless `record_call_sites` is set."""
+        """Where objects were created, for `ftray memory`; None unless `record_call_sites` is set."""
         self.log_sink: Callable[[Any], None] | None = None
         self.trace_sink: Callable[[bytes], None] | None = None
-        """Takes the lines of the event log, in a driver that wants one."""
+        """Receives event log lines, in a driver that traces."""
         self.on_let_go: Callable[[], None] | None = None
-        """Told when objects have been freed or forgotten, among other things: a worker may wait for that to end."""
+        """Called after effects such as freeing or forgetting objects, which an exiting worker may await."""
         self.callbacks = Callbacks(self)
         self.questions = Questions()
         self.exports = RecentExports()
@@ -179,27 +178,27 @@ class Core:
         self.adopt_config(config)
 
     def adopt_config(self, config: Config) -> None:
-        """The settings of the session, which a driver learns when it registers."""
+        """Applies the session's settings, which a driver receives when it registers."""
         self.config = config
         if config.record_call_sites and self.sites is None:
             self.sites = {}
 
-    # --- entries ----------------------------------------------------------------------------------------------------
+    # --- entry points -----------------------------------------------------------------------------------------------
 
     def context(self) -> TaskContext:
-        """Where we are: the running task's context, or the program's."""
+        """The running task's context, or the root context."""
         return current_task.get() or self.root_context
 
     def place(self) -> bytes:
-        """The placement group in which what asks runs, with a byte behind it if its children do too; or empty."""
+        """The caller's placement group, plus a trailing byte if it captures child tasks; or empty."""
         return self.context().place or self.actor_place
 
     def ask_node(self, what: str, arguments: dict[str, Any]) -> Any:
-        """The answer to a tool's question where there is no node to ask."""
+        """Answers a CLI query in a session that has no node."""
         raise LocalRayletDiedError("this session has no node")
 
     def drain(self) -> None:
-        """Takes in what finalisers have queued, under the lock."""
+        """Processes the releases that finalisers have queued, under the lock."""
         released = self.released
         if released:
             entries, release = self.entries, self.table.release
@@ -219,7 +218,7 @@ class Core:
             self.run_effects()
 
     def settle(self) -> None:
-        """Runs effects and sends what they and the entry queued, under the lock."""
+        """Runs effects and flushes queued messages, under the lock."""
         if self.table.effects:
             self.run_effects()
         if self.submitter.dispatcher.lagging:
@@ -252,7 +251,7 @@ class Core:
             self.on_let_go()
 
     def tick_soon(self) -> None:
-        """Housekeeping runs every `recall_after_ms` while there is anything to keep, under the lock."""
+        """Schedules housekeeping every `recall_after_ms` while there is work, under the lock."""
         if not self._ticking and not self.closed:
             self._ticking = True
             self.reactor.call_later(self.config.recall_after_ms, self._tick)
@@ -266,7 +265,7 @@ class Core:
             self._idle_ms = IDLE_TICK_MS
             self.tick_soon()
         elif self.entries and not self.closed:
-            # Nothing but references that user code may let go of without a word: looked after less and less often.
+            # Only references remain, which user code may release silently: poll with backoff.
             self._ticking = True
             self.reactor.call_later(self._idle_ms, self._tick)
             self._idle_ms = min(2 * self._idle_ms, IDLE_TICK_MAX_MS)
@@ -279,7 +278,7 @@ class Core:
         self._loop.start()
 
     def ask_loop(self, errand: Callable[[], object]) -> bool:
-        """Has a function called by that thread. From anywhere, signal handlers included. False if there is none."""
+        """Runs a function in that thread. Safe anywhere, even in signal handlers. False if there is no thread."""
         return self._loop is not None and self._loop.ask(errand)
 
     def stop_loop(self) -> None:
@@ -301,13 +300,12 @@ class Core:
             raise LocalRayletDiedError(self.close_reason)
 
     def fail_all(self, error: Exception) -> None:
-        """Nothing more will come (the node is gone, or shutdown): every pending object becomes `error`. Under the
-        lock."""
+        """Fails every pending object with `error`, on node death or shutdown. Under the lock."""
         self.closed = True
         self.close_reason = str(error)
         self.raylet.fail_all(error)
         if self.is_driver:
-            self.gcs.close()  # what waits for its answers is told, rather than left waiting
+            self.gcs.close()  # fails the requests that wait for it
         for object_id, entry in list(self.entries.items()):
             if entry.state is PENDING:
                 self.states.fail(object_id, entry, error)
@@ -322,7 +320,7 @@ process = system.process_local(_Process)
 
 
 def set_core(core: Core | None) -> None:
-    """Makes `core` this process's."""
+    """Sets this process's core."""
     process.core = core
 
 

@@ -1,9 +1,9 @@
-"""What coroutines wait with, under asyncio or trio, whichever runs.
+"""Waiting primitives for coroutines, under asyncio or trio.
 
-Role: shell. `waker` is for what will happen in another thread; `in_thread` has something done in one, so that the event
-loop serves others meanwhile.
+Role: shell. `waker` waits for an event in another thread. `in_thread` runs work in a thread, so that the event loop
+stays responsive.
 
-Rejected: `asyncio.to_thread` (refuses work when the main thread has ended) and trio's (a thread of their own for each).
+Rejected: `asyncio.to_thread` (refuses work once the main thread has ended) and trio's (one thread per call).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ T = TypeVar("T")
 
 
 def asyncio_loop() -> asyncio.AbstractEventLoop | None:
-    """The loop of asyncio that runs in this thread, if one does."""
-    # Who waits in asyncio has imported it; `import ftray` does not.
+    """This thread's running asyncio loop, if any."""
+    # A program that uses asyncio has imported it; `import ftray` does not.
     module = sys.modules.get("asyncio")
     try:
         return module.get_running_loop() if module is not None else None
@@ -78,8 +78,8 @@ def _set(future: asyncio.Future[None]) -> None:
 
 
 async def in_thread(core: Core, work: Callable[[], T], drop: Callable[[], object] | None = None) -> T:
-    """What `work()` returns or raises. Who is cancelled meanwhile leaves at once; `drop()` is called when it has ended
-    without an error and nobody takes what it returned."""
+    """Runs `work()` in a thread and returns or raises its outcome. A cancelled caller leaves at once; `drop()` is then
+    called if the work succeeds."""
     wake, wait = waker()
     outcome: list[Any] = []
     left = False
@@ -97,7 +97,7 @@ async def in_thread(core: Core, work: Callable[[], T], drop: Callable[[], object
         try:
             _, error = outcome.pop()
         except IndexError:
-            return  # the thread and the coroutine may both come here
+            return  # the thread and the coroutine may both get here
         if error is None and drop is not None:
             drop()
 

@@ -1,20 +1,19 @@
-"""`breakpoint()` in tasks and actors: `pdb` waits for `ftray debug`, at which somebody sits.
+"""`breakpoint()` in tasks and actors: `pdb` waits for `ftray debug` to attach.
 
-Role: shell, in workers. Whoever imports `pdb` there gets `TaskPdb` for its `Pdb`, so that `breakpoint()`,
-`pdb.set_trace()` and `pdb.post_mortem()` all come here. What it prints and reads goes through a socket in the session's
-folder, which only the same user can open:
+Role: shell, in workers. `pdb.Pdb` is replaced by `TaskPdb` on import, which covers `breakpoint()`, `pdb.set_trace()`
+and `pdb.post_mortem()`. Its I/O uses a socket in the session folder that only the same user can open:
 
     worker: one line of JSON about the breakpoint
-    client: ATTACH to go on, anything else to leave it at that
+    client: ATTACH to attach, anything else to disconnect
     worker: text; ASK when it wants a line
     client: the line; and so on, until the worker closes
 
-Rules: nobody has to be there, and whoever is may leave and come back; the task stays where it is until then. It is let
-go, and another breakpoint gets its turn, as soon as the program runs on without being watched. Cancelling the task ends
-the debugger. `pdb` stays out of the runtime's frames, and stops watching when the program returns into them.
+Rules: the task stays paused without a client, and a client may detach and reattach. Once the program continues
+untraced, the client is released for the next breakpoint. Cancelling the task ends the debugger. `pdb` skips the
+runtime's frames, and stops tracing when the program returns into them.
 
-Rejected: an error (a worker has no terminal, but the one who has set the breakpoint has); the driver's terminal (its
-main thread is most likely blocked in `get`, and the program may read from it).
+Rejected: an error (a worker has no terminal, but the user has); the driver's terminal (its main thread is probably
+blocked in `get`, and the program may read from it).
 """
 
 from __future__ import annotations
@@ -45,9 +44,9 @@ ASK, ATTACH = b"\x05", b"attach\n"
 SOCKETS = "b-*.sock"
 """Names of the sockets at which breakpoints wait."""
 KEPT_CHARS = 2_000
-"""What of the last output is shown again to who attaches anew."""
+"""How much recent output is replayed to a client that attaches."""
 _PAUSES = (dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"])
-"""Where a frame is that goes on later; the second from Python 3.13 on."""
+"""Opcodes at which a frame is suspended; the second from Python 3.13 on."""
 
 
 class Terminal:
@@ -62,7 +61,7 @@ class Terminal:
         self.where = ""
 
     def write(self, text: str) -> int:
-        """Shown to who is there, or will be."""
+        """Sends text to the client, and keeps it for a later one."""
         self._said = (self._said + text)[-KEPT_CHARS:]
         if self._peer is not None:
             self._send(text.encode("utf-8", "replace").replace(ASK, b""))
@@ -72,14 +71,14 @@ class Terminal:
         pass
 
     def readline(self) -> str:
-        """What somebody types, when somebody is there."""
+        """Reads a line, waiting for a client if necessary."""
         while True:
             try:
                 if self._peer is None:
                     self._wait()
                 self._send(ASK)
                 line: bytes = self._lines.readline() if self._peer is not None else b""
-            except KeyboardInterrupt:  # the task is to be cancelled
+            except KeyboardInterrupt:  # the task is being cancelled
                 return "quit\n"
             except OSError:
                 line = b""
@@ -89,7 +88,7 @@ class Terminal:
             self.release()
 
     def release(self) -> None:
-        """Nothing is asked any more, for now."""
+        """Disconnects the client."""
         peer, self._peer = self._peer, None
         if peer is not None:
             self._lines.close()
@@ -122,7 +121,7 @@ class Terminal:
         self._send(self._said.encode("utf-8", "replace"))
 
     def _greet(self, peer: socket.socket, about: dict[str, Any]) -> None:
-        """Somebody looks, and may stay."""
+        """Describes the breakpoint to a client, which may attach."""
         try:
             _, user, _ = struct.unpack("3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if user in (0, os.geteuid()):
@@ -141,14 +140,14 @@ def _is_in(frame: FrameType | None, *packages: str) -> bool:
 
 
 def _has_ended(frame: FrameType) -> bool:
-    """Whether a frame that gives its caller something is over: a coroutine or generator may only pause."""
+    """Whether a returning frame has finished: a coroutine or generator may only be suspended."""
     code = frame.f_code
     pauses = code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR)
     return not pauses or code.co_code[frame.f_lasti] not in _PAUSES
 
 
 class Debugging(Pdb):
-    """What `TaskPdb` has before `pdb.Pdb`. With a terminal of its own it is as that."""
+    """The overrides that `TaskPdb` adds to `pdb.Pdb`. Inactive if the caller passes stdin or stdout."""
 
     terminal: Terminal | None = None
 
@@ -159,7 +158,7 @@ class Debugging(Pdb):
         super().__init__(completekey, stdin, stdout, **options)
 
     def get_stack(self, f: FrameType | None, t: Any) -> tuple[list[tuple[FrameType, int]], int]:
-        """Without the frames that have called the user's code."""
+        """Omits the runtime's frames that called the user code."""
         stack, index = super().get_stack(f, t)
         first = 0
         if self.terminal is not None:
@@ -173,7 +172,7 @@ class Debugging(Pdb):
     def dispatch_call(self, frame: FrameType, arg: Any) -> Any:
         caller = frame.f_back
         if self.terminal is not None and self.stopframe is None and caller is not None and _is_in(frame, "ftray."):
-            self.set_next(caller)  # a step goes over the runtime, and over what that calls
+            self.set_next(caller)  # step over the runtime and its callees
         return super().dispatch_call(frame, arg)
 
     def dispatch_return(self, frame: FrameType, arg: Any) -> Any:
@@ -183,7 +182,7 @@ class Debugging(Pdb):
         return going_on
 
     def do_interact(self, arg: str) -> bool | None:
-        """An interpreter inside the debugger reads from stdin, whatever it is told."""
+        """Refuses `interact`, which always reads the real stdin."""
         if self.terminal is None:
             return super().do_interact(arg)
         self.error("a task has no interpreter of its own: begin statements with !")
@@ -201,7 +200,7 @@ class Debugging(Pdb):
 
 
 def install() -> None:
-    """In a worker, at its start: it imports `pdb` when the user's code wants it."""
+    """Hooks `pdb` at worker start, without importing it before user code does."""
     if "pdb" in sys.modules:
         _take_part(sys.modules["pdb"])
     else:
@@ -216,7 +215,7 @@ class _Finder:
     """Finds `pdb`, once."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """As importlib wants it."""
+        """Implements the import finder protocol."""
         if name != "pdb":
             return None
         sys.meta_path.remove(self)

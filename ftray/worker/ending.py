@@ -1,20 +1,18 @@
-"""How a worker process ends: in order, whoever wants it to, and within a bounded time.
+"""Graceful exit of a worker process, within a bounded time.
 
-Role: shell, in the worker's main thread. In order means: the user's `atexit` functions run, in the main thread and
-while the runtime still answers them, and what has been printed is written. That is so when a worker exits by itself
-(its actor is not needed any more, `exit_actor`, `sys.exit`, `max_calls`), and on SIGTERM, which also the template sends
-at the end of a job or session.
+Role: shell, in the worker's main thread. In a graceful exit, user `atexit` functions run in the main thread while the
+runtime still works, and printed output is flushed. A worker exits this way on its own (actor out of scope,
+`exit_actor`, `sys.exit`, `max_calls`) and on SIGTERM, which the fork server also sends at the end of a job or session.
 
 Rules:
-- SIGTERM ends the process wherever the main thread is in the user's code, and leaves its status: whoever looks sees a
-  process that SIGTERM has ended. A handler that the user's code sets takes the place of ours.
+- SIGTERM ends the process anywhere in user code, and the exit status shows SIGTERM. A user handler replaces ours.
 - In a cluster, a SIGTERM that the node gets too is ignored: the node drains first (`wire/termination.py`).
-- The handler is set before the first line of the user's code runs, so a worker that has run none dies at once.
-- `PROCESS_NAME` shows that the end has begun: a worker that does not begin, since it is in native code, may be ended
-  sooner than one that is about it.
+- The handler is installed just before user code first runs, so a worker that has run none dies at once.
+- `PROCESS_NAME` shows that the exit has started. A worker stuck in native code may be killed sooner than one that is
+  already exiting.
 
-Rejected: raising SystemExit out of the handler (the user's code may catch it, and go on); `Py_Finalize` (it waits for
-threads that may never end, and for nothing that the next program would miss).
+Rejected: raising SystemExit from the handler (user code may catch it and continue); `Py_Finalize` (it waits for threads
+that may never end, and does nothing that the next program would miss).
 """
 
 from __future__ import annotations
@@ -44,16 +42,16 @@ GRACE_S = 1.0
 RETRY_S = 0.001
 LOOK_S = 0.02
 IMPORT_S = 0.5
-"""An import is let finish if it takes no longer: functions that need the same module would find half of it."""
+"""How long an import may delay the exit. Exit functions would otherwise find a half-imported module."""
 LEAVE_SIGNAL = signal.SIGRTMIN + 11
-"""Has the main thread leave, whatever it computes: for other threads of this process."""
+"""Sent by other threads of this process to make a busy main thread exit."""
 PROCESS_NAME = "ftray:ending"
 TERMINATED = 128 + signal.SIGTERM
-"""The exit code of a process that SIGTERM has ended, and that takes too long to end by it."""
+"""The exit code after SIGTERM, if the graceful exit times out."""
 
 
 class Ending:
-    """See the module."""
+    """Handles exit signals and runs the worker's exit sequence."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
@@ -62,7 +60,7 @@ class Ending:
         self._begun = False
         self._code = 0
         self.hands_over = False
-        """Another process goes on in place of this one if others need that, though a signal ends it."""
+        """Whether to transfer ownership to a successor if needed, even when a signal ends this process."""
         self._put_off = 0
         self._forced = False
         """`leave_now` was called: there is little time to wait for submitted tasks."""
@@ -72,7 +70,7 @@ class Ending:
         """The last messages have been written."""
 
     def install(self) -> None:
-        """The first of the user's code is about to run. In the main thread."""
+        """Installs the handlers before user code first runs. In the main thread."""
         if not self._installed:
             self._installed = True
             interrupts.install(self.executor.core.ask_loop, self.executor.core.inside)
@@ -83,8 +81,7 @@ class Ending:
             )
 
     def _before_fork(self) -> None:
-        """The user's code forks a child, which is no worker. SIGTERM waits until the child has let go of our handler:
-        one that came earlier would be lost."""
+        """Blocks SIGTERM across a user fork until the child has dropped our handler, which would lose the signal."""
         self._forking.mask = system.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
 
     def _after_fork(self) -> None:
@@ -96,7 +93,7 @@ class Ending:
         self._after_fork()
 
     def leave(self) -> NoReturn:
-        """Says goodbye and ends the process. In the main thread."""
+        """Unregisters and exits the process. In the main thread."""
         executor = self.executor
         core = executor.core
         executor.replies.finish()
@@ -130,7 +127,7 @@ class Ending:
             executor.reactor.poll(LOOK_S)
 
     def leave_now(self) -> None:
-        """Has the main thread do so, wherever it is. From any thread."""
+        """Interrupts the main thread to run `leave`. From any thread."""
         self._forced = self.hands_over = True
         self._limit()
         system.pthread_kill(self.executor.main_thread, LEAVE_SIGNAL)
@@ -141,16 +138,16 @@ class Ending:
         core = self.executor.core
         waits = _waits_in(frame)
         imports = self._put_off < IMPORT_S / RETRY_S and _imports(frame)
-        if core.inside() or waits is block.__code__ or imports:  # in the middle of something that is done in a moment
+        if core.inside() or waits is block.__code__ or imports:  # in a short critical section
             self._put_off += 1
             try:
                 system.start_new_thread(self._again, (signum,))
-            except RuntimeError:  # there is no thread to be had
+            except RuntimeError:  # no thread could be started
                 core.ask_loop(partial(self._again, signum))
             return
         if signum == signal.SIGTERM and place_of(core.endpoint).address and not termination_flags().should_exit():
             return
-        if waits is wait_events.__code__:  # and will not go on: the functions that run now may want to read
+        if waits is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
             core.reactor.open_gate()
             core.reactor.reader.release()
         if signum == LEAVE_SIGNAL:
@@ -171,7 +168,7 @@ class Ending:
         try:
             system.run_exit_functions()
         except BaseException:
-            pass  # what went wrong has been printed
+            pass  # the error has been printed
         self._send_last_messages()
         self.executor.flush_prints()
         for stream in (sys.stdout, sys.stderr, *self.executor.prints.streams):
@@ -190,11 +187,11 @@ class Ending:
                 flush_before_exit(self.executor.core)
 
     def _hand_over(self) -> None:
-        """If others hold what this process owns, another one goes on in its place."""
+        """Transfers ownership to a successor if others hold this process's objects."""
         core = self.executor.core
         with core.lock:
             if core.raylet.link is not None:
-                core.reactor.read_rest(core.raylet.link)  # `EndInOrder` has come before the signal
+                core.reactor.read_rest(core.raylet.link)  # `EndInOrder` was sent before the signal
             needed = self.hands_over and (core.table.holders() or core.actors.creation.may_repeat())
         if needed:
             from ftray.worker.succession import hand_over  # hardly any worker needs it
@@ -202,11 +199,11 @@ class Ending:
             hand_over(core)
 
     def _limit(self) -> None:
-        """From now on there are `END_S` to end in."""
+        """Starts the `END_S` deadline."""
         try:
             system.start_new_thread(self._cut_short, ())
         except RuntimeError:
-            pass  # there is no thread to be had; the node has its own limit
+            pass  # no thread could be started; the node has its own limit
 
     def _cut_short(self) -> None:
         system.sleep(END_S)

@@ -1,14 +1,14 @@
-"""A worker enters its job: paths, directory, thread counts, and the runtime environment, before any of the user's code.
+"""Sets up a worker for its job before user code runs: paths, directory, thread counts and runtime environment.
 
-Role: shell, in workers. What takes no time is done where `WorkerAssigned` arrives, in the loop; an environment is
-applied in the main thread, since its hook is the user's code, and answered by `EnvironmentReady`. The raylet sends no
-task and no actor before that.
+Role: shell, in workers. Quick steps run in the loop when `WorkerAssigned` arrives. The runtime environment is applied
+in the main thread, because its hook is user code, and confirmed by `EnvironmentReady`. The raylet sends no task or
+actor before that.
 
-Rules: nothing of the user's has been imported when the variables are set, so libraries that read them at import see
-them. A step that fails ends the set-up, and is named in the error; the worker is of no use then, and waits for its end.
+Rules: variables are set before any user import, so libraries that read them at import see them. A failed step ends the
+setup and is named in the error. The worker is then unusable and waits to be terminated.
 
-Rejected: applying in the loop's thread (a hook that blocks would block the worker's links; signal handlers can be set
-in the main thread only).
+Rejected: applying it in the loop's thread (a blocking hook would block the worker's links; only the main thread can set
+signal handlers).
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ log = logging.getLogger("ftray.worker")
 
 
 def enter_job(executor: Executor, message: WorkerAssigned) -> None:
-    """From the loop, under the core's lock: the worker belongs to this job from now on."""
+    """Assigns the worker to a job. From the loop, under the core's lock."""
     core = executor.core
     core.job_id = message.job_id
     core.namespace = message.namespace
-    # What is made outside of tasks (by a hook, or a thread of the user's) has ids that no other process makes.
+    # Ids created outside tasks (by a hook or a user thread) must be unique to this process.
     core.root_context = TaskContext(driver_prefix(message.job_id, core.worker_id), b"")
     threads = str(max(1, int(message.num_cpus)))
     for name in THREAD_VARIABLES:
@@ -67,7 +67,7 @@ def enter_job(executor: Executor, message: WorkerAssigned) -> None:
 
 
 def apply_environment(executor: Executor, message: WorkerAssigned) -> None:
-    """In the main thread: does what the environment says, and reports."""
+    """Applies the runtime environment and reports, in the main thread."""
     core = executor.core
     step = ""
     error = ""
@@ -99,7 +99,7 @@ def apply_environment(executor: Executor, message: WorkerAssigned) -> None:
 def _set_variables(variables: dict[str, str]) -> None:
     expanded = expand(variables, dict(os.environ))
     os.environ.update(expanded)
-    # This process has started already: what the interpreter reads at its start is done here.
+    # The interpreter reads these only at startup, so apply them here.
     if "PYTHONPATH" in expanded:
         _prepend([path for path in expanded["PYTHONPATH"].split(os.pathsep) if path])
     if "TZ" in expanded:
@@ -117,7 +117,7 @@ def _enter(paths: list[str], working_dir: str) -> None:
             sys.path.remove(path)
     sys.path[:0] = paths
     importlib.invalidate_caches()
-    # For the processes that the user's code starts.
+    # For subprocesses of user code.
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = os.pathsep.join([*paths, *([before] if before else [])])
 
@@ -135,7 +135,7 @@ def _run_hook(executor: Executor, hook: str) -> None:
 
 
 def _prepend(paths: list[str]) -> None:
-    """Puts those that are not there yet before the others, in their order."""
+    """Prepends the missing paths to `sys.path`, in order."""
     for path in reversed(paths):
         if path not in sys.path:
             sys.path.insert(0, path)

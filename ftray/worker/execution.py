@@ -1,17 +1,17 @@
-"""Running what is pushed: the main thread of a worker.
+"""Executes pushed tasks in the main thread of a worker.
 
-Role: shell. The main thread owns the reactor of incoming task channels: it receives, runs, replies. Arrivals go to
-`pending`; replies are written when nothing is pending, when 64 KB have gathered, or after a millisecond of work, and a
-tick of the background loop writes those that a long task would hold up.
+Role: shell. The main thread owns the reactor of incoming task channels: it receives, runs and replies. Arrivals go to
+`pending`. Replies are written when nothing is pending, at 64 KB, or after a millisecond of work. A background tick
+writes those that a long task would delay.
 
 Rules:
-- `exec_reactor.lock` is taken after the core's lock, never before it.
-- A task whose arguments may hold references is bracketed by `begin_task` and `end_task` (`ownership/references.py`);
-  its reply waits until what it kept has been registered.
-- While the main thread is blocked in `get`, what is queued behind it is handed back to its owners, and so is what
-  still arrives: pipelining never makes a task wait for one that waits for it.
+- `Executor.reactor.lock` is taken after the core's lock, never before it.
+- A task whose arguments may hold references is bracketed by `begin_task` and `end_task` (`ownership/references.py`).
+  Its reply waits until the references it kept are registered.
+- While the main thread is blocked in `get`, queued and arriving tasks are returned to their owners, so pipelining never
+  queues a task behind one that waits for it.
 
-Rejected: a thread for each task (a handover for each); the loop receiving for the main thread (two).
+Rejected: a thread per task (one handoff each); receiving in the background loop (two).
 """
 
 from __future__ import annotations
@@ -73,15 +73,15 @@ IDLE_EXIT = "idle"
 
 
 class Termination(NamedTuple):
-    """A call wants the actor to exit: what came before it is finished and answered, then it, as `exit_actor` would be.
-    What comes after it is not begun."""
+    """A call that asks the actor to exit. Earlier calls finish and are answered, then it acts like `exit_actor`. Later
+    calls do not start."""
 
     link: Link
     call: PushActorTask
 
 
 class ChannelGreeting:
-    """Handles a new incoming task channel until its owner has said who it is; then the main thread has it."""
+    """Handles a new task channel until the owner identifies itself, then passes it to the main thread."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
@@ -96,7 +96,7 @@ class ChannelGreeting:
         link.peer = message
         link.tag = []
         link.reactor.detach(link)
-        # Not here: the main thread would read and decode on while the rest of this batch is being cut into frames.
+        # Deferred: the main thread would read on while the rest of this batch is still being split into frames.
         link.reactor.call_later(0, lambda: self._hand_over(link))
 
     def _hand_over(self, link: Link) -> None:
@@ -116,14 +116,14 @@ class ChannelGreeting:
 
 
 class Executor:
-    """See the module."""
+    """Receives tasks and actor calls, runs them, and flushes their replies."""
 
     def __init__(self, core: Core, prints: Prints) -> None:
         self.core = core
         self.reactor = Reactor(core.config, core.token, core.cluster_id, None, "tasks")
         self.pending: deque[tuple[Link | None, Any, Any]] = deque()
         self.taken = b""
-        """The call of an actor that was taken out of there last."""
+        """The actor call most recently taken from `pending`."""
         self.functions: dict[bytes, Any] = {}
         self.calls: dict[bytes, int] = {}
         """Functions with `max_calls` -> how often they have run here."""
@@ -135,9 +135,9 @@ class Executor:
         self.events = TaskEvents(core.config.task_events_max, self.function_name)
         self.replies = Replies(self)
         self.dead_callers: deque[PeerHello] = deque()
-        """Those whose task channels have closed; whether they are dead is for `liveness.py` to say."""
+        """Callers whose task channels closed. `liveness.py` decides whether they are dead."""
         self.abandoned: set[bytes] = set()
-        """Owners that are gone, whose tasks may still be read from their channels: they are not run."""
+        """Dead owners. Tasks still read from their channels are not run."""
         self.tick_ms = TICK_MS
         self.ticking = False
         self.ran = 0
@@ -146,9 +146,9 @@ class Executor:
         self.forked = False
         self.exiting = ""
         self.moves = False
-        """It is an actor that begins again on another node."""
+        """The actor is restarting on another node."""
         self.exit_code = 0
-        """Other than 0, the end is no clean exit: an actor that ends so may be restarted."""
+        """Non-zero means an unclean exit, after which an actor may be restarted."""
         self.running: PushTask | PushActorTask | None = None
         self.cancelled: set[bytes] = set()
         """Tasks and calls here that their owners have cancelled, until they are answered."""
@@ -160,7 +160,7 @@ class Executor:
         """`receiver` reads the task channels: the main thread, or another one of an actor."""
         self.prints = prints
         self.flush_prints = prints.flush
-        """Writes lines that the user's code has printed without an end: a reply may be the last thing we do."""
+        """Flushes unterminated printed lines, since a reply may be the worker's last act."""
         self._bell = Bell()
         self.reactor.watch(self._bell.fileno(), self._woken)
         self.greeting = ChannelGreeting(self)
@@ -178,7 +178,7 @@ class Executor:
             return
         core = self.core
         if system.get_ident() != self.receiver and self.reactor._epoll.fileno() not in core.reactor._callbacks:
-            # The loop looked in on the channels, and took a call that was meant for the receiver.
+            # The loop polled the channels and consumed a wakeup meant for the receiver.
             core.reactor.call_later(WAKE_AGAIN_MS, self.wake)
 
     def from_raylet(self, message: Message, payload: bytes) -> None:
@@ -194,14 +194,14 @@ class Executor:
     # --- the task channels -------------------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """A push. Also called by the loop while it drains the channels for a blocked or busy main thread."""
+        """Queues a push. The loop also calls this when it drains the channels for a blocked or busy main thread."""
         if isinstance(message, PushTask | PushActorTask):
             if type(message) is PushActorTask and message.method == TERMINATE:
                 self.pending.append((None, Termination(link, message), b""))
             else:
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.receiver:
-                # Read by the loop: the receiver may have gone to sleep in front of an empty socket.
+                # Read by the loop: the receiver may be blocked on the now empty socket.
                 self.wake()
         else:
             self.reactor.drop(link, f"unexpected {type(message).__name__} on a task channel")
@@ -214,7 +214,7 @@ class Executor:
                 self.wake()
 
     def node_gone(self, node_id: bytes, why: str) -> None:
-        """Nobody there waits for an answer any more, under the core's lock."""
+        """Drops the task channels from a dead node, under the core's lock."""
         with self.reactor.lock:
             for link in list(self.reactor.links.values()):
                 if link.peer is not None and link.peer.node_id == node_id:
@@ -230,12 +230,12 @@ class Executor:
             return item
 
     def put_back(self, item: tuple[Link | None, Any, Any]) -> None:
-        """What `_next` gave is to be taken again. Another thread may be looking through what is pending."""
+        """Requeues an item from `_next`. Locks, because another thread may be scanning `pending`."""
         with self.reactor.lock:
             self.pending.appendleft(item)
 
     def run(self) -> None:
-        """The main thread's life. Returns when the worker is to exit; replies are flushed."""
+        """The main thread's loop. Returns when the worker must exit; replies are flushed."""
         reactor = self.reactor
         last_flush = 0.0
         while not self.exiting:
@@ -258,7 +258,7 @@ class Executor:
                 continue
             if self.actor is not None:
                 if self.cancelled and message.task_id in self.cancelled:
-                    self.replies.cancelled(link, message)  # before it came
+                    self.replies.cancelled(link, message)  # before it arrived
                 else:
                     self.actor.dispatch(self, link, message, payload)
             else:
@@ -275,7 +275,7 @@ class Executor:
                 last_flush = now
 
     def write_out(self) -> None:
-        """The process is about to end: what has been answered is written, as long as its readers go on reading."""
+        """Writes queued replies before exit, as long as the callers keep reading."""
         reactor = self.reactor
         flush_links(reactor, reactor.links.values, lambda: reactor.poll(0.05), CALLER_STALL_MS)
 
@@ -308,22 +308,22 @@ class Executor:
             self.replies.fail(message.link, message.call, ActorExit(), system.perf_counter(), False, "")
 
     def _is_needed(self) -> bool:
-        """Whether objects that others may want live here: then an idle worker stays."""
+        """Whether others may need objects held here, in which case an idle worker stays."""
         core = self.core
         with core.lock:
             core.drain()
             return bool(core.entries or self.pending)
 
     def arm_tick(self) -> None:
-        """A reply waits to be written while something runs: the loop sees to it in a moment."""
+        """Schedules a background flush for replies queued while a task runs."""
         self.ticking = True
         core = self.core
         with core.lock:
             core.reactor.call_later(self.tick_ms, self._tick)
 
     def _tick(self) -> None:
-        """From the loop, under the core's lock. As long as replies are made, or wait for a socket that was full."""
-        self.ticking = False  # first: what is answered from here on asks anew
+        """From the loop, under the core's lock. Repeats while replies are produced or wait for a full socket."""
+        self.ticking = False  # cleared first, so that a later reply rearms the tick
         reactor = self.reactor
         with reactor.lock:
             reactor.flush_dirty()
@@ -338,7 +338,7 @@ class Executor:
     # --- functions ---------------------------------------------------------------------------------------------------
 
     def function(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
-        """An exported function or class; fetched once. Raises what unpickling raises."""
+        """An exported function or class, fetched once. Propagates unpickling errors."""
         function = self.functions.get(function_id)
         if function is None:
             self.ending.install()
@@ -418,7 +418,7 @@ class Executor:
         return getattr(function, "__qualname__", None) or function_id.hex()[:12]
 
     def running_name(self) -> str:
-        """What the main thread runs now, for tools."""
+        """The name of the main thread's current task, for the CLI."""
         message = self.running
         if message is None:
             return ""
@@ -427,7 +427,7 @@ class Executor:
         return self.function_name(message.function_id) if isinstance(message, PushTask) else message.method
 
     def count_call(self, message: PushTask) -> None:
-        """A function with `max_calls` runs: after its last time here the worker ends."""
+        """Counts a call of a function with `max_calls`. The worker exits after the last one."""
         count = self.calls.get(message.function_id, 0) + 1
         self.calls[message.function_id] = count
         self.replies.exits = count >= message.max_calls
@@ -448,7 +448,7 @@ class Executor:
             if value.kind == INLINE:
                 data = payload[offset : offset + value.size]
                 offset += value.size
-                if b"ftray" in data:  # references may be inside, which this one covers
+                if b"ftray" in data:  # it may contain references, which this one covers
                     with core.lock:
                         core.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                     value = core.objects.load(dep.object_id, data)
@@ -478,7 +478,7 @@ class Executor:
     # --- blocked, recalled -------------------------------------------------------------------------------------------
 
     def blocked(self) -> None:
-        """A thread of this worker waits in `get`: lend the CPU, hand back what queues behind it."""
+        """A thread blocks in `get`: releases the CPU and returns the queued tasks."""
         core = self.core
         with core.lock:
             self.blocked_threads += 1
@@ -526,12 +526,12 @@ class Executor:
             for link, ids in back.items():
                 link.send(TasksReturned(tuple(ids), blocked))
             if blocked and not back:
-                # The owner of the running task shall not push more behind it.
+                # Stop the running task's owner from pushing more behind it.
                 for link in reactor.links.values():
                     link.send(TasksReturned((), True))
             reactor.flush_dirty()
 
     def recall(self, owner: bytes, task_ids: tuple[bytes, ...]) -> None:
-        """An owner wants these back if they have not started, under the core's lock."""
+        """Returns these tasks to their owner if they have not started, under the core's lock."""
         if self.actor is None:
             self._hand_back(frozenset(task_ids), False)

@@ -1,7 +1,7 @@
-"""What a pending object waits for, in words: for `GetTimeoutError`, for the warning of a long `get`, for tools.
+"""Describes what a pending object waits for: for `GetTimeoutError`, the slow `get` warning, and the CLI.
 
-Role: shell, under the core's lock. Looks through the submitter's and the actors' tables; takes time in proportion to
-the queues, so it is for people, not for the runtime.
+Role: shell, under the core's lock. Scans the submitter's and the actors' tables in linear time, so it is only for
+diagnostics.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def describe(core: Core, object_id: bytes) -> str:
-    """Why the object is not there yet, as far as this process knows."""
+    """Why the object is not ready, as far as this process knows."""
     task_id = object_id[:16]
     submitter = core.submitter
     task = submitter.unfinished.get(task_id)

@@ -1,10 +1,10 @@
-"""Functions and classes in the GCS: who calls one puts it there, once a session; who runs it fetches it.
+"""Functions and classes in the GCS: the caller exports each once per session, and the worker fetches it.
 
-Role: shell. What is too large is refused where it is called, before anything is sent. Should the GCS refuse one all the
-same, the reason is put in its place: whoever waits for the function raises it, and nobody waits for ever.
+Role: shell. An oversized function is rejected at the call, before anything is sent. If the GCS still refuses one, the
+reason is stored in its place, so waiting workers raise it instead of hanging.
 
-A worker whose GCS does not answer also asks the task's submitter, so that tasks run while the only head stalls.
-Actor classes need no such path: an actor cannot start without the GCS.
+A worker whose GCS does not answer also asks the task's submitter, so that tasks run while the only head stalls. Actor
+classes need no such path: an actor cannot start without the GCS.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ log = logging.getLogger("ftray.worker")
 FUNCTIONS = "functions"
 """The key-value namespace of exported functions and classes."""
 COMMAND_BYTES = 4096
-"""What a command takes of a message beside the function in it."""
+"""Message space reserved for the command around the function."""
 ASK_SUBMITTER_MS = 100.0
 """How long a worker waits for the GCS alone."""
 
 
 class Refused(NamedTuple):
-    """What stands in the GCS in place of a function that it did not take."""
+    """Stored in the GCS in place of a function that it refused."""
 
     why: str
 
@@ -100,7 +100,7 @@ def _read(core: Core, function_id: bytes, submitter: PeerHello | None) -> bytes 
 
 
 def fetch(core: Core, function_id: bytes, submitter: PeerHello | None = None) -> Any:
-    """An exported function or class. Not under the lock. Raises what unpickling raises, FtrayError if refused."""
+    """An exported function or class. Not under the lock. Raises unpickling errors, or FtrayError if refused."""
     data = _read(core, function_id, submitter)
     if data is None:
         raise FtrayError("the function could not be fetched: no GCS answers")

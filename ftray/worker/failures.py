@@ -1,19 +1,19 @@
-"""Exceptions to bytes and back, so that a failure always arrives as something that can be raised.
+"""Serialises exceptions so that every failure arrives as something that can be raised.
 
-Role: packs what a task raised (`task_error_payload`) or what the runtime has to say of it (`error_payload`), and loads
-either (`load_task_error`). A payload is a pickle of plain data: what is known for certain as text, beside separately
-pickled exceptions, any of which may turn out to be unreadable without harm to the rest.
+Role: packs a task's exception (`task_error_payload`) or a runtime error (`error_payload`), and loads either
+(`load_task_error`). A payload is a pickle of plain data: text, plus separately pickled exceptions, so that an
+unreadable one does not affect the rest.
 
 Rules:
-- Nothing here raises, whatever the user's exception does: its `__str__`, `__reduce__` or class may fail, it may be no
-  Exception at all, its module may be missing in the reader. What can't be carried is replaced by an
-  `UnserializableException` with its type's name, its text and its traceback.
-- The chain (`__cause__`, else `__context__`) is kept up to `CHAIN_MAX` links; pickle alone would drop it. Inside a
-  `TaskError` it ends: its own traceback text has the rest.
-- Frames of ftray are left out of the traceback, unless there are no others: then the fault is ours. So are those of the
-  event loop in which it calls the user's code.
-- Where the file of a frame is missing in the worker, as a script may be on another machine, the reader adds its line.
-- References inside exceptions are pickled out of band, so their objects stay until their owner ends.
+- Nothing here raises, even if the user exception's `__str__`, `__reduce__` or class fails, it is not an Exception, or
+  the reader lacks its module. An exception that cannot be sent becomes an `UnserializableException` with its type name,
+  text and traceback.
+- The chain (`__cause__`, else `__context__`) is kept up to `CHAIN_MAX` links; pickle alone would drop it. It stops at a
+  `TaskError`, whose traceback text has the rest.
+- Tracebacks omit ftray's frames, unless there are no others (the fault is then ftray's). They also omit the frames of
+  the event loop that calls user code.
+- If the worker lacks a frame's file, such as a script on another machine, the reader adds the source line.
+- References inside exceptions are pickled out of band, so their objects stay until their owner exits.
 
 Rejected: pickling the exception as a whole (one unpicklable attribute in one link loses everything).
 """
@@ -36,7 +36,7 @@ from ftray.worker.serialization import deserialize, dump_inband, loading_refs
 
 CHAIN_MAX = 16
 PICKLED_BYTES_MAX = 16 << 20
-"""An exception that drags more than this along is replaced by a stand-in: errors travel inline."""
+"""A larger exception is replaced by a placeholder, because errors are sent inline."""
 TRACEBACK_CHARS_MAX = 100_000
 
 _TASK, _OTHER = "task", "other"
@@ -46,25 +46,25 @@ _BARE_FRAME = re.compile(r'^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1
 """A frame of a traceback without its line of source."""
 
 Link = tuple[str, bytes | None, str, str, str]
-"""How the link before leads here ("cause" or "context"), pickled exception, type name, text, why it is not pickled."""
+"""Relation to the previous link ("cause" or "context"), pickled exception, type name, text, why pickling failed."""
 
 
 def task_error_payload(exc: BaseException, function_name: str, pid: int, node_id: bytes | str) -> bytes:
-    """Pack what a task raised, with its traceback. `node_id` as bytes or hex. Never raises."""
+    """Packs a task's exception and traceback. `node_id` is bytes or hex. Never raises."""
     node = node_id if isinstance(node_id, str) else node_id.hex()
     return pickle.dumps((_TASK, function_name, remote_traceback(exc), pid, node, _chain(exc)), 5)
 
 
 def error_payload(exc: BaseException) -> bytes:
-    """Pack an error of the runtime's own (a death, a cancellation), to be raised as it is. Never raises."""
+    """Packs a runtime error (a death, a cancellation), to be raised unchanged. Never raises."""
     return pickle.dumps((_OTHER, "", "", 0, "", _chain(exc)), 5)
 
 
 def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
-    """What to raise for a payload of either kind. Never raises.
+    """The exception for a payload of either kind. Never raises.
 
-    For a task's error it is a `TaskError` that is an instance of the user's type too; a plain one, whose `cause` is an
-    `UnserializableException`, when the user's exception can't be rebuilt here.
+    A task's error is a `TaskError` that is also an instance of the user's type. If the user's exception cannot be
+    rebuilt here, it is a plain `TaskError` whose `cause` is an `UnserializableException`.
     """
     try:
         kind, function_name, text, pid, node, chain = pickle.loads(payload)
@@ -136,10 +136,10 @@ def _leave_out_own_frames(captured: TracebackException, exc: BaseException, seen
     seen.add(id(exc))
     before = list(takewhile(lambda frame: _is_own(frame) or _LOOPS.match(frame.filename), captured.stack))
     while before and not _is_own(before[-1]):
-        before.pop()  # a loop of the user's
+        before.pop()  # the user's own event loop
     captured.stack[:] = [frame for frame in captured.stack[len(before) :] if not _is_own(frame)]
     if isinstance(exc, TaskError):
-        captured.__cause__ = captured.__context__ = None  # its text has the remote traceback, which says it all
+        captured.__cause__ = captured.__context__ = None  # its text has the full remote traceback
         return
     for below, inner in ((captured.__cause__, exc.__cause__), (captured.__context__, exc.__context__)):
         if below is not None and inner is not None:
@@ -172,7 +172,7 @@ def _load_link(link: Link, text: str) -> BaseException:
     _, data, type_name, message, why = link
     if data is not None:
         try:
-            with loading_refs(None):  # they were pickled out of band, whatever value is being loaded around us
+            with loading_refs(None):  # they were pickled out of band, regardless of any enclosing load
                 exc = deserialize(data)
             if isinstance(exc, BaseException):
                 return exc
@@ -187,7 +187,7 @@ def _load_link(link: Link, text: str) -> BaseException:
     return UnserializableException(type_name, message, text, why)
 
 
-# --- what user code may break ---------------------------------------------------------------------------------------
+# --- guards against user code ---------------------------------------------------------------------------------------
 
 
 def _guarded(make: Callable[[], Any]) -> str:
