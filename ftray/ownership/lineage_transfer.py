@@ -63,11 +63,12 @@ class _Task(msgspec.Struct, array_like=True):
     method: str
     ahead_max: int
     group: str
+    unstarted: int = 0
 
 
 _COPIED = (
     "num_returns", "retries_left", "node_retries_left", "holds", "args", "deps", "frame", "solo", "attempt",
-    "last_attempt", "method", "ahead_max", "group",
+    "last_attempt", "method", "ahead_max", "group", "unstarted",
 )  # fmt: skip
 
 

@@ -85,12 +85,16 @@ class Estate(NamedTuple):
 def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -> None:
     """Releases the finished program's own references, except arguments of restartable constructors. Out-of-band pins
     are dropped too: any process that has read such a reference has registered.
+
+    Calls that still run in other threads end with the process, so their callers stop covering their arguments.
     """
     for object_id, entry in list(table.entries.items()):
         if entry.local or entry.submitted or entry.pinned:
             entry.local, entry.submitted, entry.pinned = 0, constructors.get(object_id, 0), False
             if table.entries.get(object_id) is entry:
                 table.release(object_id, entry)
+    for token in list(table._tasks):
+        table.end_task(token)
 
 
 def estate_of(table: ReferenceTable) -> Estate:

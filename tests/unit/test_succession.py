@@ -1,8 +1,10 @@
-"""Who needs the heir of a process that has ended with its job."""
+"""Ownership transfer: who needs a successor, and what it inherits."""
 
 from __future__ import annotations
 
-from ftray.ownership.succession import Need, is_needed
+from ftray.ownership.reference_types import REGISTERING
+from ftray.ownership.references import ReferenceTable
+from ftray.ownership.succession import Need, estate_of, inherit, is_needed, let_go
 
 FATES = {b"lives": Need.SURE, b"ends": Need.OPEN, b"gone": Need.NONE}
 
@@ -26,3 +28,22 @@ def test_a_holder_that_has_ended_counts_as_those_who_hold_something_of_it() -> N
 
 def test_those_who_hold_only_each_other_are_needed_by_nobody() -> None:
     assert need(a=(b"b",), b=(b"a", b"c"), c=(b"a", b"gone")) is Need.NONE
+
+
+def test_arguments_of_a_call_that_still_runs_are_registered_or_forgotten() -> None:
+    table = ReferenceTable(b"actor")
+    table.begin_task(b"call")
+    for object_id in (b"kept", b"dropped"):
+        table.note_task_ref(b"call", object_id, b"caller", "endpoint")
+        table.add_local(object_id)
+    table.add_owned(b"box")
+    table.set_contains(b"box", [b"kept"])
+    table.borrower_added(b"box", b"holder")
+
+    let_go(table)
+    successor = ReferenceTable(b"actor")
+    inherit(successor, estate_of(table))
+
+    successor.check()
+    assert set(successor.entries) == {b"box", b"kept"}
+    assert successor.entries[b"kept"].registration == REGISTERING
