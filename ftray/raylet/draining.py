@@ -49,7 +49,7 @@ DOOMED_WAIT_MS = 1_000.0
 EXIT_MS = 2_000.0
 """An interrupted worker is killed after this time."""
 OWNER_EXIT_MS = 30_000.0
-"""Extra time for a worker with borrowed-out objects. It exits sooner by itself, unless native code holds the GIL."""
+"""Extra time for a worker whose objects others hold. It exits sooner by itself, unless native code holds the GIL."""
 TELL_AGAIN_MS = 1_000.0
 """The period for resending new locations to an owner that has not replied."""
 WATCH_MS = 1_000.0

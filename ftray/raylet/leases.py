@@ -1,8 +1,8 @@
-"""From demand to leased workers: the scheduler decides about resources, the pool about processes, and here they meet.
+"""Turns demand into leased workers, by joining the scheduler (resources) and the pool (processes).
 
-Role: shell, under the reactor's lock. A grant of the scheduler becomes a lease with a worker at once if one is idle,
-or else when one has registered; meanwhile its resources are taken. Whatever changes asks for `settle_soon`, and one
-`settle` at the end of the turn does everything: dispatch, match, fork, reclaim.
+Role: shell, under the reactor's lock. A grant becomes a lease at once if a worker is idle, or else when one registers;
+its resources are held meanwhile. Every change calls `settle_soon`. One pass at the end of the loop iteration then
+dispatches, matches, forks and reclaims.
 """
 
 from __future__ import annotations
@@ -42,27 +42,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 UNSERVED_MAX = 64
-"""Grants that may wait for a worker at the same time: more would only fork more than the machine can start."""
+"""The most grants that may wait for a worker: more would fork faster than the machine can start processes."""
 LOOK_AGAIN_MS = 50
 START_TIMEOUT_MS = 60_000.0
 KEEPING = "nothing: it stays for objects that others hold"
-"""What a worker runs that is only an owner, for status."""
+"""The status text of a worker that stays only as an owner."""
 OWNER_GONE = "the owner of its task is gone"
 FREE_WAIT_MS = 500.0
-"""A worker whose owner is gone is killed if it has not said within this time that it is free."""
+"""A worker whose lease holder died is killed unless it reports itself free within this time."""
 IDLE_EXIT = "idle"
 """The reason in `ExitWorker` for a worker that may stay if it owns objects."""
 
 
 def key_of(environment: Environment | None, gpus: tuple[int, ...]) -> str:
-    """Of workers that may serve a lease: they have applied the same environment, and see the same GPUs. Libraries look
-    at these only once in a process."""
+    """The pool key for a lease: its environment and GPUs. Libraries read these only once per process."""
     key = environment.key if environment is not None else ""
     return f"{key} with GPUs {gpus}" if gpus else key
 
 
 class GivenLease:
-    """A lease: of whom, and in which worker (empty while none has been found)."""
+    """A lease, with its client and its worker (empty until one is found)."""
 
     __slots__ = (
         "class_id", "client_id", "environment", "gpus", "job_id", "lease_id", "num_cpus", "retriable", "worker_id",
@@ -75,28 +74,28 @@ class GivenLease:
         self.job_id = job_id
         self.worker_id = b""
         self.retriable = retriable
-        """What it runs may be repeated, should the memory monitor end the worker."""
+        """Its tasks may be retried if the memory monitor kills the worker."""
         self.num_cpus = 0.0
         self.gpus: tuple[int, ...] = ()
-        """The numbers of the devices that it has."""
+        """Its device numbers."""
         self.environment: Environment | None = None
 
 
 class Leases:
-    """See the module."""
+    """Grants, reclaims and ends this node's leases."""
 
     def __init__(self, raylet: Raylet, scheduler: LeaseScheduler, pool: WorkerPool) -> None:
         self.raylet = raylet
         self.scheduler = scheduler
         self.pool = pool
         self.given: dict[int, GivenLease] = {}
-        """Leases of tasks; those of actors are in `actors.py`."""
+        """Task leases; actor leases are in `actors.py`."""
         self.infeasible: dict[tuple[bytes, int], str] = {}
-        """For status: what was last said to be impossible."""
+        """For status: the demand last reported as infeasible."""
         self.failing: list[str] = []
-        """Why workers do not start, as long as they do not."""
+        """Why workers fail to start, while they do."""
         self.on_settled: Callable[[], None] = lambda: None
-        """Told at the end of each settling: what is free may have changed."""
+        """Called after each scheduling pass, since free resources may have changed."""
         self._suspended = SuspendedOwners(scheduler, self._is_waiting)
         self._settle_due = False
         self._timer: Timer | None = None
@@ -104,7 +103,7 @@ class Leases:
     # --- from clients ------------------------------------------------------------------------------------------------
 
     def demand(self, client: Client, message: LeaseDemand) -> None:
-        """A client wants so many leases of a class."""
+        """Sets a client's demand for one class."""
         class_id = message.class_id
         if not client.job_id:
             raise ProtocolError(f"client {short(client.worker_id)} asks for leases before it belongs to a job")
@@ -112,7 +111,7 @@ class Leases:
             self._suspended.resume(client.worker_id, with_demand=not self.raylet.draining.on)
         pulls = self.raylet.pulls
         if (message.arguments or pulls.bringing) and pulls.bring(client, message):
-            return  # which comes back when they are here
+            return  # called again when the arguments are here
         if message.last:
             self._forget(client, class_id)
             return
@@ -140,7 +139,7 @@ class Leases:
         self.settle_soon()
 
     def _forget(self, client: Client, class_id: int) -> None:
-        """Grants of the class that are on their way come back like any that nobody needs."""
+        """Drops a class. Its grants in flight are returned like any unneeded lease."""
         if self.scheduler.held(client.worker_id, class_id):
             self.withdraw(client.worker_id, class_id)
         self.raylet.setups.class_gone(client, class_id)
@@ -152,7 +151,7 @@ class Leases:
         self.settle_soon()
 
     def serve_own_workers_only(self) -> None:
-        """The node is drained."""
+        """Drops all demand except that of local workers, for a drain."""
         for row in self.scheduler.demands():
             if row.token is None and not self._works_here(row.client):
                 self.scheduler.set_demand(row.client, row.class_id, 0)
@@ -185,7 +184,7 @@ class Leases:
         return client_id in self.pool.workers
 
     def returned(self, client: Client, lease_ids: tuple[int, ...]) -> None:
-        """A client needs these leases no more."""
+        """Ends leases that a client has returned."""
         for lease_id in lease_ids:
             lease = self.given.get(lease_id)
             if lease is None:
@@ -196,8 +195,8 @@ class Leases:
             self._end(lease)
 
     def owner_gone(self, client: Client) -> None:
-        """The owner of leases is dead: what they run is of no use to anybody. Their workers may be: they own what their
-        tasks have returned, and others may hold that."""
+        """Stops the tasks of a dead owner. Their workers are kept if possible, since they may own objects that others
+        hold."""
         job = self.raylet.clients.jobs.get(client.job_id)
         goes_on = job is not None and not job.ended
         self._suspended.resume(client.worker_id, with_demand=False)
@@ -217,7 +216,7 @@ class Leases:
         self.settle_soon()
 
     def free(self, client: Client, message: WorkerFree) -> None:
-        """A worker runs nothing any more for an owner that is gone."""
+        """A worker has stopped running a dead owner's tasks."""
         lease = self.given.get(client.lease_id)
         if lease is not None and self.raylet.clients.owner(lease.client_id) is None:
             self._end(lease)
@@ -227,7 +226,7 @@ class Leases:
             self.end(lease, OWNER_GONE)
 
     def end(self, lease: GivenLease, reason: str) -> None:
-        """Ends what runs under the lease, and with it the lease."""
+        """Ends the lease by killing its worker."""
         if lease.worker_id:
             self.pool.retire(lease.worker_id)
             self.raylet.processes.kill(lease.worker_id, reason)
@@ -235,7 +234,7 @@ class Leases:
             self._end(lease)
 
     def block(self, client: Client, blocked: bool) -> None:
-        """A worker waits in `get`, or goes on."""
+        """A worker blocks in `get`, or resumes."""
         if not client.lease_id:
             return
         if blocked:
@@ -246,12 +245,12 @@ class Leases:
         self.settle_soon()
 
     def owns(self, client: Client, message: WorkerOwns) -> None:
-        """A worker says whether others would lose something with it."""
+        """A worker reports whether it owns something that others need."""
         self.pool.owns(client.worker_id, message.owns)
         self.settle_soon()
 
     def keeps(self, client: Client, message: WorkerKeeps) -> None:
-        """A worker serves nobody any more: its lease ends, while its process stays for what it owns."""
+        """Ends the lease of a worker that stays only as an owner."""
         if client.lease_id in self.given:
             self.let_go(self.given[client.lease_id], client)
         client.running = KEEPING
@@ -268,8 +267,8 @@ class Leases:
         return lease.client_id if lease is not None else b""
 
     def _above(self, client_id: bytes) -> tuple[bytes, ...]:
-        """The workers that must not run a task of this client: itself, and who has it work, as far as leases tell. The
-        end of the task's process would be the end of its owner."""
+        """The workers that must not run this client's tasks: itself and its chain of lease holders. Otherwise a task's
+        crash would kill its owner."""
         found: list[bytes] = []
         while client_id not in found:
             client = self.raylet.clients.by_id.get(client_id)
@@ -281,7 +280,7 @@ class Leases:
         return tuple(found)
 
     def task_name(self, worker: Client) -> str:
-        """What a worker runs, as far as its lease tells."""
+        """The worker's task name, according to its lease."""
         lease = self.given.get(worker.lease_id)
         owner = self.raylet.clients.owner(lease.client_id) if lease is not None else None
         return owner.class_names.get(lease.class_id, "") if owner is not None and lease is not None else ""
@@ -289,7 +288,7 @@ class Leases:
     # --- workers -----------------------------------------------------------------------------------------------------
 
     def worker_ready(self, client: Client) -> bool:
-        """A worker has registered. False if it is none that was expected."""
+        """A worker has registered. False if it was not expected."""
         if not self.pool.registered(client.worker_id, self._now()):
             return False
         self.failing = []
@@ -297,7 +296,7 @@ class Leases:
         return True
 
     def worker_gone(self, worker_id: bytes, client: Client | None) -> bool:
-        """A worker is dead: its lease is free at once. True if it is time to say that workers can't start."""
+        """Frees a dead worker's lease at once. True if repeated start failures should now be reported."""
         failing = self.pool.gone(worker_id, self._now())
         if client is not None and client.lease_id:
             lease = self.given.pop(client.lease_id, None)
@@ -311,13 +310,13 @@ class Leases:
         return failing
 
     def _announce_end(self, lease: GivenLease) -> None:
-        """A lease has ended without being returned. This node may have no room to replace it, so the owner's node must
+        """A lease has ended without being returned. This node may be unable to replace it, so the owner's node must
         divide the demand again."""
         self.raylet.visitors.lease_over(lease)
         self.raylet.cluster.dividing.ended_here(lease.client_id, lease.class_id)
 
     def start_failed(self, process: Process | None, error: str) -> None:
-        """Worker after worker dies before it registers: drivers are told, who would wait for ever without a word."""
+        """Tells drivers that workers keep dying before they register; they would otherwise hang silently."""
         became = "ended before they had registered" if process is not None else "could not be started"
         text = f"workers do not start: {FAILURES_MAX} in a row {became} ({error})"
         log.error("%s", text)
@@ -334,8 +333,8 @@ class Leases:
         environment: Environment | None,
         gpus: tuple[int, ...],
     ) -> bool:
-        """Gives the worker to its job, if it is its first, and to a lease. True if it has an environment to apply now,
-        which is to be waited for (`setups.begin`)."""
+        """Binds the worker to a lease, and to its job on first use. True if the caller must now wait for it to apply an
+        environment (`setups.begin`)."""
         client.lease_id = lease_id
         client.since_ms = self._now()
         client.running = ""
@@ -357,8 +356,7 @@ class Leases:
         return bool(meaning)
 
     def released(self, worker_id: bytes) -> None:
-        """A worker serves nobody any more. It waits for the next lease, or ends if its job is over: it may have been
-        busy when that ended."""
+        """Returns a worker to the pool, or ends it if its job finished while it was busy."""
         self.pool.release(worker_id, self._now())
         worker = self.pool.workers.get(worker_id)
         job = self.raylet.clients.jobs.get(worker.job_id) if worker is not None else None
@@ -366,7 +364,7 @@ class Leases:
             self.kill_idle_of(job.job_id)
 
     def kill_idle_of(self, job_id: bytes) -> None:
-        """The job is over: its idle workers end. Busy ones end with the owners of what they run."""
+        """Ends a finished job's idle workers. Busy ones end with their tasks' owners."""
         for worker in list(self.pool.workers.values()):
             busy = worker.state in (State.STARTING, State.BUSY) and not self.raylet.setups.is_for_nobody(worker)
             if worker.job_id == job_id and not busy:
@@ -374,10 +372,10 @@ class Leases:
                 self.raylet.processes.kill(worker.worker_id, "its job is over")
         self.settle_soon()
 
-    # --- settling ----------------------------------------------------------------------------------------------------
+    # --- scheduling pass ---------------------------------------------------------------------------------------------
 
     def settle_soon(self) -> None:
-        """Once in this turn, when all that arrived has been handled."""
+        """Schedules one pass at the end of this loop iteration."""
         if not self._settle_due:
             self._settle_due = True
             self.raylet.reactor.call_later(0, self._settle)
@@ -475,7 +473,7 @@ class Leases:
         )
 
     def _set_up(self, lease: GivenLease, client: Client, error: str) -> None:
-        """The worker of a lease has applied its environment, or could not."""
+        """A leased worker has applied its environment, or failed to."""
         owner = self.raylet.clients.owner(lease.client_id)
         if error:
             self.withdraw(lease.client_id, lease.class_id)
@@ -486,20 +484,20 @@ class Leases:
             self._grant(lease, client, owner)
 
     def let_go(self, lease: GivenLease, client: Client) -> None:
-        """What this lease holds is free, while its worker goes on: with what it owns, or with its environment."""
+        """Frees a lease's resources while its worker continues, as an owner or applying its environment."""
         del self.given[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
         self._announce_end(lease)
         client.lease_id = 0
 
     def set_up_for_nobody(self, worker_id: bytes, error: str) -> None:
-        """The worker of such a lease is ready, and idle (or has failed, and is being killed)."""
+        """The worker of a lease freed by `let_go` is ready and idle, or has failed and is being killed."""
         if not error:
             self.released(worker_id)
             self.settle_soon()
 
     def withdraw(self, client_id: bytes, class_id: int) -> None:
-        """Nothing more of this class is granted until it is asked for anew."""
+        """Stops granting this class until new demand arrives."""
         self.scheduler.set_demand(client_id, class_id, 0)
         for lease in list(self.given.values()):
             if not lease.worker_id and (lease.client_id, lease.class_id) == (client_id, class_id):
@@ -509,7 +507,7 @@ class Leases:
     def _fork(self, now_ms: float) -> None:
         processes = self.raylet.processes
         if not processes.forker.running or (self.raylet.draining.on and not self.pool.requests):
-            return  # the template's end and its return are told
+            return  # the fork server's death and restart trigger another pass
         for _ in range(self.pool.forks(now_ms)):
             worker_id = self.raylet.reactor.draw(WORKER_ID_BYTES)
             self.pool.started(worker_id, now_ms)
@@ -534,7 +532,7 @@ class Leases:
     # --- housekeeping ------------------------------------------------------------------------------------------------
 
     def tidy(self, now_ms: float) -> None:
-        """Now and then: asks workers that idle for long to leave, kills those that do not get ready."""
+        """Periodically asks long-idle workers to exit, and kills those that fail to register."""
         for worker_id in self.pool.expire(now_ms):
             link = self.raylet.clients.link_of(worker_id)
             if link is not None:

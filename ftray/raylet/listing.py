@@ -1,6 +1,6 @@
-"""What `ftray list` shows of the cluster's records: a row for each actor and each program.
+"""Builds the actor and job rows of `ftray list` from GCS records.
 
-Role: pure, but for what this node knows of the actors that it hosts.
+Role: pure, apart from reading this node's hosted actors.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 def actor_rows(records: Mapping[bytes, Record], hosted: Iterable[Hosted], ended: bool) -> list[dict[str, Any]]:
-    """Actors that live or are to live, those of this node first; with `ended` the others too.
+    """Live and pending actors, local ones first; with `ended`, dead ones too.
 
-    One that is here and of which the GCS has not told is among them, without what only the GCS knows.
+    A local actor without a GCS record is listed without the GCS's fields.
     """
     here = {actor.actor_id: actor for actor in hosted}
     rows = [_actor(actor_id, records.get(actor_id), actor) for actor_id, actor in here.items()]
@@ -75,12 +75,12 @@ def _actor(actor_id: bytes, known: Record | None, here: Hosted | None) -> dict[s
 
 
 def _reason(actor: ActorRecord) -> str:
-    """Why its last life ended; kept while the next one runs."""
+    """Why the previous incarnation ended; kept while the next one runs."""
     return _why(actor.cause) or actor.kind.value.replace("_", " ")
 
 
 def job_rows(records: Mapping[bytes, Record]) -> list[dict[str, Any]]:
-    """All programs that the GCS remembers."""
+    """All jobs that the GCS remembers."""
     return [
         {
             "job_id": job.job_id.hex(),
@@ -98,7 +98,7 @@ def job_rows(records: Mapping[bytes, Record]) -> list[dict[str, Any]]:
 
 
 def _why(cause: DeathCauseRecord | None) -> str:
-    """A death in a few words."""
+    """A short cause of death."""
     if cause is None:
         return ""
     how = cause.reason.strip().rpartition("\n")[2]

@@ -1,22 +1,21 @@
-"""What workers print: read from their pipes, written to rotated files, forwarded to the job's driver.
+"""Reads workers' output from pipes, writes it to rotated files, and forwards it to the job's driver.
 
-Role: shell around `LineSplitter`, which is pure. Each worker writes its stdout and stderr into pipes, and the node
-reads them: at most `READ_BYTES` of one stream in each turn of the loop, so that a worker that prints megabytes can
-starve nobody; it waits in `write` instead.
+Role: shell around `LineSplitter`, which is pure. The node reads at most `READ_BYTES` per stream and loop iteration, so
+a worker that prints megabytes blocks in `write` instead of starving others.
 
-In its stream a worker marks what it runs, `\\x01ftray-task:NAME\\n`; the marker is taken out and names the lines
-after it. The last lines of stderr are kept for the error about the worker's death.
+A worker marks its current task in the stream with `\\x01ftray-task:NAME\\n`. The marker is removed and labels the
+following lines. The last stderr lines are kept for the error about the worker's death.
 
-A line that has no end yet, such as a progress bar's, is forwarded too when it has stood for a moment, and then once
-in a while as it changes. Forwarded is what a terminal shows of a line: what follows the last carriage return, without
-sequences that would move the driver's cursor. The files have all of it.
+An unterminated line, such as a progress bar, is forwarded after a short delay, then periodically as it changes. The
+driver gets the text that a terminal would show: the part after the last carriage return, without cursor movements. The
+files keep everything.
 
-Rules: a line longer than `LINE_BYTES_MAX` is cut into several; bytes that are not UTF-8 are replaced
-in what is forwarded and kept as they are in the file. A full disk costs lines in the files, nothing else. To a driver
-that does not read, lines are dropped and counted, never queued without bound.
+Rules: a line over `LINE_BYTES_MAX` is split. Invalid UTF-8 is replaced when forwarded, and kept in the file. A full
+disk only loses lines in the files. Lines for a driver that does not read are dropped and counted, never queued without
+bound.
 
-Rejected: workers that write files themselves (nothing is forwarded, and the last words of a killed process can't be
-told from those of others); a thread for each pipe.
+Rejected: workers writing their own files (no forwarding, and a killed process's last lines cannot be told from
+others'); a thread per pipe.
 """
 
 from __future__ import annotations
@@ -45,18 +44,18 @@ MARKER_BYTES_MAX = 4096
 STDOUT, STDERR = 1, 2
 
 OPEN_FIRST_MS, OPEN_AGAIN_MS = 100, 1_000
-"""When a line without an end is forwarded, and how often again."""
+"""The delay before an unterminated line is forwarded, and between its updates."""
 _CURSOR = re.compile(
     rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])"
 )
-"""Sequences that do more to a terminal than change colours: they move the cursor, clear, or set its title."""
+"""Escape sequences other than colours: they move the cursor, clear the screen, or set the title."""
 
 Line = tuple[int, str, int, str]
 """As in `LogLines`: stream, name, pid, text."""
 
 
 def shown(line: bytes) -> str:
-    """What a terminal shows of a line."""
+    """The line as a terminal shows it."""
     if b"\r" in line:
         line = line.rstrip(b"\r").rpartition(b"\r")[2]
     if b"\x1b" in line:
@@ -66,7 +65,7 @@ def shown(line: bytes) -> str:
 
 
 def _overtyped(text: str) -> str:
-    """A spinner goes back a character and types another one there."""
+    """Applies backspaces, as used by spinners."""
     seen: list[str] = []
     at = 0
     for char in text:
@@ -79,17 +78,17 @@ def _overtyped(text: str) -> str:
 
 
 class LineSplitter:
-    """Cuts a byte stream into lines and takes markers out. Pure."""
+    """Splits a byte stream into lines and removes markers. Pure."""
 
     __slots__ = ("_rest", "name")
 
     def __init__(self) -> None:
         self._rest = b""
         self.name = ""
-        """What the last marker said."""
+        """The name in the last marker."""
 
     def feed(self, data: bytes) -> list[tuple[str, bytes]]:
-        """The lines that `data` completes, each with the name it stands under, without its newline."""
+        """The lines that `data` completes, without newlines, each with its marker's name."""
         if self._rest:
             data = self._rest + data
         *whole, self._rest = data.split(b"\n")
@@ -97,7 +96,7 @@ class LineSplitter:
         for line in whole:
             self._add(line, lines)
         if len(self._rest) > LINE_BYTES_MAX:
-            start = self._rest.rfind(b"\x01")  # of a marker that has not arrived whole, perhaps
+            start = self._rest.rfind(b"\x01")  # possibly an incomplete marker
             keep = len(self._rest) - start if start >= 0 else 0
             cut = len(self._rest) - (keep if keep < MARKER_BYTES_MAX else 0)
             line, self._rest = self._rest[:cut], self._rest[cut:]
@@ -106,11 +105,11 @@ class LineSplitter:
 
     @property
     def open(self) -> bytes:
-        """What has come of a line that has no end yet, as far as it is no marker."""
+        """The unterminated line so far, without any marker."""
         return self._rest.partition(b"\x01")[0]
 
     def finish(self) -> list[tuple[str, bytes]]:
-        """What is left when the stream ends without a newline."""
+        """The remainder of a stream that ends without a newline."""
         lines: list[tuple[str, bytes]] = []
         if self._rest:
             self._add(self._rest, lines)
@@ -127,7 +126,7 @@ class LineSplitter:
 
 
 class RotatedFile:
-    """An append-only file that is moved aside (`.1`, `.2`, ...) when it grows too large. Opened by its first line."""
+    """An append-only file that is rotated (`.1`, `.2`, ...) when too large. Opened on the first write."""
 
     __slots__ = ("_bytes", "_bytes_max", "_fd", "_files_max", "failed", "path")
 
@@ -184,12 +183,12 @@ class Stream:
         self.file = file
         self.splitter = LineSplitter()
         self.opened = ""
-        """What has been forwarded of the line without an end."""
+        """The forwarded text of the unterminated line."""
         self.timer: Timer | None = None
 
 
 class WorkerLogs:
-    """Both streams of a worker, and its last words."""
+    """Both streams of a worker, and its last stderr lines."""
 
     __slots__ = ("job_id", "pid", "streams", "tail")
 
@@ -202,7 +201,7 @@ class WorkerLogs:
 
 
 class _Outlet:
-    """Lines on their way to one driver."""
+    """Lines queued for one driver."""
 
     __slots__ = ("dropped", "lines", "link")
 
@@ -232,12 +231,12 @@ class LogHub:
         self._outlets.pop(job_id, None)
 
     def tell(self, job_id: bytes, lines: Iterable[str]) -> None:
-        """The node's own words for a driver, as if printed to stderr."""
+        """Sends the node's own message to a driver, as stderr lines."""
         for text in lines:
             self._put(job_id, (STDERR, "raylet", system.getpid(), text))
 
     def tell_all(self, lines: Iterable[str]) -> None:
-        """The node's own words for all drivers."""
+        """Sends the node's own message to all drivers."""
         for job_id in self._outlets:
             self.tell(job_id, lines)
 
@@ -248,7 +247,7 @@ class LogHub:
         outlet.lines.append(line)
         if not self._flush_due:
             self._flush_due = True
-            self._reactor.call_later(0, self._flush)  # at the end of this turn, so that its lines share a message
+            self._reactor.call_later(0, self._flush)  # at the end of this iteration, to batch its lines
 
     def _flush(self) -> None:
         self._flush_due = False
@@ -266,13 +265,13 @@ class LogHub:
                 self._reactor.call_later(DROPPED_TOLD_MS, self._tell_dropped)
 
     def _tell_dropped(self) -> None:
-        """How many lines were dropped is told also if no other one follows."""
+        """Reports dropped lines even if no more lines follow."""
         self._dropped_due = False
         self._flush()
 
     def goodbye(self, job_id: bytes, workers: Iterable[WorkerLogs]) -> bool:
-        """The job's driver is about to leave: it gets what its workers have printed so far, lines without an end
-        included, and then an empty message. False, and it gets nothing, if no lines of the job go anywhere."""
+        """Flushes workers' output, including unterminated lines, to an exiting driver, then sends an empty message.
+        Returns False and sends nothing if the job's output is not forwarded."""
         outlet = self._outlets.get(job_id)
         if outlet is None:
             return False
@@ -307,7 +306,7 @@ class LogHub:
         return readable
 
     def _read(self, logs: WorkerLogs, stream: Stream) -> bool:
-        """Reads once. False when there is nothing more now, or ever."""
+        """Reads once. False if no data is ready, or at end-of-file."""
         try:
             data = system.read(stream.fd, READ_BYTES)
         except BlockingIOError:
@@ -358,13 +357,13 @@ class LogHub:
         stream.file.close()
 
     def _read_all(self, logs: WorkerLogs, stream: Stream) -> None:
-        """Reads what is in a pipe, no more than it can hold: somebody may go on writing."""
+        """Reads at most a pipe's capacity, since a process may keep writing."""
         for _ in range(64):
             if stream.fd < 0 or not self._read(logs, stream):
                 break
 
     def finish(self, logs: WorkerLogs) -> None:
-        """The process has been reaped: reads what it left in the pipes (no more than they hold), closes them."""
+        """Reads and closes a reaped process's pipes, up to their capacity."""
         for stream in logs.streams:
             self._read_all(logs, stream)
             if stream.fd >= 0:
@@ -376,7 +375,7 @@ class LogHub:
 
 
 def list_logs(directory: str) -> list[dict[str, object]]:
-    """Log files with their sizes and times of the last change, by name."""
+    """Log files with their sizes and modification times, sorted by name."""
     rows: list[dict[str, object]] = []
     try:
         entries = sorted(os.scandir(directory), key=lambda entry: entry.name)

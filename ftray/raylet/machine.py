@@ -1,9 +1,9 @@
-"""What this process may have of its machine: CPUs and memory.
+"""The CPU and memory limits of this process.
 
-Role: shell, and the one authority for both. The node offers that many CPUs and sizes its store by that memory, and the
-memory monitor goes by the same limits. `scheduling/control_groups.py` says what control groups allow.
+Role: shell, and the one authority for both. They determine the node's CPUs, its store size and the memory monitor's
+limits. `scheduling/control_groups.py` interprets control groups.
 
-Rejected: psutil for this (it does not know of control groups, and reads ten files where one will do).
+Rejected: psutil (it ignores control groups, and reads ten files where one will do).
 """
 
 from __future__ import annotations
@@ -18,12 +18,11 @@ from ftray.scheduling.control_groups import Group, cpus_allowed, groups_of, memo
 from ftray.scheduling.memory import Usage
 
 _OURS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
-"""Errors that say nothing of the file."""
+"""Errors caused by this process's state, not by the file."""
 
 
 def read_file(path: str) -> str | None:
-    """The text of a file of the kernel's; None if there is none, or it is not for us. Raises OSError when this process
-    can't open any now."""
+    """Reads a kernel file; None if missing or forbidden. Raises OSError if this process cannot open files now."""
     try:
         with open(path, "rb") as file:
             return file.read().decode("utf-8", "surrogateescape")
@@ -34,8 +33,8 @@ def read_file(path: str) -> str | None:
 
 
 def usable_cpus() -> int:
-    """How many CPUs this process may keep busy: those that it may run on (`taskset`, cpusets), or fewer if the time on
-    them is limited (`docker run --cpus`). Raises OSError."""
+    """The CPUs in this process's affinity (`taskset`, cpusets), capped by any CPU quota (`docker run --cpus`). Raises
+    OSError."""
     return cpus_allowed(read_file, groups_of(read_file, "cpu"), len(os.sched_getaffinity(0)))
 
 
@@ -45,14 +44,14 @@ def memory_groups() -> tuple[Group, ...]:
 
 
 def memory_readings(groups: Iterable[Group]) -> list[Usage]:
-    """What is in use of the machine's memory, and of each group's that has a limit. Raises OSError."""
+    """The memory usage of the machine, and of each group with a limit. Raises OSError."""
     readings = [_of_machine()]
     readings += [usage for group in groups if (usage := memory_of(read_file, group)) is not None]
     return readings
 
 
 def _of_machine() -> Usage:
-    """What the kernel says of the machine: total, less what is available without swapping."""
+    """The machine's usage: total minus the memory available without swapping."""
     total = available = 0
     with open("/proc/meminfo", "rb") as file:
         for line in file:
@@ -66,12 +65,12 @@ def _of_machine() -> Usage:
 
 @cache
 def memory_limit() -> Usage:
-    """The least of these limits: so much memory this process may use in all. Looked up once. Raises OSError."""
+    """The lowest memory limit of this process. Cached. Raises OSError."""
     return min(memory_readings(memory_groups()), key=lambda usage: usage.limit_bytes)
 
 
 def mapping_limit() -> Usage:
-    """The least limit for what each process maps as a whole, such as the object store. Raises OSError."""
+    """The lowest limit on a mapping that each process maps whole, such as the object store. Raises OSError."""
     limit = memory_limit()
     address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
     if address_space != resource.RLIM_INFINITY and address_space < limit.limit_bytes:

@@ -1,11 +1,10 @@
 """The node process: `python -m ftray.raylet.main`, started by `init`, the command line and test clusters.
 
-Role: shell. Reads its specification, JSON, from standard input (`spec.py`), makes the node, writes one line of JSON to
-standard output when it is a member of its cluster (or can't be), then serves until it is told to stop, by a signal, a
-tool, or the end of standard input.
+Role: shell. Reads a JSON specification from stdin (`spec.py`) and builds the node. Writes one JSON line to stdout once
+it has joined its cluster, or failed to. Then serves until a signal, a CLI request or the end of stdin.
 
-Rules: no thread before the template is forked; everything is imported by then that both will need. The
-ready line is the last thing on the starter's pipes: from then on, output goes to `raylet.log`.
+Rules: no thread starts before the fork server is forked, and the imports that both need are done by then. The ready
+line is the last output on the launcher's pipes; later output goes to `raylet.log`.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ SPEC_BYTES_MAX = 1 << 20
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 DESCRIPTORS_MIN = 40
 DESCRIPTORS_MAX = 1 << 20
-"""What Linux allows by default. Containers may have a limit of a billion, and programs that close "all" descriptors, or
-have a table of them, take minutes for that."""
+"""The Linux default. Containers may allow a billion, and programs that close "all" descriptors, or keep a table of
+them, then take minutes."""
 
 
 def read_spec(fd: int) -> bytes:
-    """The specification, to the end of its last line, and not a byte more. Raises FtrayError."""
+    """Reads the specification, and nothing beyond its last line. Raises FtrayError."""
     from ftray.raylet.spec import goes_on
 
     text = bytearray()
@@ -55,11 +54,11 @@ def read_spec(fd: int) -> bytes:
 
 
 def say(answer: dict[str, Any]) -> None:
-    """The one line for the starter."""
+    """Writes the one reply line to the launcher."""
     try:
         system.write(1, json.dumps(answer).encode() + b"\n")
     except OSError:
-        pass  # the starter is gone; the lifeline will tell
+        pass  # the launcher is gone; the lifeline detects that
 
 
 def say_failure(error: Exception) -> None:
@@ -71,8 +70,8 @@ def say_failure(error: Exception) -> None:
 
 
 def set_descriptor_limit() -> None:
-    """Each worker costs four descriptors, and the usual limit is 1,024. Workers inherit what is set here. Raises
-    FtrayError where there are too few for any."""
+    """Sets the descriptor limit, which workers inherit: each costs four, and the usual limit is 1,024. Raises
+    FtrayError if the hard limit is too low."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
     if wanted < DESCRIPTORS_MIN:
@@ -87,7 +86,7 @@ def set_descriptor_limit() -> None:
 
 
 def to_log(path: str) -> None:
-    """From now on, what this process prints and logs goes to the session's log."""
+    """Redirects this process's output and logging to the session's log."""
     fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     system.dup2(fd, 1)
     system.dup2(fd, 2)
@@ -96,7 +95,7 @@ def to_log(path: str) -> None:
 
 
 def note_stop_signals() -> list[int]:
-    """Lets SIGTERM and SIGINT do nothing but be noted in what is returned."""
+    """Makes SIGTERM and SIGINT only append to the returned list."""
     noted: list[int] = []
     for number in STOP_SIGNALS:
         system.set_signal_handler(number, lambda signum, frame: noted.append(signum))
@@ -104,14 +103,14 @@ def note_stop_signals() -> list[int]:
 
 
 def heed(node: Node, noted: list[int]) -> None:
-    """Stops the node if a signal to stop has come: SIGTERM in good order, SIGINT at once."""
+    """Stops the node for a recorded signal: gracefully for SIGTERM, at once for SIGINT."""
     while noted:
         signum = noted.pop(0)
         (node.leave if signum == signal.SIGTERM else node.stop)(f"{signal.Signals(signum).name} arrived")
 
 
 def watch_lifeline(node: Node) -> None:
-    """Stops the node when its starter is gone."""
+    """Stops the node when its launcher exits."""
 
     def readable() -> None:
         try:
@@ -128,7 +127,7 @@ def watch_lifeline(node: Node) -> None:
 
 def run() -> int:
     """Runs a node; returns the process's exit code."""
-    gc.disable()  # nothing dies while modules are imported, and looking for it costs a tenth of the start
+    gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
     from ftray.raylet.node import Node
     from ftray.raylet.spec import parse_spec, run_hooks
     from ftray.raylet.terminal import leave_terminal
@@ -150,7 +149,7 @@ def run() -> int:
         node.exit_code = 1
         node.close()
         return 1
-    noted = note_stop_signals()  # a member stops in order, also one that has just begun
+    noted = note_stop_signals()  # a member stops gracefully, even if it has just joined
     say({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning})
     to_log(node.log_path)
     if node.warning:
@@ -177,7 +176,7 @@ def serve_until_stopped(node: Node, noted: list[int]) -> int:
 
 
 def main() -> NoReturn:
-    """The node process. It ends here: when all is done, the interpreter's own clean-up would only take time."""
+    """Runs the node process, then exits without the interpreter's slow, needless cleanup."""
     code = 1
     try:
         code = run()

@@ -1,15 +1,15 @@
-"""A node's membership of its cluster: it registers, gives signs of life, and may be fenced.
+"""A node's cluster membership: registration, heartbeats and fencing.
 
-Role: shell, under the reactor's lock; on real nodes and on simulated ones, since time and links are the reactor's. What
-the node does about it stays with the node (`on_registered`, `on_refused`, `on_fenced`).
+Role: shell, under the reactor's lock. Runs on real and simulated nodes, since the reactor provides time and links. The
+node reacts through `on_registered`, `on_refused` and `on_fenced`.
 
 Rules
-- A new connection to the control service registers anew: a head that has lost its memory learns of this node again.
-- A sign of life says what is free here. A head's own node is alive if the head is: it speaks less often, and soon after
-  what is free has changed.
-- A fenced node that joins again does so as its next incarnation.
+- Each new GCS connection registers again, so a head that has lost its state relearns this node.
+- A heartbeat carries the free resources. A head's own node is alive if the head is, so it sends fewer heartbeats, plus
+  one soon after its free resources change.
+- A fenced node rejoins as its next incarnation.
 
-Rejected: a trio task for it (it would take a third of a session's start to import, see `wire/loop.py`).
+Rejected: a trio task (the import would take a third of a session's start; see `wire/loop.py`).
 """
 
 from __future__ import annotations
@@ -28,8 +28,11 @@ log = logging.getLogger("ftray.raylet")
 
 
 class Membership:
-    """See the module. `about` makes the registration of an incarnation, `available` says what is free, `beat_share` how
-    long a sign of life may be put off, as a share of the time after which the node is late."""
+    """Registers the node and sends its heartbeats.
+
+    `about` builds an incarnation's registration, and `available` returns the free resources. `beat_share` is the
+    allowed heartbeat delay, as a fraction of `node_late_ms`.
+    """
 
     def __init__(
         self,
@@ -41,9 +44,9 @@ class Membership:
         incarnation: int = 1,
     ) -> None:
         self.registered = False
-        """It has been a member."""
+        """It has registered at least once."""
         self.incarnation = incarnation
-        """A node draws its id when it starts, so each id lives once; but for `begin_anew`."""
+        """A node draws a new id at each start, so only `begin_anew` increments this."""
         self.on_registered: Callable[[bool], None] = lambda first: None
         self.on_refused: Callable[[str], None] = lambda reason: None
         self.on_fenced: Callable[[str], None] = lambda reason: None
@@ -86,7 +89,7 @@ class Membership:
             self.on_refused(refused)
 
     def connected(self, connected: bool) -> None:
-        """The connection to the control service is there, or is not."""
+        """The GCS connection was established or lost."""
         if not self.registered or self._over:
             return
         if connected:
@@ -97,15 +100,15 @@ class Membership:
             log.warning("the connection to the GCS is lost; what runs here goes on")
 
     def begin_anew(self) -> None:
-        """Others do this node's work by now: it joins as one that has just been started."""
+        """Rejoins as a new incarnation, since other nodes have taken over its work."""
         self.incarnation += 1
         self.register()
 
     def drain(self, reason: str, heads: tuple[str, ...], told: Callable[[Result], None]) -> None:
-        """Says that this node is to end: it gets nothing new. `heads`: all, if one of several ends with it."""
+        """Tells the GCS that this node is draining. `heads` lists all heads, if it hosts one of several."""
         self._gcs.command(DrainNode(self._gcs.node_id, self.incarnation, reason, heads), told)
 
-    # --- signs of life -----------------------------------------------------------------------------------------------
+    # --- heartbeats --------------------------------------------------------------------------------------------------
 
     def _send_heartbeat(self) -> None:
         self._said = dict(self._available())
@@ -122,7 +125,7 @@ class Membership:
         self._beat = self._reactor.call_later(period_ms, self._give_sign)
 
     def load_changed(self) -> None:
-        """What is free may have changed."""
+        """Sends the next heartbeat early if the free resources have changed."""
         soon_ms = self._reactor.config.heartbeat_period_ms
         if self._beat is None or self._beat_due_ms <= self._reactor.now_ms() + soon_ms:
             return
@@ -130,12 +133,12 @@ class Membership:
             self._beat.cancel()
             self._again_in(soon_ms)
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- shutdown ----------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """The node stops: what the control service says now changes nothing."""
+        """Ignores further GCS replies, since the node is stopping."""
         self._over = True
 
     def leave(self, cause: DeathCauseRecord, left: Callable[[Result], None]) -> None:
-        """Tells the cluster, which would find out by itself, later."""
+        """Reports the node's exit, which the cluster would otherwise detect later."""
         self._gcs.command(MarkNodeDead(self._gcs.node_id, self.incarnation, cause), left)

@@ -1,15 +1,14 @@
-"""The memory monitor: ends a process before the kernel ends one of its own choice.
+"""The memory monitor: kills a worker before the kernel's OOM killer picks a process.
 
-Role: shell, under the reactor's lock. Every `memory_monitor_period_ms` it reads how much memory is in use: four times
-as often when little is left, a quarter as often when much is. `scheduling/memory.py` says whether that is too much, and
-who has to go.
+Role: shell, under the reactor's lock. It polls memory usage every `memory_monitor_period_ms`: four times as often near
+the threshold, a quarter as often far from it. `scheduling/memory.py` decides whether to kill, and which worker.
 
-Rules: the owner of what the process runs hears of it first (`WorkerDoomed`) and answers, so that it does not take the
-end for a crash: such work is repeated on a counter of its own (`task_oom_retries`). An owner that does not answer in
-`DOOM_WAIT_MS` is not waited for. While one is being killed no other is chosen. It goes on looking, whatever fails.
+Rules: the task's owner is notified first (`WorkerDoomed`) and acknowledges, so it charges a separate retry budget
+(`task_oom_retries`) instead of assuming a crash. The monitor waits at most `DOOM_WAIT_MS` for that. It kills one worker
+at a time, and keeps polling after any error.
 
-Rejected: leaving it to the kernel (it kills the largest process of the machine, a driver or the node as likely as a
-worker, and nobody is told why).
+Rejected: leaving it to the kernel (it kills the largest process, as likely a driver or the node as a worker, and
+reports no reason).
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ log = logging.getLogger("ftray.raylet")
 
 DOOM_WAIT_MS = 100
 NEAR_PERCENT = 10.0
-"""Within so much of the threshold it looks four times as often."""
+"""Within this distance of the threshold, polls are four times as frequent."""
 FAR_PERCENT = 30.0
-"""Further than this from the threshold it looks a quarter as often: an idle node should be idle."""
+"""Beyond this distance, polls are a quarter as frequent, to keep an idle node idle."""
 
 
 class MemoryMonitor:
-    """See the module."""
+    """Polls memory usage, and kills a worker when it exceeds the threshold."""
 
     def __init__(self, raylet: Raylet) -> None:
         config = raylet.config
@@ -47,9 +46,9 @@ class MemoryMonitor:
         self._reason = ""
         self._nothing_to_kill = False
         self._blind = False
-        """It could not see how much is in use, the last time."""
+        """The last reading failed."""
         self.kills = 0
-        """How many processes it has ended, for status."""
+        """The number of killed workers, for status."""
         self.last: Usage | None = None
         if config.memory_monitor_period_ms:
             raylet.reactor.call_later(config.memory_monitor_period_ms, self._tick)
@@ -64,7 +63,7 @@ class MemoryMonitor:
             self._gauge.limit_bytes = config.memory_limit_bytes
             period_ms *= self._look()
             self._blind = False
-        except OSError as error:  # no descriptors are left, say: there may be some the next time
+        except OSError as error:  # e.g. out of descriptors; the next poll may succeed
             if not self._blind:
                 log.error("cannot see how much memory is in use, and tries again: %s", error)
             self._blind = True
@@ -72,7 +71,7 @@ class MemoryMonitor:
             self._raylet.reactor.call_later(period_ms, self._tick)
 
     def _look(self) -> float:
-        """Acts if memory is short. Returns after how many periods to look again. Raises OSError."""
+        """Acts if memory is short. Returns the number of periods until the next poll. Raises OSError."""
         raylet = self._raylet
         usage = self.last = self._gauge.read(process.pid for process in raylet.processes.by_id.values() if process.pid)
         threshold = raylet.config.memory_threshold_percent
@@ -129,7 +128,7 @@ class MemoryMonitor:
         raylet.reactor.call_later(DOOM_WAIT_MS, lambda: self._kill(victim.worker_id))
 
     def seen(self, client: Client, message: DoomedSeen) -> None:
-        """The owner knows."""
+        """The owner has acknowledged the kill."""
         worker = self._raylet.clients.by_id.get(message.worker_id)
         if worker is not None and self._raylet.leases.holder_of(worker) != client.worker_id:
             log.warning("client %s answers for a worker that it has not leased", short(client.worker_id))

@@ -1,7 +1,7 @@
-"""How much memory is in use, of how much.
+"""Measures memory usage against its limits.
 
-Role: shell. Besides the limits of the machine and of control groups (`machine.py`) there may be one that the session
-was given: `memory_limit_bytes`, over the private memory of its workers. The one with the least room counts.
+Role: shell. Besides the machine's and control groups' limits (`machine.py`), a session may set `memory_limit_bytes` on
+its workers' private memory. The tightest limit counts.
 """
 
 from __future__ import annotations
@@ -17,17 +17,16 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def process_bytes(pid: int) -> int:
-    """The private resident memory of a process; 0 when it is gone. Shared memory (the object store) is not in it.
-    Raises OSError."""
+    """A process's private resident memory, without the object store; 0 if it is gone. Raises OSError."""
     fields = (read_file(f"/proc/{pid}/statm") or "").split()
     return max(0, int(fields[1]) - int(fields[2])) * PAGE_BYTES if fields else 0
 
 
 class MemoryGauge:
-    """Reads the limit that has the least room."""
+    """Reads the usage of the tightest limit."""
 
     def __init__(self, limit_bytes: int) -> None:
-        """`limit_bytes` over all workers together; 0 for none of its own."""
+        """`limit_bytes` applies to the sum of all workers; 0 for no limit."""
         self.limit_bytes = limit_bytes
         self._groups: tuple[Group, ...] | None = None
         """Looked up once; their limits may change."""

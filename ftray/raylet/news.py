@@ -1,4 +1,4 @@
-"""What threads tell the raylet's loop: a queue, and a descriptor that is readable when something is in it."""
+"""A queue from threads to the raylet's loop, with a descriptor that is readable while it has items."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class News(Generic[T]):
-    """`say` may be called by any thread; the rest is the loop's."""
+    """Any thread may call `say`; only the loop may call the other methods."""
 
     __slots__ = ("_bell", "_items")
 
@@ -27,7 +27,7 @@ class News(Generic[T]):
         self._bell.ring()
 
     def take(self) -> list[T]:
-        """What has been said since the last time, in its order."""
+        """Removes and returns all queued items, in order."""
         self._bell.heard()
         items = []
         while self._items:
@@ -35,5 +35,5 @@ class News(Generic[T]):
         return items
 
     def close(self) -> None:
-        """Only when no thread will say anything any more."""
+        """Call only when no thread will add more items."""
         self._bell.close()

@@ -1,13 +1,12 @@
-"""A node: everything that one node process is made of, from its specification to its end.
+"""Assembles a node process from its specification, and shuts it down.
 
-Role: shell. `Node` makes the parts in the order in which they need each other (session, arena, template, reactor, GCS,
-raylet), joins the cluster, and takes all apart again. `main.py` is the process around it.
+Role: shell. `Node` builds the parts in dependency order (session, arena, fork server, reactor, GCS, raylet), joins the
+cluster, and later closes them. `main.py` is the process around it.
 
-Rules: the template is forked before anything else has descriptors to inherit; the ready line is given when the node
-is a member of the cluster, so that whoever reads it can connect. A stop is complete: workers and template reaped, files
-removed.
+Rules: the fork server is forked before there are other descriptors to inherit. The ready line is written once the node
+has joined, so its reader can connect. A stop reaps all workers and the fork server, and removes the files.
 
-Rejected: the GCS of a head as a process of its own (one more to start, to watch and to lose; it takes 2 % of a core).
+Rejected: a separate GCS process (one more to start, monitor and lose; it needs only 2 % of a core).
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ JOIN_TIMEOUT_MS = 10_000.0
 HEADS_TIMEOUT_MS = 50_000.0
 """The same for one of several heads: the others may be started by hand."""
 ACQUAINT_MS = 500.0
-"""How long a node that has joined waits for the others to know it before it says that it is ready."""
+"""How long a newly joined node waits for its peers to know it, before it reports ready."""
 REACHED_MS = 5_000.0
 """How long it then waits for a first connection in each direction before it warns."""
 LEAVE_TIMEOUT_MS = 100.0
@@ -71,23 +70,23 @@ GRACE_MS = 300
 TIDY_PERIOD_MS = 1_000
 SIGN_PERIOD_MS = claims.SIGN_PERIOD_S * 1_000
 HEAD_BEAT_SHARE = 0.4
-"""A head's own node gives a sign of life so often, as a share of the time after which it is late,"""
+"""The heartbeat period of a head's own node, as a fraction of `node_late_ms`."""
 HEADS_BEAT_SHARE = 0.2
-"""and so often while another head leads: it has the links of Raft beside its own."""
+"""The same while another head leads; the Raft links supplement its own link."""
 TASKS_SHARE = 0.5
-"""Of the time in which a node that is told to stop hands on what it has, tasks that run may use such a part."""
+"""The fraction of a stopping node's drain time that running tasks may use."""
 CLUSTER_NAMESPACE = "ftray.cluster"
 
 
 def _is_deserted() -> bool:
-    """Whether nobody reads any more what this process would say when it is ready."""
+    """Whether the reader of the ready line has gone."""
     answer = system.poll()
     answer.register(1, 0)
     return any(event & select.POLLERR for _, event in answer.poll(0))
 
 
 class Node:
-    """See the module. Made before threads; raises FtrayError or OSError if it can't be."""
+    """Owns all parts of one node. Construct it before any thread starts; raises FtrayError or OSError."""
 
     def __init__(self, spec: NodeSpec, environ: Mapping[str, str], storage: NodeStorage | None = None) -> None:
         self.spec = spec
@@ -95,7 +94,7 @@ class Node:
         self.stopping = ""
         """Why the node stops, once it does."""
         self._parts: list[Callable[[], None]] = []
-        """What is to be undone, in reverse order."""
+        """Cleanup callbacks, run in reverse order."""
         token = token_of(spec, environ)
         try:
             config = config_from(environ, spec.config)
@@ -120,7 +119,7 @@ class Node:
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
         template_spec = TemplateSpec(arena.fd, self.log_path, self.spec.worker_entry, self.spec.worker_start)
         template = fork_template(template_spec)
-        # Not before the fork: what the template does not need, it does not have.
+        # Imported after the fork, since the fork server does not need them.
         from ftray.raylet.raylet import NodeInfo, Raylet
         from ftray.raylet.store_service import StoreService
         from ftray.raylet.transfers import Transfers
@@ -129,7 +128,7 @@ class Node:
         node_id = system.urandom(NODE_ID_BYTES)
         cluster_id = ANY_CLUSTER
         if self.spec.head:
-            # What a journal outlives, or several heads have in common, follows from what they have in common.
+            # An id that a journal keeps, or that several heads share, is derived from the token.
             shared = self.spec.head_endpoint is not None or self.spec.gcs_dir is not None
             cluster_id = cluster_id_of(token) if shared else system.urandom(len(ANY_CLUSTER))
         self.reactor = Reactor(config, token, cluster_id, name="node")
@@ -219,11 +218,11 @@ class Node:
     # --- joining ------------------------------------------------------------------------------------------------------
 
     def join(self) -> None:
-        """Becomes a member of the cluster. Drives the reactor until then. Raises FtrayError, OSError."""
+        """Joins the cluster, driving the reactor meanwhile. Raises FtrayError, OSError."""
         alone = self.spec.head and not self.several
         if self.spec.head:
             value = msgspec.msgpack.encode((self.info.cluster_id, msgspec.structs.asdict(self.reactor.config)))
-            with self.reactor.lock:  # Of several heads the first one's settings count.
+            with self.reactor.lock:  # With several heads, the first one's settings win.
                 self.gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, alone), lambda result: None)
         if not alone:
             record = self._ask_gcs(partial(self.gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
@@ -289,7 +288,7 @@ class Node:
         return reachability_warning(self.info.address, [each.address for each in others], reached, reaches)
 
     def _announce(self) -> None:
-        """Others find this node by what is in its session's folder."""
+        """Describes this node in its session folder, for discovery."""
         known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         self._storage.announce({**self.ready(), **known})
@@ -307,7 +306,7 @@ class Node:
         return errors[0] if errors and final else None
 
     def ready(self) -> dict[str, Any]:
-        """What the starter is told, and the session's `node.json`; the token is not in it."""
+        """The contents of the ready line and of the session's `node.json`, without the token."""
         info = self.info
         return {
             "pid": system.getpid(),
@@ -321,7 +320,7 @@ class Node:
         }
 
     def _adopt_cluster(self, record: Record | None) -> None:
-        """A node that joins learns the cluster's id and settings, so that all agree."""
+        """Adopts the cluster's id and settings, so that all nodes agree."""
         if not isinstance(record, KvRecord):
             raise SpecError("the head does not say which cluster it is: is it another version of ftray?")
         cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
@@ -347,7 +346,7 @@ class Node:
         self._failure = reason
 
     def _pump(self, timeout_ms: float, until: Callable[[], bool]) -> bool:
-        """Drives the reactor from here."""
+        """Drives the reactor until `until()` holds. False on timeout."""
         deadline_ms = self.reactor.now_ms() + timeout_ms
         with self.reactor.reader:
             while not until():
@@ -372,7 +371,7 @@ class Node:
 
     def _gcs_heads(self, endpoints: Sequence[str]) -> None:
         self._resolve_ahead(endpoints)
-        known, self.info.gcs_endpoints = self.info.gcs_endpoints, tuple(endpoints)  # who comes later gets these
+        known, self.info.gcs_endpoints = self.info.gcs_endpoints, tuple(endpoints)  # for later clients
         if self.membership.registered and set(known) != set(endpoints):
             self._announce_again()
             for client in self.raylet.clients.by_id.values():
@@ -385,7 +384,7 @@ class Node:
                 NAMES.resolve(split_address(endpoint)[0])
 
     def _head_failed(self, error: Exception) -> None:
-        """This head has no part in the GCS any more."""
+        """This head has left the GCS, by removal or failure."""
         from ftray.gcs.raft.errors import ReplicaRemovedError
 
         if isinstance(error, ReplicaRemovedError) and self.membership.registered and self.hosting is not None:
@@ -401,13 +400,13 @@ class Node:
 
     def _retire_head(self) -> None:
         gcs = self.gcs
-        gcs.own_endpoint = ""  # should another head be there one day, it is asked whether it is
+        gcs.own_endpoint = ""  # a future head at this address must be probed like any other
         if self.hosting is not None:
             self.hosting.retire(lambda: (gcs.served_by if gcs.connected else "", self.info.gcs_endpoints))
 
     def _begin_anew(self, reason: str) -> None:
-        """The node was frozen for a while, say, and others do its work by now. Whoever was served here is cut off, and
-        it joins as one that has just been started."""
+        """Disconnects all clients and rejoins as a new incarnation. Other nodes have taken over this one's work, for
+        example while it was frozen."""
         log.warning("this node is fenced: %s; it begins anew", reason)
         for client in list(self.raylet.clients.by_id.values()):
             self.raylet.processes.kill(client.worker_id, f"its node was fenced: {reason}")
@@ -417,7 +416,7 @@ class Node:
         self.membership.begin_anew()
 
     def _fenced(self, reason: str) -> None:
-        if self.stopping:  # no failure: a sign of life that follows its own goodbye is answered so
+        if self.stopping:  # not a failure: this is the reply to a heartbeat sent after leaving
             return
         if self.raylet.draining.on:
             self.stop(f"fenced while it was drained: {reason}")
@@ -443,10 +442,10 @@ class Node:
         self._storage.touch()
         self.reactor.call_later(SIGN_PERIOD_MS, self._show_life)
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def stop(self, reason: str) -> None:
-        """Asks the node to stop; the process around it then calls `close`. May be repeated."""
+        """Asks the node to stop; the main loop then calls `close`. Idempotent."""
         if not self.stopping:
             self.stopping = reason
             self.membership.stop()
@@ -474,7 +473,7 @@ class Node:
         return "it is a head that the cluster needs, which would end with it"
 
     def _all_heads(self) -> tuple[str, ...]:
-        """If one of several heads ends with this node."""
+        """All voting heads if this node hosts one of several; else empty."""
         host = self.hosting.host if self.hosting is not None and self.info.head else None
         return () if host is None else tuple(each.endpoint for each in host.replica.members if each.voter)
 
@@ -492,7 +491,7 @@ class Node:
         )
 
     def close(self) -> None:
-        """Ends everything. Nothing drives the reactor any more but this."""
+        """Shuts everything down. No other code may drive the reactor now."""
         raylet = self.raylet
         with self.reactor.lock:
             raylet.tell_drivers(self.stopping)
@@ -519,7 +518,7 @@ class Node:
         self._pump(GRACE_MS, lambda: not self.raylet.processes.by_id)
 
     def _leave(self) -> None:
-        """Tells the cluster, which would find out by itself, later."""
+        """Reports the node's exit, which the cluster would otherwise detect later."""
         info = self.info
         cause = DeathCauseRecord(info.node_id.hex(), system.getpid(), what="node", reason=self.stopping)
         left: list[Result] = []

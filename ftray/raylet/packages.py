@@ -1,14 +1,13 @@
-"""Packages of runtime environments: how they lie in the cluster's key-value table, and how they are unpacked.
+"""The storage format of runtime environment packages in the key-value table, and their unpacking.
 
-Role: shell, with no state; for the driver, which packs, and the raylet, which unpacks. A package is the bytes of a zip
-file (a wheel is one too), named by their hash, so whoever has read one can check that it is undamaged. It lies in the
-table in chunks, under its hash and a number, and a manifest under the hash alone, which is written last.
+Role: shell, stateless; used by the driver, which packs, and the raylet, which unpacks. A package is a zip file or
+wheel, named by its hash so that readers can verify it. Its chunks are stored under the hash and a number. The manifest
+is stored under the hash alone, and is written last.
 
-Rules: nothing is written outside the folder that a package is unpacked into, whatever the names in it say; the folder
-gets its name when it is complete, so that it is either whole or not there.
+Rules: no member name can write outside the target folder. The folder is renamed into place when complete.
 
-Rejected: one entry for a package (an entry of 100 MB would hold up everything else in the control service);
-`ZipFile.extractall` (it renames bad names instead of refusing them, and turns symbolic links into files of text).
+Rejected: one entry per package (100 MB would stall the GCS); `ZipFile.extractall` (it renames bad names instead of
+refusing them, and turns symbolic links into text files).
 """
 
 from __future__ import annotations
@@ -27,22 +26,22 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES = 4 << 20
 DEPTH_MAX = 256
-"""Folders in folders: what removes them again is one call deep for each."""
+"""The deepest folder nesting, since removal recurses once per level."""
 
 
 class PackageError(ValueError):
-    """A package can't be used: the text says why, as a clause."""
+    """A package is unusable. The text is a clause that gives the reason."""
 
 
 class Manifest(msgspec.Struct, array_like=True, frozen=True):
-    """What lies under the hash of a package."""
+    """The entry under a package's hash."""
 
     size_bytes: int
     chunk_bytes: int
 
     @property
     def chunks(self) -> int:
-        """How many there are."""
+        """The number of chunks."""
         return -(-self.size_bytes // self.chunk_bytes)
 
 
@@ -64,7 +63,7 @@ def check_members(archive: zipfile.ZipFile, bytes_max: int) -> None:
         parts = name.split("/")
         if name.startswith("/") or ".." in parts or "\0" in name:
             raise PackageError(f"its member {name!r} would lie outside its folder")
-        if len(parts) > DEPTH_MAX + 2:  # the file's own name, and the package's of a folder in `py_modules`
+        if len(parts) > DEPTH_MAX + 2:  # the file name, and the top folder of a `py_modules` package
             raise PackageError(f"its member {name[:40]}... is nested more deeply than {DEPTH_MAX} folders")
         if info.flag_bits & 1:
             raise PackageError(f"its member {name!r} is encrypted")
@@ -81,11 +80,11 @@ def check_members(archive: zipfile.ZipFile, bytes_max: int) -> None:
 
 
 def unpack(data: bytes, digest: bytes, folder: str, bytes_max: int, stopped: Callable[[], bool]) -> None:
-    """Makes `folder` with what is in the package. It is there, whole, when this returns.
+    """Unpacks a package into `folder` atomically.
 
-    `stopped` is asked between files. Raises PackageError, OSError; then nothing is left.
+    `stopped` is polled between files. Raises PackageError or OSError, and then leaves nothing behind.
     """
-    import shutil  # not before: all nodes have this module, and few a package
+    import shutil  # lazily: all nodes import this module, but few unpack a package
     import zipfile
 
     if content_hash(data) != digest:

@@ -1,23 +1,23 @@
-"""What nodes say to each other on the connections for the bytes of objects, and how pieces are sent.
+"""The wire format of object transfers between nodes, and the sending of chunks.
 
-Role: shell. `transfers.py` has the conversation, this module its words.
+Role: shell. `transfers.py` runs the protocol.
 
-    -> asking node: its id (16)                                  once, after the handshake
-    -> QUESTION: object, how much of it is there already (`start`) with the XXH3 of that, the origin and the place in
-       its order (`store/spreading.py`), and the ids of nodes that were asked in vain
-                                         <- ANSWER: what follows, the size of the object, the place in the order
-                                         ABSENT     nothing
-                                         ELSEWHERE  the id of a node that has some of it: ask there
-                                         OTHER      nothing: what is there already begins otherwise
-                                         SHARED     where its bytes lie on this very machine
+    -> requester: its node id (16)                               once, after the handshake
+    -> QUESTION: object, bytes already received (`start`) and their XXH3, the origin and the position in its
+       order (`store/spreading.py`), and the ids of nodes already tried
+                                        <- ANSWER: reply kind, object size, position in the order
+                                        ABSENT     nothing
+                                        ELSEWHERE  the id of a node that has part of it: ask there
+                                        OTHER      nothing: the received prefix does not match
+                                        SHARED     where its bytes are on this same machine
     -> 1: copied from there, or 0: please send
-                                         PRESENT    (or after 0) pieces from `start` on: length (u32), XXH3 (u64), bytes
-                                         <- whole (u8): 0 if its file turned out to be damaged
+                                        PRESENT    (or after 0) chunks from `start`: length (u32), XXH3 (u64), bytes
+                                        <- whole (u8): 0 if its file turned out to be damaged
     -> received (u8)
 
-Rejected: larger pieces (each node of a chain waits for a whole one before it sends that on: with a megabyte, 16 nodes
-need a fifth more time for 100 MB than one does) and smaller ones (with a quarter of one, each byte costs a fifth more
-work); the checksum of the whole (known at the end alone, when others have it already).
+Rejected: larger chunks (each node of a chain forwards only whole ones: at 1 MB, 16 nodes need a fifth longer for 100 MB
+than one); smaller ones (at a quarter of that, each byte costs a fifth more work); one checksum per object (known only
+at the end, after the data was forwarded).
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ PIECE = Struct("<IQ")
 RECEIVED = b"\1"
 PIECE_BYTES = 512 << 10
 PIECE_BYTES_MAX = 1 << 20
-"""Longer ones are not taken."""
+"""Longer chunks are rejected."""
 HASHED_BYTES = 4 << 20
-"""So much is looked at without a look at anything else."""
+"""Bytes hashed before yielding to other tasks."""
 
 
 class DiskError(OSError):
@@ -62,7 +62,7 @@ def disk_errors() -> Iterator[None]:
 
 
 class Question(NamedTuple):
-    """See the module."""
+    """A request for an object's bytes from `start` on."""
 
     object_id: bytes
     start: int
@@ -73,7 +73,7 @@ class Question(NamedTuple):
 
 
 async def ask(stream: Stream, question: Question) -> tuple[int, int, int]:
-    """Returns what follows, the size and the place. Raises OSError."""
+    """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
     *fixed, tried = question
     await stream.give(QUESTION.pack(*fixed, len(tried)) + b"".join(tried))
     what, size, place = ANSWER.unpack(await stream.take(ANSWER.size))
@@ -81,7 +81,7 @@ async def ask(stream: Stream, question: Question) -> tuple[int, int, int]:
 
 
 async def asked(stream: Stream) -> Question:
-    """The next question of the other end. Raises OSError."""
+    """Receives the next request. Raises OSError."""
     object_id, start, digest, origin, place, count = QUESTION.unpack(await stream.take(QUESTION.size))
     tried = tuple([await stream.take(NODE_ID_BYTES) for _ in range(count)])
     return Question(object_id, start, digest, origin, place, tried)
@@ -100,7 +100,7 @@ async def digest_of(view: memoryview) -> int:
 
 
 async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end: int) -> None:
-    """Sends a part of an object that lies in memory from `offset` on. Raises OSError."""
+    """Sends part of the object stored at `offset` in the arena. Raises OSError."""
     from xxhash import xxh3_64_intdigest
 
     view = arena.write_view(offset, end, fresh=True)
@@ -110,13 +110,13 @@ async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end
 
 
 async def send_piece(stream: Stream, arena: Arena, offset: int, length: int, checksum: int) -> None:
-    """Sends what lies there. Raises OSError."""
+    """Sends one chunk from the arena. Raises OSError."""
     await stream.give(PIECE.pack(length, checksum))
     await stream.copy(arena.fd, offset, length)
 
 
 class SpilledObject:
-    """A spilled object, read from its beginning to its end. Raises OSError."""
+    """Reads a spilled object sequentially. Raises OSError."""
 
     def __init__(self, path: str, size: int) -> None:
         from xxhash import xxh3_64
@@ -127,7 +127,7 @@ class SpilledObject:
         self._at = 0
         self._hash = xxh3_64()
         self.checksum = 0
-        """Of what was read, as that of the file."""
+        """The file checksum of the bytes read so far."""
 
     async def digest(self, start: int) -> int:
         """The XXH3 of its first `start` bytes."""
@@ -156,7 +156,7 @@ class SpilledObject:
             with disk_errors():
                 try:
                     piece = await trio.to_thread.run_sync(system.pread, self._fd, count, self._at)
-                except RuntimeError:  # there is no thread for it: then the others wait for the disk, too
+                except RuntimeError:  # no thread is available: other transfers wait for the disk too
                     piece = system.pread(self._fd, count, self._at)
             if len(piece) < count:
                 raise DiskError("the file has ended")

@@ -1,11 +1,10 @@
-"""Placement groups on this node: what the GCS asks of it, and what it answers.
+"""Handles the GCS's placement group requests on this node.
 
-Role: shell around `scheduling/bundles.py`, under the reactor's lock. It carries out what that decides: commands to the
-GCS, and the ends of leases.
+Role: shell around `scheduling/bundles.py`, under the reactor's lock. It runs the effects: GCS commands and ending
+leases.
 
-Rules: a command that the GCS refuses is about something that it does not want any more, and what is held for it is
-given back. One that could not be made durable there is repeated. When the GCS has connected it is told all that is
-held, so that nothing is kept for a group that it does not know.
+Rules: a refused command is obsolete, so its bundles are released. A command that could not be made durable is retried.
+On each connection the node reports all held bundles, so that none is kept for a group that the GCS does not know.
 """
 
 from __future__ import annotations
@@ -24,22 +23,22 @@ if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
 
 REPEAT_MS = 500.0
-"""After it a command is repeated that could not be made durable."""
+"""The retry delay for a command that could not be made durable."""
 RETURN_MS = 200.0
-"""A lease in a bundle that is gone has so long to be given back, before its worker is killed."""
+"""The time to return a lease in a removed bundle, before its worker is killed."""
 
 
 class PlacementGroups:
-    """See the module."""
+    """This node's bundles, and its side of their two-phase commit."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self.bundles = NodeBundles(raylet.leases.scheduler, raylet.node_id)
         self._fenced = False
-        """Until the node is a member again, whatever it is asked was meant for the life before."""
+        """Until the node rejoins, requests are for its previous incarnation."""
 
     def from_gcs(self, message: GroupMessage) -> None:
-        """The GCS asks for something."""
+        """Handles a GCS request."""
         if self._fenced:
             return
         bundles = self.bundles
@@ -56,41 +55,41 @@ class PlacementGroups:
         self.raylet.leases.settle_soon()
 
     def gcs_connected(self) -> None:
-        """The GCS serves this node (again): it is told what is here."""
+        """Reports the held bundles on each GCS connection."""
         self.raylet.gcs.send(BundlesHeld(tuple((each.group_id, each.attempt) for each in self.bundles.held())))
 
     def granted(self, token: BundleToken, lease_id: int) -> None:
-        """The scheduler has taken the resources of a reservation."""
+        """The scheduler has allocated a reservation's resources."""
         self._carry_out(self.bundles.granted(token, lease_id))
 
     def infeasible(self, token: BundleToken, missing: str) -> None:
-        """This node can't ever hold them."""
+        """The bundles can never fit on this node."""
         self._carry_out(self.bundles.infeasible(token, missing))
 
     def give_back(self, group_id: bytes, attempt: int, reason: str) -> None:
-        """The node is drained: these bundles are to be placed anew."""
+        """Returns bundles of a draining node, to be placed elsewhere."""
         self._carry_out(self.bundles.give_back(group_id, attempt, reason))
         self.raylet.leases.settle_soon()
 
     def settled(self) -> None:
-        """Leases have ended, and some bundles are being given back."""
+        """Completes the return of bundles whose leases have ended."""
         effects = self.bundles.leases_ended()
         self._carry_out(effects)
         if effects:
-            self.raylet.leases.settle_soon()  # what they held is free
+            self.raylet.leases.settle_soon()  # their resources are free
 
     def tidy(self, now_ms: float) -> None:
-        """Now and then: gives up what has waited for too long."""
+        """Periodically expires reservations that have waited too long."""
         self._carry_out(self.bundles.expire(now_ms))
 
     def fenced(self, reason: str) -> None:
-        """The cluster has declared this node dead: what it holds means nothing any more."""
+        """Drops all bundles, since the cluster has declared this node dead."""
         self._fenced = True
         self._carry_out(self.bundles.drop_all(reason))
         self.raylet.leases.settle_soon()
 
     def registered(self) -> None:
-        """The node is a member (again), perhaps for a while: what it was asked meanwhile it is to be asked again."""
+        """After rejoining, makes the GCS resend the requests that were ignored while fenced."""
         if self._fenced:
             self._fenced = False
             self.gcs_connected()
@@ -117,7 +116,7 @@ class PlacementGroups:
         holder = self.raylet.clients.link_of(lease.client_id)
         if holder is None or not lease.worker_id:
             end()
-        else:  # it may run nothing any more, and its worker own what its tasks have returned
+        else:  # the worker may be idle, and own objects that its tasks returned
             holder.send(LeaseReclaim(lease_id))
             if not preempted or lease.retriable:
                 self.raylet.reactor.call_later(RETURN_MS, end)

@@ -1,8 +1,7 @@
-"""Which worker serves whom, and how many there should be.
+"""The worker pool: assigns workers to requests, and decides how many to keep.
 
-Role: pure. The pool knows every worker process of the node by its state, matches requests with idle workers, and says
-how many to fork and which to send home; the shell (`processes.py`) forks and kills. Times are milliseconds of a
-steady clock.
+Role: pure. The pool tracks each worker's state, matches requests with idle workers, and says how many to fork and which
+should exit. The shell (`processes.py`) forks and kills. Times are milliseconds of a monotonic clock.
 
     STARTING ──registered──► IDLE ──acquire──► BUSY ──release──► IDLE        any ──gone──► forgotten
                               │ ▲                             │ keep
@@ -10,22 +9,22 @@ steady clock.
                              LEAVING                         KEEPING
 
 Rules:
-- A worker that has served a job serves that job alone: its modules, globals and objects are the job's. The same goes
-  for the runtime environment that it has applied, or for none: it serves those who want exactly that.
-- A worker that *owns* something (objects that others hold, tasks that it has submitted) would take that along if what
-  it runs next crashed. So others are preferred, and forked while fewer than `_owners_max` workers own something: more
-  would cost a program whose every task leaves something behind a process for each. Actors never get one.
-- Nobody works for itself: a request names whom it may not get, the owners above the task.
-- One that is KEEPING serves nobody any more and ends by itself, when nothing of what it owns is held.
-- Workers are kept warm: as many as the node has CPUs, and `extra` of them fresh (of no job) whatever else goes on, so
-  that a killed one is replaced at once. Requests beyond that fork as many as they need.
-- Whoever idles longer than `idle_kill_ms` and is more than is kept is *asked* to leave; one that owns objects may stay.
-  Where idle workers crowd (each environment has its own), the oldest are asked sooner.
-- Workers that die before they register, more than one in a row, make the pool slow down (doubling pauses, one at a
-  time), and after `FAILURES_MAX` it says so, once.
+- A worker serves only its first job, because its modules, globals and objects belong to that job. It is likewise bound
+  to its runtime environment, or to having none.
+- A worker that *owns* something (objects that others hold, submitted tasks) would lose it if its next task crashed. So
+  other workers are preferred, and forked while fewer than `_owners_max` are owners. Without that cap, a program whose
+  every task leaves objects behind would need a process per task. Actors never get an owner.
+- A request excludes the owners above its task, so no worker runs its own tasks.
+- A KEEPING worker takes no more work, and exits by itself when its objects are released.
+- The pool keeps one warm worker per CPU, and always `extra` fresh ones (without a job), so a killed worker is replaced
+  at once. Further requests fork as many as they need.
+- Surplus workers idle for over `idle_kill_ms` are *asked* to exit; an owner may stay. If idle workers pile up (each
+  environment has its own), the oldest are asked sooner.
+- If consecutive workers die before registering, the pool forks one at a time with exponential backoff. After
+  `FAILURES_MAX` it reports that, once.
 
-Rejected: a pool for each job (an idle job would keep a node's worth of processes); killing idle workers outright
-(what they own would be lost with them).
+Rejected: a pool per job (an idle job would keep a node's worth of processes); killing idle workers outright (their
+objects would be lost).
 """
 
 from __future__ import annotations
@@ -35,17 +34,17 @@ import math
 from collections.abc import Collection, Hashable
 
 FAILURES_MAX = 5
-"""So many workers in a row that died before they registered are an error."""
+"""This many consecutive deaths before registration are an error."""
 BACKOFF_FIRST_MS = 50.0
 BACKOFF_MAX_MS = 5_000.0
 STARTING_MAX = 32
 """No more than this many start at the same time."""
 OWNERS_MIN, OWNERS_PER_CPU = 8, 2
-"""So many workers may own something before one of them is used again although it does."""
+"""The number of owning workers at which the pool starts to reuse them."""
 SPARE_KEEPERS_MAX = 16
-"""So many workers stay for objects of which nobody can say whether anybody holds them."""
+"""The most workers that stay for objects whose holders are unknown."""
 CROWD = 8
-"""Idle workers beyond twice what is kept, and this, leave without waiting out their time."""
+"""Idle workers beyond twice the warm count plus this exit without waiting for the idle timeout."""
 
 
 class State(enum.IntEnum):
@@ -65,20 +64,20 @@ class Worker:
         self.worker_id = worker_id
         self.state = State.STARTING
         self.job_id = b""
-        """The job that it serves for good; empty while it is fresh."""
+        """The job that it is permanently bound to; empty while it is fresh."""
         self.environment = ""
-        """The name of the runtime environment that it has applied, or is to apply; means nothing while it is fresh."""
+        """The key of its applied or pending runtime environment; meaningless while it is fresh."""
         self.since_ms = now_ms
         self.dedicated = False
         """It is an actor, or about to become one."""
         self.blocked = False
         """It waits in `get` and has lent its CPU."""
         self.owns = False
-        """Others would lose something with it."""
+        """It owns something that others need."""
 
 
 class Request:
-    """Somebody who waits for a worker of a job, with an environment; none of `but` will do."""
+    """A request for a worker of a job and environment, excluding those in `but`."""
 
     __slots__ = ("but", "dedicated", "environment", "job_id", "token")
 
@@ -93,7 +92,8 @@ class Request:
 
 
 class WorkerPool:
-    """See the module. `cpus` is rounded down; a node without CPUs keeps `extra` workers."""
+    """The workers' states and the queued requests. `cpus` is rounded down; a node without CPUs keeps `extra` workers.
+    """
 
     __slots__ = (
         "_extra", "_fresh", "_idle", "_idle_kill_ms", "_idle_number", "_keep", "_owners", "_owners_idle", "_owners_max",
@@ -111,15 +111,15 @@ class WorkerPool:
         self._starting_max = min(STARTING_MAX, max(4, 2 * int(cpus)))
         self._requests: dict[Hashable, Request] = {}
         self._fresh: dict[bytes, Worker] = {}
-        """Idle workers of no job, and, by job and environment, idle ones of each: the last to have become idle is the
-        next to work."""
+        """Idle workers without a job; `_idle` has the others, by job and environment. Both are used last in, first out.
+        """
         self._idle: dict[tuple[bytes, str], dict[bytes, Worker]] = {}
         self._idle_number = 0
-        """How many those are."""
+        """The number of workers in `_idle`."""
         self._owners_idle: dict[tuple[bytes, str], dict[bytes, Worker]] = {}
-        """Idle ones that own something are here instead."""
+        """Idle owners, kept apart from `_idle`."""
         self._owners = 0
-        """How many own something, and are idle or work on tasks."""
+        """The number of owners that are idle or running tasks."""
         self._owners_max = max(OWNERS_MIN, OWNERS_PER_CPU * int(cpus))
         self._spare_keepers: dict[bytes, None] = {}
         self._starting = 0
@@ -127,7 +127,7 @@ class WorkerPool:
         self._task_requests = 0
         self._retry_at_ms = 0.0
 
-    # --- what the shell reports --------------------------------------------------------------------------------------
+    # --- events from the shell ---------------------------------------------------------------------------------------
 
     def started(self, worker_id: bytes, now_ms: float) -> None:
         """A fork was asked for."""
@@ -146,7 +146,7 @@ class WorkerPool:
         return True
 
     def gone(self, worker_id: bytes, now_ms: float) -> bool:
-        """The process is dead or could not be forked. True when it is time to say that workers can't start."""
+        """The process is dead or could not be forked. True if repeated start failures should now be reported."""
         worker = self.workers.pop(worker_id, None)
         if worker is None:
             return False
@@ -166,7 +166,7 @@ class WorkerPool:
     def acquire(
         self, job_id: bytes, dedicated: bool = False, environment: str = "", but: Collection[bytes] = ()
     ) -> Worker | None:
-        """An idle worker for the job, which is busy from now on; None if there is none."""
+        """Takes an idle worker for the job and marks it busy; None if there is none."""
         key = (job_id, environment)
         worker = _last(self._idle.get(key), but) or _last(self._fresh, but)
         if worker is None and self._owners_idle and not dedicated and self._may_use_owners():
@@ -185,7 +185,7 @@ class WorkerPool:
         environment: str = "",
         but: Collection[bytes] = (),
     ) -> None:
-        """Queues for a worker that is none of `but`; `match` tells. The same token again changes nothing."""
+        """Queues a request for a worker not in `but`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
             self._requests[token] = Request(token, job_id, dedicated, environment, but)
             self._task_requests += not dedicated
@@ -199,7 +199,7 @@ class WorkerPool:
         return True
 
     def match(self) -> list[tuple[Hashable, Worker]]:
-        """Gives idle workers to those who wait, first come first served as far as jobs allow."""
+        """Assigns idle workers to requests, first come first served as far as jobs allow."""
         found: list[tuple[Hashable, Worker]] = []
         if self._requests and (self._fresh or self._idle or self._owners_idle):
             for request in list(self._requests.values()):
@@ -212,7 +212,7 @@ class WorkerPool:
         return found
 
     def release(self, worker_id: bytes, now_ms: float) -> None:
-        """The worker's lease has ended, and it lives."""
+        """The worker's lease has ended, and it is still alive."""
         worker = self.workers.get(worker_id)
         if worker is not None and worker.state is State.BUSY:
             self._stop_counting(worker)
@@ -229,9 +229,9 @@ class WorkerPool:
         worker.since_ms = math.inf  # unlike one that was only asked, it never comes back
 
     def keep(self, worker_id: bytes, now_ms: float, spare: bool) -> bytes | None:
-        """The worker serves nobody any more, and stays for what it owns. `spare`: nobody can say whether that is held.
+        """Takes a worker out of service; it stays as an owner. `spare`: its objects' holders are unknown.
 
-        Returns one that is to leave because there are too many of the latter kind.
+        Returns a worker that must exit if there are too many spare ones.
         """
         worker = self.workers.get(worker_id)
         if worker is None or worker.state is State.STARTING:
@@ -250,7 +250,7 @@ class WorkerPool:
         return None
 
     def owns(self, worker_id: bytes, owns: bool) -> None:
-        """Others would lose something with this worker, or would not any more."""
+        """Sets whether the worker owns something that others need."""
         worker = self.workers.get(worker_id)
         if worker is None or worker.owns == owns or not worker.job_id:
             return
@@ -267,14 +267,14 @@ class WorkerPool:
             worker.owns = owns
 
     def block(self, worker_id: bytes, blocked: bool) -> None:
-        """A busy worker waits in `get`, or goes on."""
+        """A busy worker blocks in `get`, or resumes."""
         worker = self.workers.get(worker_id)
         if worker is not None and worker.state is State.BUSY and worker.blocked != blocked:
             self._count_busy(worker, -1)
             worker.blocked = blocked
             self._count_busy(worker, 1)
 
-    # --- how many ----------------------------------------------------------------------------------------------------
+    # --- pool size ---------------------------------------------------------------------------------------------------
 
     def forks(self, now_ms: float) -> int:
         """How many to fork now."""
@@ -286,7 +286,7 @@ class WorkerPool:
         return max(0, min(wanted, self._starting_max if not self.failures else 1) - self._starting)
 
     def expire(self, now_ms: float) -> list[bytes]:
-        """Idle workers to be asked to leave; they are LEAVING from now on. Call again within `idle_kill_ms`."""
+        """Marks surplus idle workers LEAVING and returns them. Call again within `idle_kill_ms`."""
         for worker in self.workers.values():
             if worker.state is State.LEAVING and worker.since_ms + 2 * self._idle_kill_ms <= now_ms:
                 self._make_idle(worker, now_ms)  # it stayed, because it owns something
@@ -316,7 +316,7 @@ class WorkerPool:
         return found
 
     def late(self, now_ms: float, start_timeout_ms: float) -> list[bytes]:
-        """Workers that should have registered long ago."""
+        """Workers that have exceeded the start timeout."""
         return [
             worker.worker_id
             for worker in self.workers.values()
@@ -329,20 +329,20 @@ class WorkerPool:
 
     @property
     def requests(self) -> int:
-        """How many wait for a worker."""
+        """The number of queued requests."""
         return len(self._requests)
 
-    # --- inside ------------------------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------------------------
 
     def _idle_count(self) -> int:
-        """How many are ready to work. What owns something counts only when it would be used."""
+        """The number of usable idle workers. Owners count only if they would be reused."""
         count = len(self._fresh) + self._idle_number
         if self._owners_idle and self._may_use_owners():
             count += sum(map(len, self._owners_idle.values()))
         return count
 
     def _may_use_owners(self) -> bool:
-        """Whether enough workers own something, or no others can be had."""
+        """Whether the cap on owners is reached, or new workers fail to start."""
         return self._owners >= self._owners_max or self.failures > 1
 
     def _make_idle(self, worker: Worker, now_ms: float) -> None:
@@ -373,7 +373,7 @@ class WorkerPool:
             del places[worker.job_id, worker.environment]
 
     def _stop_counting(self, worker: Worker) -> None:
-        """It is neither idle nor busy from now on."""
+        """Removes the worker from the idle and busy counts."""
         if worker.state is State.IDLE:
             self._take_idle(worker)
         self._count_busy(worker, -1)
@@ -387,7 +387,7 @@ class WorkerPool:
         self._count_busy(worker, 1)
 
     def _count_busy(self, worker: Worker, change: int) -> None:
-        """Counts those who use a CPU for tasks, and those who own something."""
+        """Updates the counts of owners and of workers that use a CPU for tasks."""
         if worker.state is State.BUSY and not worker.dedicated:
             if worker.owns:
                 self._owners += change
@@ -396,7 +396,7 @@ class WorkerPool:
 
 
 def _last(idle: dict[bytes, Worker] | None, but: Collection[bytes]) -> Worker | None:
-    """The one that became idle last, of those that are not named."""
+    """The most recently idle worker not in `but`."""
     if idle:
         for worker_id in reversed(idle):
             if worker_id not in but:

@@ -1,11 +1,11 @@
-"""Worker processes: made through the template, listened to, killed, mourned.
+"""Forks worker processes through the fork server, captures their output, kills them and records their exits.
 
-Role: shell around `pool.py`. Knows each process from the request to fork it until the template has reaped it, with its
-pipes and its exit status. What a worker serves is not known here.
+Role: shell around `pool.py`. Tracks each process, with its pipes and exit status, from the fork request until it is
+reaped. It does not know what a worker runs.
 
-Rules: a worker that only its job wanted, which is over, ends in order: the user's `atexit` functions run. Who is ended
-otherwise is killed at once. `on_exit` is called once for each process, when it is reaped or the template is lost, after
-all its output has been read; `on_failed` once for each that could not be forked.
+Rules: a worker left over from a finished job exits gracefully, so the user's `atexit` functions run. Others are killed
+at once. `on_exit` is called once per process, when it is reaped or the fork server is lost, after all its output is
+read. `on_failed` is called once per failed fork.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger("ftray.raylet")
 LINKS = 2
 """Connections of each worker to its node."""
 DESCRIPTORS_SPARE = 8
-"""For drivers, tools and files."""
+"""For drivers, CLI clients and files."""
 
 
 class Process:
@@ -46,7 +46,7 @@ class Process:
         self.err_r = err_r
         self.logs: WorkerLogs | None = None
         self.status: int | None = None
-        """Exit code, or the negative number of a signal."""
+        """The exit code, or the negated signal number."""
         self.kill_reason = ""
         """Why this node killed it, if it did."""
 
@@ -55,7 +55,7 @@ class Process:
         return list(self.logs.tail) if self.logs is not None else []
 
     def running(self) -> str:
-        """What it ran last, by its own markers."""
+        """Its last task, according to its log markers."""
         if self.logs is None:
             return ""
         out, err = self.logs.streams
@@ -86,7 +86,7 @@ class Processes:
         self._raylet = raylet
 
     def fork(self, worker_id: bytes) -> str:
-        """Asks the template, which must be running, for a worker. Returns why that can't be done now, or ""."""
+        """Requests a worker from the fork server, which must be running. Returns an error text, or ""."""
         fds: list[int] = []
         error = ""
         try:
@@ -95,7 +95,7 @@ class Processes:
         except OSError as problem:
             error = problem.strerror or str(problem)
         else:
-            # Whoever is there needs some to connect by: without those, even what could run would wait.
+            # Reserve descriptors for unconnected workers; otherwise even runnable work would wait.
             unconnected = sum(worker_id not in self._raylet.clients.by_id for worker_id in self.by_id)
             limit = system.descriptor_limit()
             if 0 <= limit <= max(fds) + LINKS * unconnected + DESCRIPTORS_SPARE:
@@ -110,7 +110,7 @@ class Processes:
         return ""
 
     def kill(self, worker_id: bytes, reason: str) -> bool:
-        """Ends the worker and all that it started. False if there is no such process any more."""
+        """Ends the worker and its child processes. False if it is already gone."""
         process = self.by_id.get(worker_id)
         if process is None or process.status is not None:
             return False
@@ -120,7 +120,7 @@ class Processes:
             client = self._raylet.clients.by_id.get(worker_id)
             if in_order and client is not None:
                 client.link.send(EndInOrder())
-                client.link.flush()  # it is there before the signal
+                client.link.flush()  # must arrive before the signal
             self.forker.send(End(worker_id) if in_order else Kill(worker_id))
         return True
 
@@ -134,7 +134,7 @@ class Processes:
         return actor is None or bool(actor.owner)
 
     def born(self, process: Process, pid: int) -> None:
-        """The template says so, and the worker when it registers: either may be first."""
+        """Records the pid, from the fork server's report or the worker's registration, whichever is first."""
         if not process.pid:
             process.pid = pid
             process.logs = self._logs.add(pid, process.out_r, process.err_r)

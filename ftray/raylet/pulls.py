@@ -1,24 +1,22 @@
-"""Objects of other nodes, for the drivers and workers here; and those of this one, for other nodes.
+"""The pull manager: fetches remote objects for local clients, and serves local objects to other nodes.
 
-Role: shell between the store (`store_service.py`), the order of what is fetched (`store/pull_queue.py`) and the thread
-that moves the bytes (`transfers.py`). Under the reactor's lock. Both it and the other nodes are clients of the store
-like any others, with pins of their own.
+Role: shell between the store (`store_service.py`), the pull order (`store/pull_queue.py`) and the transfer thread
+(`transfers.py`). Under the reactor's lock. Fetching and sending are ordinary store clients with their own pins.
 
-    PinObjects ──► missing here ──► a turn ──► room in the store ──► the bytes ──► sealed ──► pinned for who had asked
+    PinObjects ──► missing here ──► queued ──► space in the store ──► transfer ──► sealed ──► pinned for the client
 
 Rules
-- Room is taken for the whole object before its first byte is asked for. Where there is none in memory, it is a file.
-- What was fetched is a copy: it goes when room is needed, since the primary stays where it is. It is held until
-  everybody who has waited for it has a pin. So are the copies of a request that were here already: fetching the others
-  would evict them.
-- Of a large object that goes to many machines, each sends to another one what it has, while the rest is on its way
-  (`store/spreading.py`). A sender's death costs what had not arrived; that goes on from any node that has all of it.
-- A node remembers who has fetched an object from it, and passes on that its owner has freed it. So copies go with their
-  object, and the owner need not know of them.
+- Space for the whole object is allocated before the transfer. If memory has none, it goes to a file.
+- A fetched object is an evictable copy, since the primary stays in place. It is held until all waiters have pinned it.
+  So are a request's copies that were already here, since fetching the others would evict them.
+- In a broadcast of a large object, each machine forwards chunks while the rest arrives (`store/spreading.py`). If a
+  sender dies, the transfer resumes from any node with a complete copy.
+- A node remembers which nodes fetched an object from it, and forwards the owner's free to them. So the owner need not
+  track copies.
 - Nothing is fetched from a dead or suspect node. A failed pull is reported with its cause; the owner decides whether
   the object is lost, reconstructed or worth waiting for.
 
-Rejected: a table of all copies at the owner (a message for each, where hardly one is ever looked for).
+Rejected: a table of all copies at the owner (one message per copy, although lookups are rare).
 """
 
 from __future__ import annotations
@@ -74,17 +72,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 STORE_SHARE = 4
-"""One part in so many of the store may be on its way here at a time."""
+"""Pulls in progress may take the store size divided by this."""
 SENT_MAX = 10_000
-"""When so many objects are remembered as sent, those that are gone are forgotten."""
+"""At this many sent objects on record, those no longer in the store are pruned."""
 
 
 AGAIN_MS = 500.0
-"""Between two attempts to start the thread that moves the bytes."""
+"""Between two attempts to start the transfer thread."""
 
 
 class _Own:
-    """This module as a client of the store: what it is told goes to `told`."""
+    """An internal store client, whose replies go to `told`."""
 
     closed = False
     job_id = b""
@@ -97,7 +95,7 @@ class _Own:
 
 
 class _Request:
-    """Somebody waits for objects of which some are not here yet. `done` is called when all are, or are lost."""
+    """A wait for objects that are not all local. `done` is called when each has arrived or is lost."""
 
     __slots__ = ("client", "done", "fetched", "lost", "missing")
 
@@ -111,8 +109,8 @@ class _Request:
 
 
 class _Arriving:
-    """An object on its way into memory, which so many nodes read meanwhile. `held`: it has come, and stays until they
-    have all of it, too."""
+    """An object being received into memory, which `readers` nodes read meanwhile. `held`: it is complete, and stays
+    until they finish."""
 
     __slots__ = ("fetch", "held", "readers")
 
@@ -123,7 +121,7 @@ class _Arriving:
 
 
 class _Sending:
-    """An object that another node reads here. `arriving`: it is not here yet itself."""
+    """An object being sent to another node. `arriving`: it is still being received here."""
 
     __slots__ = ("arriving", "near", "object_id", "takers")
 
@@ -136,7 +134,7 @@ class _Sending:
 
 
 class Pulls:
-    """See the module."""
+    """This node's incoming and outgoing object transfers."""
 
     def __init__(self, raylet: Raylet, transfers: Transfers, store_bytes: int) -> None:
         self.raylet = raylet
@@ -146,14 +144,14 @@ class Pulls:
         self._requests: dict[bytes, list[_Request]] = {}
         """By client."""
         self._fetching: dict[int, bytes] = {}
-        """By number, which object room is asked for, or which is fetched."""
+        """Pull number -> the object that awaits space or is being fetched."""
         self._numbers: dict[bytes, int] = {}
         self._disk_failed_ms: dict[bytes, float] = {}
         """By object, when writing its file first failed."""
         self.bringing: dict[tuple[bytes, int], _Request] = {}
-        """By client and class, demands for leases that wait for arguments."""
+        """Lease demands that wait for arguments, by client and class."""
         self._holds: dict[bytes, int] = {}
-        """How many wait with a fetched object for others."""
+        """The number of holds on each fetched object."""
         self._number = 0
         self._beginning = False
         self._fetcher: Any = _Own(b"fetched", self._room)
@@ -161,7 +159,7 @@ class Pulls:
         self._asked: dict[int, Asked] = {}
         self._sending: dict[int, _Sending] = {}
         self._takers: dict[bytes, Takers] = {}
-        """Objects -> nodes that have asked for them here."""
+        """Object -> the nodes that have requested it here."""
         self._takers_max = SENT_MAX
         self._arriving: dict[bytes, _Arriving] = {}
         self.transfers = transfers
@@ -170,22 +168,22 @@ class Pulls:
         raylet.reactor.watch(self.transfers.fileno(), self._news)
 
     def close(self) -> None:
-        """The node ends."""
+        """Stops all transfers, at node shutdown."""
         self.raylet.reactor.unwatch(self.transfers.fileno())
         self.transfers.close()
 
     def usage(self) -> dict[str, int]:
-        """For tools: how many objects are on their way from here and to here, and bytes."""
+        """For the CLI: the numbers of outgoing and incoming objects, and the bytes sent."""
         return {
             "sending": len(self._sending),
             "fetching": len(self._fetching),
             "sent_bytes_total": self.transfers.sent_bytes_total,
         }
 
-    # --- clients here ------------------------------------------------------------------------------------------------
+    # --- local clients -----------------------------------------------------------------------------------------------
 
     def pin(self, client: Client, message: PinObjects) -> None:
-        """A client wants to look into objects, wherever they are."""
+        """Pins objects for a client, fetching remote ones first."""
         if not message.elsewhere:
             self.store.pin(client, message)
             return
@@ -195,8 +193,8 @@ class Pulls:
             self.store.pin(client, message)
 
     def bring(self, client: Client, message: LeaseDemand) -> bool:
-        """Fetches the arguments that a demand for leases names; it counts when they are here. False if they are. What
-        the client says later of the same class counts instead."""
+        """Fetches a lease demand's arguments, and defers the demand until they arrive. False if there is no wait. A
+        later demand for the same class replaces it."""
         key = (client.worker_id, message.class_id)
         former = self.bringing.pop(key, None)
         waits = False
@@ -216,7 +214,7 @@ class Pulls:
         return waits
 
     def ahead(self, client: Client, message: PrefetchObjects) -> None:
-        """A client here or on another node wants this node to have objects ahead of need."""
+        """Prefetches objects to this node for a local or remote client."""
 
         def done(lost: dict[bytes, PullFailure]) -> None:
             reasons = {object_id: failure.why for object_id, failure in lost.items()}
@@ -227,13 +225,13 @@ class Pulls:
             done({})
 
     def spare(self, client: Client, message: SpareCopies) -> None:
-        """An owner here wants copies of its objects, for which nothing is to go to the disk."""
+        """Fetches spare copies for a local owner, unless that would cause spilling."""
         share = self.raylet.config.spill_threshold_percent / 100 - self.store.used_share
         if sum(place.size for place in message.objects.values()) <= share * self.store.arena.size_bytes:
             self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
-        """Has fetched what is not here. False if all is."""
+        """Starts pulls for the missing objects. False if none is missing."""
         request.missing = {object_id: None for object_id in wanted if not self.store.has(object_id)}
         if not request.missing:
             return False
@@ -246,8 +244,7 @@ class Pulls:
         return True
 
     def take_over(self, objects: Mapping[bytes, Whereabouts], done: Callable[[bytes, str], None]) -> None:
-        """A node that is to end hands these on: the copies here are the primary ones from now on. `done` hears of each,
-        and why it could not be had."""
+        """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
             why = lost[object_id].why if lost else "that node is drained too" if self.raylet.draining.on else ""
@@ -264,7 +261,7 @@ class Pulls:
         return takers.everybody() if takers is not None else ()
 
     def client_gone(self, client: Client) -> None:
-        """What it has waited for is fetched no more, unless others want it too."""
+        """Cancels a dead client's pulls, unless others want them too."""
         for request in list(self._requests.get(client.worker_id, ())):
             self._give_up(request)
         for key in [key for key in self.bringing if key[0] == client.worker_id]:
@@ -287,7 +284,7 @@ class Pulls:
         return True
 
     def free(self, client: Client, message: FreeObjects) -> None:
-        """A client here, their owner, needs these no more."""
+        """Frees objects for their local owner."""
         if message.attempt >= 0:
             self._free_run(client.worker_id, message)
             return
@@ -309,7 +306,7 @@ class Pulls:
                 self.raylet.cluster.tell(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
     def freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
-        """The same of an owner on another node, as a third one says."""
+        """Frees objects of a remote owner, as reported by a peer."""
         if attempt >= 0:
             self.store.free(owner, object_ids, attempt)
             return
@@ -332,8 +329,7 @@ class Pulls:
             self.raylet.cluster.tell(node_id, CopiesFreed(owner, tuple(ids)))
 
     def find(self, client: Client, message: FindCopies) -> None:
-        """The owner of objects can't read them where they were: any copy will do, and is the primary one from now
-        on."""
+        """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
         own = self.raylet.node_id
         found = {position: own for position, x in enumerate(message.object_ids) if self.store.promote(x)}
         sizes = {position: self.store.table.size_of(message.object_ids[position]) for position in found}
@@ -384,7 +380,7 @@ class Pulls:
         )
 
     def _room(self, message: Message, payload: bytes = b"") -> None:
-        """The store has answered."""
+        """Handles the store's reply to an allocation."""
         if isinstance(message, StorePressure):
             self.store.release(self._fetcher, ReleaseObjects((), message.request))
         if not isinstance(message, ObjectCreated):
@@ -416,7 +412,7 @@ class Pulls:
         return PullFailure(UNREACHABLE, self.raylet.cluster.dead.get(node_id, f"node {short(node_id)} is unreachable"))
 
     def _address_of(self, node_id: bytes) -> str | None:
-        """Called by the thread of the transfers."""
+        """Called by the transfer thread."""
         other = self.raylet.cluster.reachable(node_id)
         return other.address if other is not None else None
 
@@ -442,10 +438,10 @@ class Pulls:
             self._end(done.number, None, held=True)
 
     def _go_on(self, number: int, found: Mapping[bytes, Copy]) -> None:
-        """The source of an object is lost, and `found` says which other node has it."""
+        """Resumes a pull whose source is lost, from the node in `found`."""
         object_id = self._fetching.get(number)
         if object_id is None:
-            return  # it was given up meanwhile
+            return  # cancelled meanwhile
         other = self.raylet.cluster.reachable(found[object_id].node_id) if object_id in found else None
         if other is None:
             self.transfers.cancel(number)
@@ -455,7 +451,7 @@ class Pulls:
         self.transfers.fetch(self._arriving[object_id].fetch._replace(address=other.address, node_id=other.node_id))
 
     def _no_more_comes(self, number: int) -> _Arriving | None:
-        """A fetch has ended: nobody is sent to it any more."""
+        """Stops offering a finished fetch to other nodes."""
         self.transfers.forget(number)
         return self._arriving.pop(self._fetching[number], None)
 
@@ -476,14 +472,14 @@ class Pulls:
         self._end(number, failure)
 
     def _end(self, number: int, failure: PullFailure | None, held: bool = False) -> None:
-        """A pull has ended; who waited for nothing else has its answer."""
+        """Ends a pull, and answers the requests that waited only for it."""
         object_id = self._fetching.pop(number)
         del self._numbers[object_id]
         self._disk_failed_ms.pop(object_id, None)
         place = self._places.pop(object_id)
         if failure is not None and failure.code != UNREACHABLE:
             log.info("cannot fetch %s from node %s: %s", short_object(object_id), short(place.node_id), failure.why)
-        if held:  # until all who wait have a pin: it might go again
+        if held:  # prevents eviction until all waiters have a pin
             self._holds[object_id] = self._holds.get(object_id, 0) + 1
         for request in self._queue.done(object_id):
             assert isinstance(request, _Request)
@@ -499,7 +495,7 @@ class Pulls:
         self._begin()
 
     def _note(self, object_id: bytes, event: str, place: Whereabouts) -> None:
-        """For the event log, if the program of somebody who waits has one."""
+        """Records a trace event for each waiting job that is traced."""
         traces = self.raylet.traces
         if traces.jobs:
             for job_id in {request.client.job_id for request in self._queue.pulls[object_id].wanted_by}:  # type: ignore[attr-defined]
@@ -534,16 +530,16 @@ class Pulls:
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def accept(self, link: Link) -> Handler:
-        """A connection for the bytes of objects has been authenticated."""
+        """Accepts an authenticated transfer connection."""
         self.raylet.reactor.call_later(0, partial(self._serve, link))
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Who has connected waits until the thread has the connection."""
+        """A protocol error: the peer must wait until the thread has the connection."""
         self.raylet.reactor.drop(link, "it spoke before it was answered")
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """Nothing was kept."""
+        """The link has no state."""
 
     def _serve(self, link: Link) -> None:
         if not link.closed:
@@ -560,7 +556,7 @@ class Pulls:
                 self._sent(each)
 
     def _wanted_there(self, asked: Asked) -> None:
-        """Another node wants an object."""
+        """Handles another node's request for an object."""
         object_id = asked.object_id
         arriving = self._arriving.get(object_id) if asked.origin else None
         if arriving is not None:
@@ -570,13 +566,13 @@ class Pulls:
             self._sending[asked.number] = _Sending(object_id, takers, False, arriving)
             self.transfers.send(asked.number, Incoming(arriving.fetch.number))
         elif asked.origin and not self.store.has(object_id):
-            self.transfers.send(asked.number, None)  # nobody is to wait here who could have it from its origin
+            self.transfers.send(asked.number, None)  # it should use the origin instead of waiting here
         else:
             self._asked[asked.number] = asked
             self.store.pin(self._sender, PinObjects(asked.number, (object_id,)))
 
     def _sent(self, sent: Sent) -> None:
-        """Another node reads here no more."""
+        """A transfer to another node has ended."""
         sending = self._sending.pop(sent.number)
         object_id = sending.object_id
         sending.takers.sends -= not sending.near
@@ -600,7 +596,7 @@ class Pulls:
         return takers
 
     def _found(self, message: Message, payload: bytes = b"") -> None:
-        """The store has answered."""
+        """Handles the store's reply to a pin for sending."""
         if isinstance(message, StorePressure):
             self.store.release(self._sender, ReleaseObjects((), message.request))
         if not isinstance(message, ObjectsPinned):
