@@ -1,8 +1,8 @@
-"""Futures of the standard library for values of ours.
+"""`concurrent.futures` futures for object references.
 
-Role: what `ObjectRef.future` returns, and the base of an executor's futures.
+Role: the result of `ObjectRef.future`, and the base of an executor's futures.
 
-Rejected: a plain `Future` whose state is looked at before it is set (it may be cancelled in between).
+Rejected: a plain `Future` whose state is checked before it is set (it may be cancelled in between).
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ _TOLD = "CANCELLED_AND_NOTIFIED"
 
 
 class PromptFuture(Future[T]):
-    """Its cancellation is told to those in `wait` and `as_completed` at once, not when its turn would have come."""
+    """A future whose cancellation wakes `wait` and `as_completed` at once, not when it would have run."""
 
     def cancel(self) -> bool:
-        """Cancels it if it has not begun; returns whether it is cancelled."""
+        """Cancels it if it has not started; returns whether it is cancelled."""
         try:
             cancelled = super().cancel()
         finally:
-            if self.cancelled():  # also when a callback has raised
+            if self.cancelled():  # even if a callback raised
                 self.set_running_or_notify_cancel()
         return cancelled
 
     def set_running_or_notify_cancel(self) -> bool:
-        """False when it was cancelled; may be asked again."""
+        """False if it was cancelled. May be called again."""
         with self._condition:
             return self._state != _TOLD and super().set_running_or_notify_cancel()
 
 
 class ObjectFuture(PromptFuture[T]):
-    """The value of a reference. It can be cancelled until the value is there, which does not cancel the task."""
+    """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
 
     def __init__(self, ref: ObjectRef[T]) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class ObjectFuture(PromptFuture[T]):
     def cancel(self) -> bool:
         cancelled = super().cancel()
         if cancelled:
-            self._ref = None  # the object need not live for this future any longer
+            self._ref = None  # stop keeping the object alive
         return cancelled
 
     def arrived(self) -> None:
@@ -56,7 +56,7 @@ class ObjectFuture(PromptFuture[T]):
             ref._core.callbacks.submit(self.deliver)
 
     def deliver(self) -> None:
-        """Reads the value and tells all who wait; their callbacks run here. Not under the lock."""
+        """Loads the value and completes the future, which runs its callbacks. Not under the lock."""
         ref, self._ref = self._ref, None
         if ref is None or not self.set_running_or_notify_cancel():
             return
@@ -73,7 +73,7 @@ class ObjectFuture(PromptFuture[T]):
             else:
                 self.set_exception(failure)
         except InvalidStateError:
-            pass  # somebody else has set it
+            pass  # already set elsewhere
         finally:
-            # The traceback has this frame, and would keep all that it knows.
+            # The traceback holds this frame, and would keep its locals alive.
             del self, value, failure

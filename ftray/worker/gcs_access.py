@@ -1,4 +1,4 @@
-"""What a driver or worker asks of the GCS, in the words of its callers.
+"""A driver's or worker's access to the GCS.
 
 Role: a thin layer over `gcs/client.py`: exports, actor records, nodes. All methods and callbacks run under the core's
 lock.
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.worker")
 
 WARNING_S = 5.0
-"""Heads that are there answer in milliseconds, also when one of them dies. Who waits longer learns what for."""
+"""Healthy heads answer in milliseconds, even if one dies. A longer wait logs a warning."""
 
 
 def wait_for_gcs(core: Core, answer: Answer, what: str) -> None:
-    """Blocks until the GCS has answered, however long that takes; after `WARNING_S` it is logged that `what` still
-    waits, and which heads answer. Not under the lock."""
+    """Blocks until the GCS answers. After `WARNING_S`, logs that `what` is still waiting and which heads respond. Not
+    under the lock."""
     if not block(core.reactor, answer.waiter, WARNING_S):
         with core.lock:
             trouble = core.gcs.trouble()
@@ -46,7 +46,7 @@ def wait_for_gcs(core: Core, answer: Answer, what: str) -> None:
 
 
 class GcsAccess:
-    """See the module."""
+    """Typed reads, commands and watches on top of a `GcsClient`."""
 
     def __init__(self, client: GcsClient) -> None:
         self.client = client
@@ -54,15 +54,15 @@ class GcsAccess:
         self._watch: Watch | None = None
         self._groups: Watch | None = None
         self._doubted: dict[bytes, tuple[bytes, Callable[[str], None]]] = {}
-        """Processes elsewhere that may be dead -> their nodes, if known, and who is to hear of it."""
+        """Remote processes suspected dead -> their node, if known, and the callback."""
         self._deaths: Watch | None = None
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:
-        """The heads, as the raylet knows them."""
+        """Sets the heads, as the raylet reports them."""
         self.client.heads_are(endpoints)
 
     def trouble(self) -> str:
-        """Why nothing is answered for which a leader is needed, and who answers, if something waits for that."""
+        """If a request waits for a leader: why there is none, and which heads respond."""
         client = self.client
         return str(client.unavailable()) if client.waits() and not client.responsive else ""
 
@@ -78,8 +78,8 @@ class GcsAccess:
         wait: bool = False,
         immutable: bool = False,
     ) -> None:
-        """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: its value never changes, so
-        whichever head has it may answer."""
+        """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: the value never changes, so
+        any head that has it may answer."""
         self.client.read(
             Table.KV, kv_key(namespace, key), lambda record: callback(getattr(record, "value", None)), wait,
             immutable=immutable,
@@ -122,7 +122,7 @@ class GcsAccess:
         self.client.add_watch_key(self._groups, group_id)
 
     def unwatch_group(self, group_id: bytes) -> None:
-        """Ends that."""
+        """Stops watching a group."""
         if self._groups is not None:
             self.client.remove_watch_key(self._groups, group_id)
 
@@ -134,7 +134,7 @@ class GcsAccess:
         self.client.add_watch_key(self._watch, actor_id)
 
     def unwatch_actor(self, actor_id: bytes) -> None:
-        """Ends that."""
+        """Stops watching an actor."""
         self._watchers.pop(actor_id, None)
         if self._watch is not None:
             self.client.remove_watch_key(self._watch, actor_id)
@@ -145,7 +145,7 @@ class GcsAccess:
             changed(change.record, change.key)
 
     def watch_death(self, worker_id: bytes, node_id: bytes, told: Callable[[str], None]) -> None:
-        """`told(why)` when the GCS knows that a process has died, or its node (if `node_id` is not empty)."""
+        """Calls `told(why)` when the GCS records the death of a process, or of its node (if `node_id` is given)."""
         self._doubted[worker_id] = (node_id, told)
         if self._deaths is None:
             self._deaths = self.client.watch((Table.WORKER_FAILURES, Table.NODES), (), self._dead)
@@ -154,7 +154,7 @@ class GcsAccess:
             self.client.add_watch_key(self._deaths, node_id)
 
     def forget_death(self, worker_id: bytes) -> None:
-        """Ends that."""
+        """Cancels `watch_death`."""
         if self._doubted.pop(worker_id, None) is not None and self._deaths is not None:
             self.client.remove_watch_key(self._deaths, worker_id)
 

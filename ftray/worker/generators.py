@@ -1,20 +1,21 @@
-"""Generator tasks in the worker that runs them: each item goes to the owner at once, as far ahead as it allows.
+"""Runs generator tasks in a worker, streaming each item to the owner under backpressure.
 
-Role: shell around `ownership/streams.Window`. `run` drives a generator in the thread that called the function, `arun`
-one in an async actor (plain or `async def`, under asyncio or trio).
+Role: shell around `ownership/streams.Window`. `run` drives a generator in the thread that called the function. `arun`
+drives one in an async actor (plain or `async def`, under asyncio or trio).
 
 Rules:
-- A task with a fixed number of returns may be a generator too: each of its values is return `index` as soon as it is
-  yielded, and stays that whatever happens later. There is no bound on how far it is ahead, since its returns are few
-  and all wanted; what the owner's socket does not take goes through the store.
-- An item is serialised and sent like a return value; references in it are handed off before that.
-- Before the generator is resumed there must be room. Who waits for it lends its CPU, as in `get`; `StreamRead` comes
-  over the owner's link and is taken in by whichever thread reads that.
-- A generator that nobody reads any more is closed: GeneratorExit is raised where it stands.
-- Items are written at once if nothing was in the last millisecond, else with the next ones, or by the loop in 5 ms.
+- A task with a fixed number of returns may be a generator too. Each yielded value becomes return `index` at once, and
+  is final. There is no backpressure, since the returns are few and all wanted. Values that the owner's socket cannot
+  take go through the store.
+- An item is serialised and sent like a return value; references in it are handed off first.
+- The generator resumes only when the window has room. While waiting it releases its CPU, as in `get`. `StreamRead`
+  arrives on the owner's link and is handled by the thread that reads it.
+- A generator with no reader left is closed with GeneratorExit.
+- An item is written at once if nothing was written in the last millisecond; otherwise with later items, or by the loop
+  within 5 ms.
 
-Rejected: a thread that sends (a handover for each item); sending when the generator is resumed (the reader would have
-each item when the next one is asked for).
+Rejected: a sender thread (a handoff per item); sending when the generator resumes (the reader would get each item only
+on asking for the next).
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001
 FLUSH_LATE_MS = 5
 BACKLOG_BYTES = 8 << 20
-"""While so much waits to be written to the owner, the values of a fixed number of returns go to the store."""
+"""Above this output backlog to the owner, the values of a fixed number of returns go to the store."""
 
 
 class Flow:
-    """A generator that runs here."""
+    """The state of a running generator."""
 
     __slots__ = ("handed_off", "link", "message", "wake", "window")
 
@@ -70,17 +71,17 @@ class Flow:
         self.message = message
         self.window = window
         self.wake: Callable[[], None] | None = None
-        """Wakes who waits for room; more than once does no harm."""
+        """Wakes the wait for window space. Safe to call repeatedly."""
         self.handed_off = False
 
     @property
     def may_go_on(self) -> bool:
-        """There is room, or no reason to wait for it."""
+        """Whether the window has room, or waiting is pointless."""
         return self.window.has_room() or self.window.closed or self.link.closed
 
 
 class Generators:
-    """See the module."""
+    """Drives this worker's generators and sends their items."""
 
     def __init__(self, replies: Replies) -> None:
         self.replies = replies
@@ -90,16 +91,16 @@ class Generators:
         self.flows: dict[tuple[bytes, int], Flow] = {}
         """By task and attempt."""
         self.yielded: dict[tuple[bytes, int], int] = {}
-        """Of generators that raised: how many items they had sent, for their reply."""
+        """Items sent by each generator that raised, for its reply."""
         self.flushed = 0.0
         self.flush_late = False
-        """The loop will flush."""
+        """A background flush is scheduled."""
 
     # --- in a thread -------------------------------------------------------------------------------------------------
 
     def run(self, link: Link, message: PushTask | PushActorTask, result: Any, started: float, held: bool) -> None:
-        """Runs a generator to its end and replies. Raises what it raises, SerializationError naming an item, and
-        TypeError for a result that is no generator."""
+        """Runs a generator to its end and replies. Raises its error, SerializationError naming an item, or TypeError if
+        the result is not a generator."""
         iterator = iterate(result, message)
         del result
         flow = self._begin(link, message)
@@ -156,8 +157,8 @@ class Generators:
                 executor.events.waited(flow.message.task_id, started_s)
 
     def _watch_channels(self, on: bool) -> None:
-        """Has the task channels read and written while the main thread of an actor waits, as `blocked` has it done
-        for tasks: the owner may die, or the socket may be what has no room."""
+        """Serves the task channels while an actor's main thread waits, as `blocked` does for tasks: the owner may die,
+        or the socket may be full."""
         executor, core = self.executor, self.core
         if executor.actor is not None and system.get_ident() == executor.main_thread:
             with core.lock:
@@ -167,7 +168,7 @@ class Generators:
                     core.reactor.unwatch(self.reactor._epoll.fileno())
 
     def _serve_channels(self) -> None:
-        """From whichever thread reads the core's reactor, under its lock."""
+        """From the thread that drives the core's reactor, under its lock."""
         reactor = self.reactor
         with reactor.lock:
             reactor.handle(reactor.poll_events(0, 64))
@@ -200,7 +201,7 @@ class Generators:
                 flushed = self._send(flow, item)
                 item = None
                 if flushed:
-                    await pause()  # a generator that never waits for anything must not keep the others waiting
+                    await pause()  # a generator that never awaits must not starve other calls
             if is_async:
                 if hasattr(iterator, "aclose"):
                     await iterator.aclose()
@@ -215,7 +216,7 @@ class Generators:
             elif hasattr(iterator, "aclose"):
                 try:
                     await iterator.aclose()
-                except BaseException:  # the first error is the one to tell
+                except BaseException:  # report the first error
                     pass
             raise
         finally:
@@ -244,7 +245,7 @@ class Generators:
         if message.num_returns < 0:
             self.yielded[message.task_id, message.attempt] = sent
         elif sent == message.num_returns and isinstance(error, Exception):
-            # No return is left that could raise it.
+            # No return is left to carry the error.
             context = current_task.get()
             name = context.function_name if context is not None else "a generator"
             log.warning("%s failed after its %d values had been delivered: %r", name, sent, error)
@@ -279,11 +280,11 @@ class Generators:
             value = Value(INLINE, size, b"", refs)
         else:
             object_id = item_id(message.task_id, message.num_returns, index)
-            attempt = message.attempt if index >= message.kept else 0  # what the owner has is not replaced
+            attempt = message.attempt if index >= message.kept else 0  # do not replace items the owner has
             core.objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
             data = b""
             value = Value(IN_STORE, size, core.node_id, refs)
-        if refs:  # after all that may fail or be interrupted: nobody would let go of them
+        if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
             with core.lock:
                 core.drain()
@@ -300,7 +301,7 @@ class Generators:
                 self.flushed = now
                 reactor.flush_dirty()
                 if link.writing:
-                    reactor.handle(reactor.poll_events(0, 64))  # the socket was full: it may have room again
+                    reactor.handle(reactor.poll_events(0, 64))  # the socket was full and may be writable again
                 return True
         if not self.flush_late:
             self.flush_late = True
@@ -309,7 +310,7 @@ class Generators:
         return False
 
     def closed(self, link: Link) -> None:
-        """A task channel has closed: nobody will read what runs for it. Under the channels' lock."""
+        """Wakes the generators of a closed task channel, which have no reader. Under the channels' lock."""
         for flow in tuple(self.flows.values()):
             wake = flow.wake
             if flow.link is link and wake is not None:
@@ -321,13 +322,13 @@ class Generators:
 
     def _flush_now(self) -> None:
         """From the loop, under the core's lock."""
-        self.flush_late = False  # first: what is added from here on asks anew
+        self.flush_late = False  # cleared first, so that a later item schedules another flush
         self._flush()
 
     # --- from owners -------------------------------------------------------------------------------------------------
 
     def told(self, message: StreamRead) -> None:
-        """An owner has read, under the core's lock. A generator that has ended meanwhile need not know."""
+        """Records an owner's read progress, under the core's lock. Ignored if the generator has ended."""
         flow = self.flows.get((message.task_id, message.attempt))
         if flow is not None:
             flow.window.told(message.read)
@@ -337,7 +338,7 @@ class Generators:
 
 
 def yields_returns(message: PushTask | PushActorTask, result: Any) -> bool:
-    """Whether the result of a task with a fixed number of returns, more than one, gives them one after the other."""
+    """Whether a task with a fixed number of returns, more than one, yields them one by one."""
     return message.num_returns > 1 and (
         hasattr(result, "__aiter__") or (hasattr(result, "__iter__") and not hasattr(result, "__len__"))
     )
@@ -357,13 +358,13 @@ def iterate(result: Any, message: PushTask | PushActorTask) -> Any:
 
 
 def close(iterator: Any) -> None:
-    """Ends a generator where it stands. Raises what its own clean-up raises."""
+    """Closes a generator. Propagates errors from its cleanup."""
     if hasattr(iterator, "close"):
         iterator.close()
 
 
 def close_quietly(iterator: Any) -> None:
-    """The same after an error, which is the one to tell."""
+    """Closes a generator after an error, without masking that error."""
     try:
         close(iterator)
     except BaseException:
@@ -371,7 +372,7 @@ def close_quietly(iterator: Any) -> None:
 
 
 def _release(waiter: Waiter) -> None:
-    """Ends a thread's wait; two others may say so at the same time."""
+    """Ends a thread's wait. Two threads may call this at once."""
     waiter.remaining = 0
     try:
         waiter.lock.release()
@@ -380,7 +381,7 @@ def _release(waiter: Waiter) -> None:
 
 
 def _primitives() -> tuple[Callable[[], Any], Callable[[Flow], Any]]:
-    """How to let others run, and how to wait for room, in the event loop that runs now."""
+    """The functions to yield control and to wait for window space in the running event loop."""
     import asyncio  # not before: it would be a good part of what a worker imports, and few need it
 
     try:

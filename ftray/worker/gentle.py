@@ -1,9 +1,9 @@
-"""Unpickling in a thread beside an event loop: others get the interpreter's lock every few milliseconds.
+"""Chunked unpickling for a thread beside an event loop: releases the GIL every few milliseconds.
 
-Role: what `serialization.deserialize` takes in place of `pickle.loads` where that must not stop other threads. The C
-unpickler holds the lock from its first byte to its last, a second for some ten million objects. Reading from a file
-written in Python, it comes by here for each frame of 64 KB, and the interpreter lets others have their turn. For the
-same reason large bytes are copied piece by piece. One long text is still decoded in one step.
+Role: replaces `pickle.loads` in `serialization.deserialize` where other threads must keep running. The C unpickler
+holds the GIL throughout, about a second for ten million objects. When it reads from a file written in Python, it calls
+back for each 64 KB frame, and the interpreter can switch threads. For the same reason, large bytes are copied in
+chunks. A long string is still decoded in one step.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from ftray.worker.serialization import LARGE_BYTES, serialize
 PIECE_BYTES = 1 << 20
 SMALL_BYTES = 256
 _OPCODES: dict[type, bytes] = {bytes: b"\x80\x05\x8e", bytearray: b"\x80\x05\x96"}
-"""Protocol 5, then BINBYTES8 or BYTEARRAY8, which a length of eight bytes follows, and so many bytes."""
+"""Protocol 5, then BINBYTES8 or BYTEARRAY8. An eight-byte length and the data follow."""
 
 
 class _Pieces:
-    """A file to read once, of several pieces of memory; no read goes beyond the end of a piece."""
+    """A read-once file over several buffers. No read crosses the end of a buffer."""
 
     def __init__(self, *pieces: Any) -> None:
         self._rest = [memoryview(piece) for piece in reversed(pieces)]
@@ -52,14 +52,14 @@ class _Pieces:
 
 @cache
 def _kinds() -> dict[bytes, type]:
-    """The pickles of bytes whose contents are the only buffer, by which such a value is known."""
+    """The pickles that identify a bytes or bytearray value whose contents are its only buffer."""
     return {serialize(kind(LARGE_BYTES)).inband: kind for kind in _OPCODES}
 
 
 def loads_gently(data: bytes | bytearray | memoryview, *, buffers: Sequence[memoryview] = ()) -> Any:
     """`pickle.loads` of a value of protocol 5."""
     if len(buffers) == 1 and len(data) < SMALL_BYTES and (kind := _kinds().get(bytes(data))) is not None:
-        # The type itself would copy them in one step; an unpickler makes one piece by piece.
+        # The type's constructor would copy in one step; an unpickler copies in chunks.
         contents = buffers[0]
         return Unpickler(_Pieces(_OPCODES[kind] + contents.nbytes.to_bytes(8, "little"), contents, b".")).load()
     return Unpickler(_Pieces(data), buffers=buffers).load()

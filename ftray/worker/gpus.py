@@ -1,11 +1,11 @@
-"""The GPUs of a worker: shown to its libraries, and told to its code.
+"""A worker's GPUs: device variables for libraries, and `get_gpu_ids` for user code.
 
-Role: shell, in workers. The node says which devices a worker has, for good, before it runs anything; libraries look at
-these variables when they are first used.
+Role: shell, in workers. The node assigns a worker's devices permanently, before it runs anything. Libraries read the
+variables on first use.
 
-Rules: a program may have it otherwise, with the variables that Ray has for this (`RAY_` or `FTRAY_` before the name),
-in the node's environment or in that of the task: `EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES=1` (and the same for others)
-leaves a variable alone, `ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0` leaves all of them alone in workers without GPUs.
+Rules: Ray's opt-out variables work (prefix `RAY_` or `FTRAY_`), in the node's or the task's environment.
+`EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES=1` (likewise for others) leaves one variable alone.
+`ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0` leaves them all alone in workers without GPUs.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _state = system.process_local(_State)
 
 
 def show_gpus(message: WorkerAssigned) -> None:
-    """Sets the variables. In a worker that belongs to a job from now on."""
+    """Sets the device variables when a worker is assigned to a job."""
     _state.ids = message.gpu_ids
     environ: dict[str, str] = dict(os.environ)
     if message.environment:
@@ -50,6 +50,6 @@ def _setting(environ: Mapping[str, str], name: str) -> str:
 
 
 def get_gpu_ids() -> list[int] | list[str]:
-    """The GPUs of the task or actor that asks, whole or in part: numbers, or, if the node was started with
-    `CUDA_VISIBLE_DEVICES` or the like, the names that are in there. None in a driver."""
+    """The GPUs, whole or fractional, of the calling task or actor: indexes, or the names from `CUDA_VISIBLE_DEVICES` or
+    similar if the node was started with it. Empty in a driver."""
     return list(_state.ids)  # type: ignore[return-value]  # all are of one kind

@@ -1,13 +1,12 @@
-"""Placement groups as their users see them: whether they are there, and what becomes of tasks in them.
+"""The client side of placement groups: their readiness, and the effect on their tasks.
 
-Role: shell, in drivers and workers, under the core's lock. What a group is made of is the control service's business;
-tasks in it ask for resources that only its bundles offer, like any others. This process watches the groups that it
-uses, until they are removed.
+Role: shell, in drivers and workers, under the core's lock. The GCS manages the bundles. A group's tasks simply request
+resources that only its bundles offer. This process watches the groups it uses until they are removed.
 
-Rules
-- Tasks of a group that is not there yet (or lacks bundles) wait, however long that takes.
-- Those of a group that was removed fail, and with the error that says so, also where their worker is seen to die first.
-- A group has handles only when the control service has it. So one that is not known there was removed long ago.
+Rules:
+- Tasks wait indefinitely for a group that is not yet created, or lacks bundles.
+- Tasks of a removed group fail with an error that says so, even if their worker's death is seen first.
+- Handles exist only after the GCS has the group, so a group unknown to the GCS was removed long ago.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ WARN_INTERVAL_MS = 60_000.0
 """One lost node can damage many groups; a process warns about the first one only."""
 
 Told = Callable[[bool], None]
-"""Hears once: True when all bundles of a group are there, False when it is removed."""
+"""Called once: True when all of a group's bundles are placed, False when it is removed."""
 
 
 class _Watched:
@@ -45,7 +44,7 @@ class _Watched:
 
 
 class Groups:
-    """See the module."""
+    """Watches the placement groups used here, and fails the tasks of removed ones."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -54,7 +53,7 @@ class Groups:
         self._warn_after_ms = 0.0
 
     def when_settled(self, group_id: bytes, told: Told) -> None:
-        """Has `told` called, at once if that is known."""
+        """Calls `told` when the group is ready or removed; at once if it is known to be ready."""
         watched = self._watch(group_id)
         if watched.there:
             told(True)
@@ -62,7 +61,7 @@ class Groups:
             watched.told.append(told)
 
     def use(self, cls: ClassQueue) -> None:
-        """These tasks are to run in a group."""
+        """Associates a task class with its group."""
         self._watch(cls.group).classes.append(cls)
 
     def _watch(self, group_id: bytes) -> _Watched:
@@ -116,7 +115,7 @@ class Groups:
         self.core.settle()
 
     def is_there(self, cls: ClassQueue) -> bool:
-        """Whether all bundles of the group of these tasks are there. True for tasks of no group."""
+        """Whether all bundles of this class's group are placed. True if it has no group."""
         return not cls.group or (cls.group in self._watched and self._watched[cls.group].there)
 
     def is_gone(self, cls: ClassQueue) -> bool:
@@ -124,13 +123,13 @@ class Groups:
         return cls.group_removed is not None
 
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
-        """What a task of a removed group ends in."""
+        """The error of a task whose group was removed."""
         group, why = task.cls.group.hex(), task.cls.group_removed
         text = f"{task.function.name} was to run in placement group {group}, which was removed"
         return TaskPlacementGroupRemoved(f"{text}: {why}" if why else text)
 
     def end(self, cls: ClassQueue) -> None:
-        """Fails what is queued of these tasks, whose group was removed; no lease takes another one."""
+        """Fails the queued tasks of a class whose group was removed, and closes its leases."""
         dispatcher = self.core.submitter.dispatcher
         for lease in list(cls.leases.values()):
             dispatcher.close(lease)
@@ -138,15 +137,15 @@ class Groups:
             self.core.outcomes.fail(task, self.error(task))
 
     def end_queued(self) -> None:
-        """The same for all that ask for leases: their arguments have come since, say, or they are to be repeated."""
+        """The same for every class that requests leases: tasks may since have got their arguments, or be retrying."""
         if self._any_removed:
             for cls in list(self.core.submitter.dispatcher.demands.values()):
                 if cls.queue and self.is_gone(cls):
                     self.end(cls)
 
     def after_deaths(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
-        """Tasks of one class have failed with their worker. If that was ended with the group, they are told so; else
-        calls `otherwise`."""
+        """Handles tasks of one class whose worker died: fails them if their group was removed, else calls `otherwise`.
+        """
         cls: ClassQueue = tasks[0].cls
 
         def read(record: GroupRecord | None) -> None:

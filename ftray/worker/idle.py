@@ -1,7 +1,7 @@
-"""Gives back what this process holds of its node and does not need: somebody wants to know what is free.
+"""Releases this process's unused leases before available resources are reported.
 
-Role: shell, under the core's lock. Idle leases are kept for a moment, in case another task comes, and a demand may
-outlast tasks that have failed; both look like use from outside.
+Role: shell, under the core's lock. Idle leases are kept briefly for the next task, and a demand may outlast failed
+tasks. From outside, both look like resources in use.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def give_back(core: Core) -> None:
-    """Returns idle leases, and wants no more of them than there are tasks for."""
+    """Returns idle leases, and lowers the demand to what the tasks need."""
     submitter = core.submitter
     dispatcher = submitter.dispatcher
     dispatcher.reclaim(0)

@@ -1,17 +1,16 @@
-"""The driver's `sys.path` in workers, with the folders that are added to it while the session runs.
+"""Propagates the driver's `sys.path` to workers, including folders added during the session.
 
-Role: shell around `merged`, which is pure. A worker begins with the path that the driver has had at `init`. Later ones
-reach it in two ways, neither of which costs a call anything:
+Role: shell around `merged`, which is pure. A worker starts with the driver's path at `init`. Later additions reach it
+in two ways, with no cost per call:
+- An exported function or class carries the driver's current path if that has changed, so it is unpickled with the same
+  folders in the same order.
+- `JobFinder` is a worker's last import finder. When no other finds a module, it fetches the driver's current path and
+  searches that. So values of classes imported late can be loaded, and `import` works in tasks.
 
-- A function or class that is exported brings the driver's present path along if that has changed, so that it is
-  unpickled with the same folders in the same order.
-- `JobFinder` is the last of a worker's finders. Asked for a module that no other one finds, it asks the driver for its
-  present path, and looks there: so values of late classes arrive, and `import` works in tasks.
+Rules: the driver is asked once per module per task, and not at all while a request is overdue. Paths are added, never
+removed, and keep the driver's relative order.
 
-Rules: the driver is asked for a module once in each task, and for no other one while it does not answer. Paths are
-added, never taken away, and stand to one another as in the driver.
-
-Rejected: telling workers of each change (`sys.path` is a list that anybody appends to, and tells nobody).
+Rejected: notifying workers of each change (`sys.path` is a plain list, with no change notification).
 """
 
 from __future__ import annotations
@@ -38,28 +37,28 @@ if TYPE_CHECKING:
 
 QUESTION = "import paths"
 ANSWER_S = 5.0
-"""A driver that has not answered by then holds the interpreter in native code: the module is not found."""
+"""A driver that takes longer is holding the GIL in native code, and the import fails."""
 LOOK_S = 0.2
-"""How often a worker that waits for the answer looks whether the driver lives."""
+"""How often a waiting worker checks that the driver is alive."""
 STAMP = 0x02
-"""The first byte of an exported function with a `Stamp` in front; pickles begin otherwise."""
+"""The first byte of an exported function prefixed with a `Stamp`. No pickle starts with it."""
 LENGTH_BYTES = 4
 
 
 class Stamp(msgspec.Struct, array_like=True):
-    """What an exported function or class says of its job's driver."""
+    """The details of the driver that an exported function or class carries."""
 
     driver_id: bytes
     endpoint: str
     paths: tuple[str, ...] = ()
-    """Where the driver imports from now; empty if that has not changed since `init`."""
+    """The driver's current import path; empty if unchanged since `init`."""
     python_minor: int = 0
 
 
 
 class _State:
     at_init: tuple[str, ...] = ()
-    """In a driver: what the node has been told."""
+    """In a driver: the path sent to the node."""
     finder: JobFinder | None = None
 
 
@@ -67,7 +66,7 @@ _state = system.process_local(_State)
 
 
 def present() -> tuple[str, ...]:
-    """Where this process imports from, as it may be sent."""
+    """This process's import path, in sendable form."""
     entries = system.import_path()
     paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
     return tuple(sendable(path) for path in paths if path)
@@ -81,14 +80,14 @@ def _cwd() -> str:
 
 
 def first() -> tuple[str, ...]:
-    """The same for a driver that begins its session."""
+    """Records and returns a driver's import path at session start."""
     _state.at_init = present()
     return _state.at_init
 
 
 def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
-    """A worker's path with what it lacks of the driver's: each in front of what follows it there, or else behind what
-    comes before it."""
+    """Adds the driver's missing entries to a worker's path, each before its successor in the driver's path, or else
+    after its predecessor."""
     paths = list(own)
     at = -1
     behind: list[str] = []
@@ -106,13 +105,13 @@ def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
 
 
 def enter(driver: Sequence[str]) -> None:
-    """In a worker that enters its job: imports as the driver does."""
+    """Puts the driver's path first when a worker joins its job."""
     own = system.import_path()
     own[:] = dict.fromkeys([*map(received, driver), *own])
 
 
 def adopt(driver: Sequence[str]) -> None:
-    """In one that has run code of the user's: imports from these too, from now on."""
+    """Merges the driver's path into a worker that has already run user code."""
     own = system.import_path()
     paths = merged(own, list(dict.fromkeys(map(received, driver))))
     if paths != own:
@@ -124,7 +123,7 @@ def adopt(driver: Sequence[str]) -> None:
 
 
 def stamped(core: Core, data: bytes) -> bytes:
-    """An exported function or class, with what its workers have to know of the driver."""
+    """Prefixes an exported function or class with a `Stamp`."""
     if core.is_driver:
         paths = present()
         stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR)
@@ -137,7 +136,7 @@ def stamped(core: Core, data: bytes) -> bytes:
 
 
 def unstamped(data: bytes) -> bytes:
-    """In a worker: the function or class itself. What is said in front is taken in."""
+    """In a worker: applies and strips the `Stamp` of a function or class."""
     if data[0] != STAMP:
         return data
     start = 1 + LENGTH_BYTES
@@ -156,20 +155,20 @@ def unstamped(data: bytes) -> bytes:
 
 
 class JobFinder:
-    """See the module."""
+    """Import finder that retries a missing module with the driver's current path."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.driver: Stamp | None = None
-        """Where to ask; known with the first function or class."""
+        """The driver's address, learned from the first function or class."""
         self._late: Answer | None = None
         """The last question that timed out. The driver is not asked again until it has answered that."""
         self._task: TaskContext | None = None
         self._names: set[str] = set()
-        """Modules that the driver has been asked for in this task."""
+        """Modules already requested from the driver in this task."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """As importlib wants it: None for a module that is not there."""
+        """Implements the import finder protocol: None if the module is not found."""
         if path is not None or self.driver is None or not self._may_ask(name):
             return None
         paths = self._ask(self.driver)
@@ -197,7 +196,7 @@ class JobFinder:
         with core.lock:
             link = core.peers.link_to(driver.driver_id, driver.endpoint)
             if link is None:
-                self.driver = None  # it is gone, and its path changes no more
+                self.driver = None  # it is dead, so its path is final
                 return None
             core.questions.ask(link, QUESTION, {}, answer.give)
             core.settle()
@@ -215,7 +214,7 @@ class JobFinder:
 
 
 def install(core: Core) -> None:
-    """In a worker, before it runs any code of the user's."""
+    """Installs the finder in a worker, before any user code runs."""
     _state.finder = JobFinder(core)
     if system.owns_interpreter:
         sys.meta_path.append(_state.finder)

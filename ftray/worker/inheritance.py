@@ -1,7 +1,7 @@
-"""What a child process made by `os.fork` in user code inherits: nothing that works.
+"""Disables the runtime in a child that user code creates with `os.fork`.
 
-Role: shell. The child's copies of our sockets are closed, so that links of the parent still end when the parent does,
-and the runtime in the child says "not initialised" instead of speaking in the parent's name.
+Role: shell. The child closes its copies of our sockets, so the parent's links still close when the parent exits. The
+runtime in the child reports "not initialised" instead of acting as the parent.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ftray.worker.failures import remote_traceback
 
 _registered = False
 forked = False
-"""This process was made by `os.fork` in one that had a session, and has begun none itself."""
+"""This process was forked from one with a session, and has not started its own."""
 
 
 def _in_child() -> None:
@@ -36,7 +36,7 @@ def _in_child() -> None:
 
 
 def end_child(error: BaseException | None = None) -> NoReturn:
-    """Ends a child process that comes back from the user's code, as the interpreter would: it has nothing to reply."""
+    """Exits a forked child that returns from user code, as the interpreter would. It must not reply."""
     code = 0
     if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
         code = error.code or 0
@@ -55,7 +55,7 @@ def end_child(error: BaseException | None = None) -> NoReturn:
 
 
 def install() -> None:
-    """Arranges it, once a process."""
+    """Registers the fork handler, once per process."""
     global _registered, forked
     forked = False
     if not _registered:

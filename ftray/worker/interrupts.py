@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from ftray.worker.execution import Executor
 
 _FOR_USERS = (".serialization", ".debugging")
-"""Modules of the runtime in which the user's code runs, or somebody sits before it."""
+"""Runtime modules that run user code or wait for user input."""
 _CALLERS = (
     ".execution", ".actor_birth", ".actor_modes", ".actor_loops", ".actor_asyncio", ".actor_trio", ".generators",
     ".environment", ".ending", ".interrupts",
@@ -58,7 +58,7 @@ _RUNTIME = (
     "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.gcs.", "ftray.util.arrivals",
     "ftray.util.multiprocessing.engine",
 )  # fmt: skip
-"""Where the main thread may be in the middle of a change of tables."""
+"""Modules in which the main thread may be in the middle of a table update."""
 
 
 def _inside_runtime(frame: FrameType | None) -> bool:
@@ -76,7 +76,7 @@ def _inside_runtime(frame: FrameType | None) -> bool:
 
 
 class Patient:
-    """Calls a handler of the program once the main thread is where that does no harm."""
+    """Defers a user signal handler until the main thread is at a safe point."""
 
     __slots__ = ("handler",)
 
@@ -96,7 +96,7 @@ class Patient:
 _put_off: set[int] = set()
 """Signals that wait for the main thread to leave the runtime."""
 AskLoop = Callable[[Callable[[], object]], bool]
-"""Has a function called by a thread that runs already; False if there is none."""
+"""Runs a function in an existing thread; False if there is none."""
 
 
 def _no_loop(errand: Callable[[], object]) -> bool:
@@ -104,7 +104,7 @@ def _no_loop(errand: Callable[[], object]) -> bool:
 
 
 _ask_loop: AskLoop = _no_loop
-"""The session's loop, for when no other thread is to be had."""
+"""The session's loop, used when no thread can be started."""
 _holds_lock: Callable[[], bool] = bool
 """Whether the current thread holds a lock of the runtime."""
 
@@ -122,7 +122,7 @@ def _remind() -> None:
     system.sleep(_RETRY_S)
     main = system.main_thread()
     if main.is_alive() and main.ident is not None:
-        # Not the same signal: an event loop that is told of signals would be told twice.
+        # Not the same signal: an event loop that watches signals would see it twice.
         system.pthread_kill(main.ident, REMINDER_SIGNAL)
 
 
@@ -145,7 +145,7 @@ def _own(handler: Any) -> Any:
 
 
 def _deferred(handler: Any) -> Any:
-    """Wraps a handler of the program. The runtime's own handlers check where the main thread is by themselves."""
+    """Wraps a user handler. The runtime's own handlers check for a safe point themselves."""
     ours = isinstance(handler, MethodType) and type(handler.__self__).__module__.startswith("ftray.worker.")
     return Patient(handler) if callable(handler) and not ours else handler
 
@@ -161,7 +161,7 @@ def _get_handler(signalnum: int) -> Any:
 
 
 def install(ask_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
-    """From now on the program's signal handlers are patient. In the main thread; in another one nothing is done."""
+    """Starts deferring the program's signal handlers. Wraps them only if called in the main thread."""
     global _ask_loop, _holds_lock
     if not system.owns_interpreter:
         return
@@ -176,8 +176,8 @@ def install(ask_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool)
 
 
 def uninstall() -> None:
-    """Undoes that, in the main thread, unless somebody else has replaced the same functions. What stays does no harm:
-    without a session it calls the program's handlers at once."""
+    """Undoes `install`, in the main thread, unless other code has replaced the same functions. A leftover wrapper is
+    harmless: without a session it calls the handler at once."""
     global _ask_loop, _holds_lock
     _ask_loop, _holds_lock = _no_loop, bool
     if system.current_thread() is system.main_thread() and signal.signal is _set_handler:
@@ -192,7 +192,7 @@ def uninstall() -> None:
 
 
 def interruptible(function: Any) -> Any:
-    """A function for `Executor.execute` to call, such that the main thread has a frame of its own inside it."""
+    """Wraps a callable if needed, so that it has its own Python frame under `Executor.execute`."""
     if isinstance(function, FunctionType | type):
         return function
 
@@ -202,7 +202,7 @@ def interruptible(function: Any) -> Any:
     try:
         functools.update_wrapper(call, function)
     except (AttributeError, TypeError):
-        pass  # an object that is callable, without a function's attributes
+        pass  # a callable object without function attributes
     return call
 
 
@@ -211,25 +211,25 @@ _OURS = (*_RUNTIME, "ftray.store.", "ftray.scheduling.", "ftray.api.")
 
 
 class TaskInterrupts:
-    """See the module."""
+    """Interrupts a cancelled task in a worker's main thread."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
         self.wanted = b""
         """The task to interrupt; empty once it has been."""
         self.callers = frozenset((type(executor).execute.__code__, Generators.run.__code__))
-        """Frames that call the code of tasks: inside of those, but not in them, it is interrupted."""
+        """Code that calls tasks. Its callees may be interrupted, but not these frames themselves."""
 
     def install(self) -> None:
         """In the worker's main thread, at its start."""
         system.set_signal_handler(CANCEL_SIGNAL, self._on_signal)
 
     def interrupt(self, task_id: bytes) -> None:
-        """Interrupts the main thread if it runs this task, in a moment. From any thread, under the core's lock."""
+        """Interrupts the main thread shortly if it runs this task. From any thread, under the core's lock."""
         self.wanted = task_id
         try:
             start_thread("ftray-interrupt", self._insist, task_id)
-        except RuntimeError:  # one signal is enough nearly always; if it was not, there may be a thread by then
+        except RuntimeError:  # one signal nearly always suffices; the retry may get a thread
             system.pthread_kill(self.executor.main_thread, CANCEL_SIGNAL)
             self.executor.core.reactor.call_later(_AGAIN_MS, lambda: self._interrupt_again(task_id))
 
@@ -247,7 +247,7 @@ class TaskInterrupts:
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         wanted, running = self.wanted, self.executor.running
-        # A late signal changes nothing: what is wanted may have become the next task since it was read here.
+        # A late signal must change nothing: `self.wanted` may already name the next task.
         if not wanted or running is None or running.task_id != wanted or not self._in_task(frame):
             return
         if self._imports(frame):
@@ -268,7 +268,7 @@ class TaskInterrupts:
         return False
 
     def _in_task(self, frame: FrameType | None) -> bool:
-        """Whether the main thread is in the code of the task (or waits for it), where an exception does no harm."""
+        """Whether the main thread is in the task's code, or waits on its behalf, so that raising is safe."""
         innermost = frame
         while frame is not None:
             code = frame.f_code
@@ -277,7 +277,7 @@ class TaskInterrupts:
             if code in self.callers:
                 return frame is not innermost
             if code.co_name == "__del__":
-                return False  # what is raised there goes nowhere
+                return False  # exceptions in finalisers are ignored
             name = frame.f_globals.get("__name__", "")
             if name.startswith(_OURS):
                 return bool(name.endswith(_FOR_USERS))

@@ -1,9 +1,9 @@
-"""What a driver or worker says of itself when a tool asks: references, threads, what it waits for, what it ran.
+"""Answers CLI queries about a driver or worker: references, threads, pending work and recent tasks.
 
-Role: shell, under the core's lock, in whichever thread reads the link to the raylet: so a process answers while its
-main thread runs user code. One that holds the interpreter lock in C code cannot answer (`stacks.py` has what helps).
+Role: shell, under the core's lock, in the thread that reads the raylet link, so a process answers while its main thread
+runs user code. A process that holds the GIL in C code cannot answer (see `stacks.py`).
 
-Rules: an answer is bounded (`limit`), largest or oldest first, with totals over all; nothing of a value is shown.
+Rules: an answer is bounded (`limit`), largest or oldest first, with overall totals. Values are never shown.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LIMIT = 1_000
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
 
 def answer(core: Core, what: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """The answer to a tool's question. Raises ValueError for one that is not known."""
+    """Answers a query. Raises ValueError for an unknown one."""
     question = _QUESTIONS.get(what)
     if question is None:
         raise ValueError(f"{what!r} is no question that a process answers: {', '.join(sorted(_QUESTIONS))}")
@@ -47,7 +47,7 @@ def answer(core: Core, what: str, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _references(core: Core, limit: int) -> dict[str, Any]:
-    """Every object known here: largest first, with what keeps each; and sums over all."""
+    """Every object known here, largest first, with why each is held; and totals."""
     sizes: list[tuple[int, bytes]] = []
     totals = {"objects": 0, "owned": 0, "inline_bytes": 0, "store_bytes_owned": 0, "pending": 0}
     stored: list[str] = []
@@ -90,7 +90,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
         )
     pinned = [object_id.hex() for object_id in core.objects.pins]
     pinned += [object_id.hex() for asked in list(core.objects.asked.values()) for object_id in asked]
-    # A task that runs again may have stored its results before: they are known here, but not yet as ready.
+    # A retried task may have stored its results in an earlier attempt: they are known here, but not yet ready.
     expected = [
         return_id(task.task_id, index).hex()
         for task, _ in _pending_tasks(core)
@@ -133,12 +133,12 @@ def _pending_tasks(core: Core) -> Iterator[tuple[TaskRecord, str]]:
         for task in calls.inflight.values():
             yield task, "running or queued in the actor"
         for task in calls.queued():
-            if not task.deps_left:  # else it was among the unfinished
+            if not task.deps_left:  # otherwise already listed under `unfinished`
                 yield task, f"waits for the actor ({core.actors.describe_state(calls)})"
 
 
 _PROGRESS = (("running on", "RUNNING"), ("running or queued", "SUBMITTED"), ("queued at", "SUBMITTED"))
-"""How the words above begin for tasks that have been sent to a worker."""
+"""Prefixes of the descriptions above for tasks sent to a worker."""
 
 
 def _pending(core: Core, limit: int) -> dict[str, Any]:
@@ -166,33 +166,33 @@ def _pending(core: Core, limit: int) -> dict[str, Any]:
     return {"rows": rows, "total": max(total, len(rows)), "blocked": blocked}
 
 
-# --- what it runs, and has run ----------------------------------------------------------------------------------------
+# --- running and recent tasks -----------------------------------------------------------------------------------------
 
 
 def _stack(core: Core, limit: int) -> dict[str, Any]:
-    """Where all threads and coroutines are, as Python sees it."""
+    """The Python stacks of all threads and coroutines."""
     return {"threads": stacks.look(limit)}
 
 
 def _events(core: Core, limit: int) -> dict[str, Any]:
-    """What ran here lately."""
+    """Recent task events."""
     executor = core.executor
     return {"events": executor.events.rows(limit) if executor is not None else []}
 
 
 def _running(core: Core, limit: int) -> dict[str, Any]:
-    """What the main thread runs: `answer` adds it to everything."""
+    """Empty, because `answer` adds the running task to every answer."""
     return {}
 
 
 def _settle(core: Core, limit: int) -> dict[str, Any]:
-    """Somebody wants to know what is free."""
+    """Releases idle leases before available resources are reported."""
     give_back(core)
     return {}
 
 
 def _import_paths(core: Core, limit: int) -> dict[str, Any]:
-    """Where this process imports from: asked by workers of a driver."""
+    """This process's import path. Workers ask their driver for it."""
     return {import_paths.QUESTION: import_paths.present()}
 
 

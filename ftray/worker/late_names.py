@@ -1,13 +1,11 @@
-"""What functions and classes that travel by value name, and Python looks up late, or never.
+"""Pickles the lazily evaluated names in functions and classes that are sent by value.
 
 Role: shell, called by the pickler.
-
-- Since Python 3.14 annotations are evaluated when somebody reads them, and may name what only type checkers import, or
-  what is defined later. cloudpickle reads those of functions: such a function travels with its annotations as text, as
-  they all are with `from __future__ import annotations`. Where a dataclass has met such a name it keeps a `ForwardRef`,
-  which holds all global variables of its module; it travels without them.
-- Since Python 3.15 a global variable may be an import that nobody has needed yet (`lazy import`). What it imports
-  travels in its place.
+- Since Python 3.14, annotations are evaluated on access, and may name something imported only for type checkers or
+  defined later. cloudpickle reads function annotations, so such a function is sent with them as text, as under `from
+  __future__ import annotations`. A dataclass keeps such a name as a `ForwardRef`, which holds its module's globals; it
+  is sent without them.
+- Since Python 3.15, a global may be an unresolved `lazy import`. The imported object is sent instead.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ def annotations_of(function: FunctionType) -> dict[str, Any]:
     """A function's annotations; as text if they can't be evaluated."""
     try:
         return _evaluated(function)
-    except Exception:  # it is the user's code that runs there
+    except Exception:  # evaluating them runs user code
         library: Any = importlib.import_module("annotationlib")
         found: dict[str, Any] = library.get_annotations(function, format=library.Format.STRING)
         return found
@@ -35,7 +33,7 @@ def _evaluated(function: FunctionType) -> dict[str, Any]:
 
 
 def with_text(function: Any) -> FunctionType | None:
-    """The same function with its annotations as text, if it is one that can't be read otherwise."""
+    """A copy of a function with its annotations as text, if they cannot be evaluated."""
     if type(function) is not FunctionType:
         return None
     try:
@@ -57,7 +55,7 @@ def _reduce_forward_ref(ref: Any) -> Any:
 
 
 def make_forward_ref(text: str, module: Any, is_class: bool) -> typing.ForwardRef:
-    """A name that is to be looked up when somebody asks what it stands for."""
+    """Rebuilds a forward reference."""
     return typing.ForwardRef(text, module=module, is_class=is_class)
 
 
@@ -66,7 +64,7 @@ def _reduce_lazy_import(late: Any) -> Any:
 
 
 def imported(thing: Any) -> Any:
-    """What a lazy import has imported."""
+    """Returns the target of a lazy import."""
     return thing
 
 

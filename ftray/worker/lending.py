@@ -1,14 +1,14 @@
-"""When a worker whose thread waits lends its CPU to other tasks: while what it waits for is still being made.
+"""Releases a blocked worker's CPU to other tasks while the objects it waits for are still being computed.
 
-Role: shell, in workers. A short wait lends nothing. After `block_notice_ms` the worker tells its raylet, which runs
-another task meanwhile, and hands back what queues behind the waiting one (`Executor.blocked`).
+Role: shell, in workers. A short wait releases nothing. After `block_notice_ms` the worker notifies its raylet, which
+runs another task, and returns the tasks queued behind the blocked one (`Executor.blocked`).
 
-Of an object that this process has borrowed only its owner knows whether it is ready. While the owner's answers are on
-their way there is nothing to wait for but messages and copies, for which a task needs its CPU itself. So the owner is
-pinged first: it answers in the order in which it was asked, and what has not arrived before the pong is not ready.
+Only the owner knows whether a borrowed object is ready. While its answers are in transit, the task waits only for
+messages and copies, and needs its CPU. So the worker pings the owner first. The owner answers in order, so an object
+that has not arrived before the pong is not ready.
 
-Rejected: lending whenever a wait takes long (a task that reads a thousand objects lets another one start beside it, and
-both have half of a CPU); an answer from the owner for each object that is not ready (nearly all are there in a moment).
+Rejected: releasing on any long wait (a task that reads a thousand objects would let another start, and each would get
+half a CPU); a reply from the owner for each pending object (nearly all are ready moments later).
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 
 
 class _Question:
-    """What a thread waits with while owners are pinged: done when its waiter is, or when the answer is yes."""
+    """A waiter used while owners are pinged: done when its own waiter is, or an object proves unfinished."""
 
     __slots__ = ("pings", "unfinished", "waiter")
 
     def __init__(self, waiter: Waiter) -> None:
         self.waiter = waiter
         self.pings: dict[int, list[bytes]] = {}
-        """By number, what has been asked of that owner."""
+        """Ping number -> the objects requested from that owner."""
         self.unfinished = False
 
     @property
     def lock(self) -> system.Lock:
-        return self.waiter.lock  # a thread that lets another one read sees the answer within 50 ms
+        return self.waiter.lock  # a thread that is not the reader sees the answer within 50 ms
 
     @property
     def remaining(self) -> int:
@@ -47,18 +47,18 @@ class _Question:
 
 
 class Lending:
-    """See the module."""
+    """Blocks a worker's thread, and decides when to release its CPU."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self._asked: dict[int, _Question] = {}
-        """By the number of a ping that was not answered."""
+        """Unanswered pings, by number."""
         self._pings = 0
 
     def block(
         self, executor: Executor, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None
     ) -> bool:
-        """`waiting.block` in a worker. `object_ids`: what is waited for, unless it is sure to be unfinished."""
+        """`waiting.block` in a worker. `object_ids`: the awaited objects, or None if known to be unfinished."""
         core = self.core
         notice_s = core.config.block_notice_ms / 1000.0
         if timeout_s is not None and timeout_s <= notice_s:
@@ -77,7 +77,7 @@ class Lending:
             executor.unblocked()
 
     def _is_unfinished(self, waiter: Waiter, object_ids: Iterable[bytes], deadline: float | None) -> bool:
-        """Whether something that is waited for is still being made. False: the wait is over, one way or the other."""
+        """Whether an awaited object is still being computed. False: the wait has finished or timed out."""
         core = self.core
         question = _Question(waiter)
         borrowed: dict[bytes, tuple[str, list[bytes]]] = {}
@@ -87,11 +87,11 @@ class Lending:
                 if entry is None or entry.state is not PENDING:
                     continue
                 if entry.owner is None:
-                    return True  # a task of ours makes it
+                    return True  # a task submitted here produces it
                 borrowed.setdefault(entry.owner, (entry.owner_endpoint, []))[1].append(object_id)
             for owner, (endpoint, asked) in borrowed.items():
                 link = core.peers.link_to(owner, endpoint)
-                if link is not None:  # else they have failed just now
+                if link is not None:  # otherwise they have just failed
                     self._pings += 1
                     self._asked[self._pings] = question
                     question.pings[self._pings] = asked
@@ -108,7 +108,7 @@ class Lending:
         return question.unfinished and waiter.remaining > 0
 
     def answered(self, message: PeerPong) -> None:
-        """An owner has answered all that it could before, under the core's lock."""
+        """Handles a pong: the owner has sent all that was ready. Under the core's lock."""
         question = self._asked.pop(message.number, None)
         if question is not None:
             entries = self.core.entries

@@ -1,9 +1,8 @@
-"""Connections to other drivers and workers that outlast everything but a death, and the news of deaths.
+"""Connections to other drivers and workers, retried until the peer dies, and death notifications.
 
-Role: shell around `ownership/lives.py`, which judges. All links from this process to others are dialled here. One that
-does not come about is dialled again for as long as the other process lives, and what was sent on it waits. Whoever
-loses an open one says so (`lost`), and is told of the death if it was one: `Peers.died` for what is owned and borrowed;
-who still dials finds the link closed.
+Role: shell around `ownership/lives.py`, which decides. All outgoing links to other processes are dialled here. A failed
+dial is retried while the peer lives, and its messages stay queued. A component that loses an open link calls `lost`. If
+the peer is dead, `Peers.died` handles owned and borrowed objects, and links still dialling are closed.
 
 All under the core's lock.
 """
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.worker")
 
 SILENT_MS = 1_000.0
-"""Who has taken a connection, or not refused it, and says nothing for so long: is it dead?"""
+"""A peer that stays silent this long on a connection it has not refused is suspected dead."""
 
 
 NOBODY: Mapping[bytes, str] = {}
@@ -44,24 +43,24 @@ class _Dial:
         self.worker_id = worker_id
         self.endpoint = endpoint
         self.by_node = False
-        """Its own socket can't be reached from here, though there seems to be one."""
+        """Connect through its node: its socket file exists but is unreachable."""
         self.tries = 0
         self.link: Link | None = None
 
 
 class Liveness:
-    """See the module."""
+    """Dials peers, tracks suspected deaths, and reports confirmed ones."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.lives = Lives()
         self.dead = self.lives.dead
-        """Who is known to be dead, and why."""
+        """Processes known to be dead, and why."""
         self._dials: dict[bytes, list[_Dial]] = {}
         self._heirs: dict[bytes, str] = {}
-        """Where processes are that others have taken the place of."""
+        """The endpoints of successors, by the id of the process they replace."""
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
-        """Who wants to connect anew to a process as soon as that is known to live."""
+        """Reconnect callbacks, run once a process is known to be alive."""
 
     # --- connections -------------------------------------------------------------------------------------------------
 
@@ -69,8 +68,8 @@ class Liveness:
         self, worker_id: bytes, endpoint: str, role: int, handler: Handler,
         on_open: Callable[[Link], None] | None = None,
     ) -> Link:  # fmt: skip
-        """A link to a process, which may take long to open. If the process dies before, the link closes, with a
-        handshake that was never done: nothing has been said on it. Raises ValueError for what is no endpoint."""
+        """A link to a process, which may take long to open. If the process dies first, the link closes without a
+        handshake, and nothing was sent. Raises ValueError for an invalid endpoint."""
         dial = _Dial(worker_id, endpoint, on_open)
         where, process = self._route(dial)
         dial.link = link = self.core.reactor.dial(where, role, handler, partial(self._failed, dial), process)
@@ -80,8 +79,8 @@ class Liveness:
         return link
 
     def _route(self, dial: _Dial) -> tuple[str, bytes]:
-        """Where to connect to, and for which process if that is a node. A process whose socket is there is on this
-        machine, though it may be of another node."""
+        """The address to dial and, if that is a node, the target process. A process whose socket exists is on this
+        machine, possibly in another node."""
         place = place_of(self._heirs.get(dial.worker_id, dial.endpoint))
         if not place.address or place.node_id == self.core.node_id:
             return place.socket, b""
@@ -108,7 +107,7 @@ class Liveness:
     def _failed(self, dial: _Dial, link: Link, reason: str, refused: bool) -> None:
         place = place_of(self._heirs.get(dial.worker_id, dial.endpoint))
         if refused and not link.process and place.address and place.node_id != self.core.node_id:
-            dial.by_node = True  # what lies there may have been left behind, or be shared by several machines
+            dial.by_node = True  # the socket file may be stale, or shared by several machines
             self._again(dial, link)
             return
         dial.tries += 1
@@ -120,7 +119,7 @@ class Liveness:
     def _again(self, dial: _Dial, link: Link) -> None:
         why = self.dead.get(dial.worker_id)
         if link.closed:
-            self._forget(dial)  # nobody wants it any more
+            self._forget(dial)  # no longer needed
         elif why is not None:
             self.core.reactor.drop(link, why)
         else:
@@ -136,8 +135,8 @@ class Liveness:
     def lost(
         self, worker_id: bytes, endpoint: str, why: str, node_id: bytes = b"", again: Callable[[], None] | None = None
     ) -> None:
-        """An open connection to or from a process broke. `again` is called when that is found to live, or at least not
-        known to be dead."""
+        """Reports a broken connection to or from a process. Calls `again` once the process is found alive, or at least
+        not known to be dead."""
         if worker_id in self.dead or self.core.closed:
             return
         if again is not None:
@@ -146,8 +145,8 @@ class Liveness:
         self._act()
 
     def node_gone(self, node_id: bytes, why: str, heirs: Mapping[bytes, str] = NOBODY, routine: bool = False) -> None:
-        """The control service knows that a node is dead, and so are all processes there, whatever their connections
-        look like: nothing closes those of a machine that has vanished."""
+        """The GCS has declared a node dead, and so all its processes, whatever their connections show: those of a
+        vanished machine never close."""
         core = self.core
         there = {line.worker_id for line in core.peers.outgoing.values() if place_of(line.endpoint).node_id == node_id}
         there |= {worker_id for worker_id, link in core.peers.incoming.items() if link.peer.node_id == node_id}
@@ -173,10 +172,10 @@ class Liveness:
         self._act()
         core.settle()
 
-    # --- the judge's words -------------------------------------------------------------------------------------------
+    # --- verdicts ----------------------------------------------------------------------------------------------------
 
     def from_raylet(self, message: LifeKnown) -> None:
-        """What this node knows of a process."""
+        """Handles this node's report about a process."""
         if message.endpoint:
             self._heirs[message.worker_id] = message.endpoint
         self.lives.node_says(message.worker_id, Word(message.word), message.why)
@@ -203,7 +202,7 @@ class Liveness:
         self._act()
 
     def _connect_anew(self, worker_id: bytes) -> None:
-        """In a moment: its node may be about to see it end."""
+        """Reconnects after a pause: its node may be about to see it exit."""
         for again in self._waiting.pop(worker_id, ()):
             self.core.reactor.call_later(pause_ms(1), partial(self._if_alive, worker_id, again))
 

@@ -1,7 +1,7 @@
-"""A worker process, from the fork to its end.
+"""A worker process, from fork to exit.
 
-Role: shell. Called by the template in the forked child. Registers with the raylet, then the main thread runs what is
-pushed.
+Role: shell. The fork server calls it in the child. It registers with the raylet, then runs pushed tasks in the main
+thread.
 """
 
 from __future__ import annotations
@@ -29,26 +29,25 @@ from ftray.worker.start import WorkerStart
 from ftray.worker.waiting import block
 
 OOM_SCORE = "500"
-"""Added to the kernel's points for a worker, of 1,000 for all of the memory."""
+"""Added to a worker's kernel OOM score, where 1,000 stands for all memory."""
 
 
 def _log_to(stream: TaskStream) -> None:
-    """What the runtime logs goes to the worker's stderr by a handler of its own: the root logger is left to the user's
-    code, as in a program."""
+    """Sends the runtime's log to stderr through its own handler, leaving the root logger to user code."""
     handler = logging.StreamHandler(stream)
     handler.setFormatter(logging.Formatter("%(asctime)s %(name)s %(levelname)s %(message)s"))
     logger = logging.getLogger("ftray")
     logger.addHandler(handler)
-    logger.propagate = False  # or it would be said twice
+    logger.propagate = False  # avoids duplicate lines
 
 
 def _first_to_go() -> None:
-    """Should the kernel run out of memory before the memory monitor acts, it ends a worker, not the node or driver."""
+    """Makes the kernel's OOM killer prefer a worker to the node or driver, if it acts before the memory monitor."""
     try:
         with open("/proc/self/oom_score_adj", "w") as file:
             file.write(OOM_SCORE)
     except OSError:
-        pass  # not allowed here: then the kernel chooses as it does
+        pass  # not permitted: the kernel's default applies
 
 
 def worker_main(start: WorkerStart) -> None:
@@ -108,10 +107,10 @@ def worker_main(start: WorkerStart) -> None:
 
 
 def _wants_end(executor: Executor, error: BaseException) -> bool:
-    """Whether the user's code has ended the process from outside of a call: a signal handler that calls `sys.exit`."""
+    """Whether user code exited outside a call, such as a signal handler that calls `sys.exit`."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
-    if isinstance(error.__cause__, SystemExit):  # trio takes it for a fault of its own
+    if isinstance(error.__cause__, SystemExit):  # trio wraps it as an internal error
         error = error.__cause__
     if not isinstance(error, SystemExit):
         return False

@@ -1,11 +1,11 @@
-"""An actor whose node is drained: it ends here, and begins again elsewhere.
+"""Migrates an actor off a draining node: it exits here and restarts elsewhere.
 
-Role: shell, in the actor's worker. It finishes the calls that have begun. The others it hands back (`CallsReturned`),
-so that their callers make them again when it lives on another node, at the price of no retry. When there is no time
-left it hands back all, and says which had begun: only these may have done something.
+Role: shell, in the actor's worker. The actor finishes the calls that have started and returns the rest
+(`CallsReturned`). Callers resend them to the new node without spending a retry. When time runs out, it returns all
+calls and lists those that had started: only these may have had effects.
 
-Rules: each channel that is open gets the word, those that are just being opened too; the process ends when the callers
-have hung up. So no caller takes the end for a crash, whatever it sent meanwhile.
+Rules: every open or opening channel is notified, and the process exits when the callers have disconnected. So no caller
+mistakes the exit for a crash, whatever it sent meanwhile.
 
 Rejected: refusing new connections (a caller could not tell that from a crash).
 """
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from ftray.worker.execution import Executor
 
 HANG_UP_S = 1.0
-"""How long callers may take to hang up: an interpreter may be busy."""
+"""How long callers may take to disconnect: an interpreter may be busy."""
 
 
 class Moving:
-    """See the module."""
+    """Returns an actor's calls to their callers during a drain."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
         self.answer: CallsReturned | None = None
-        """What every caller is told from now on."""
+        """The message that every caller gets from now on."""
 
     def asked(self, message: ExitWorker) -> None:
-        """The node wants this actor or worker to go. From the loop, under the core's lock."""
+        """Handles the node's request to exit. From the loop, under the core's lock."""
         executor = self.executor
         if not message.now:
             with executor.reactor.lock:
@@ -44,7 +44,7 @@ class Moving:
             return
         owning = executor.replies.owning
         if not owning.said and owning.owns():
-            owning.say()  # what runs has lent something: the node must allow time for the transfer
+            owning.say()  # others hold its objects: the node must allow time for the transfer
         executor.exiting, executor.moves = executor.exiting or message.reason, message.moves
         begun: set[bytes] = set()
         with executor.reactor.lock:
@@ -58,7 +58,7 @@ class Moving:
         executor.ending.leave_now()
 
     def finish(self) -> None:
-        """In the main thread, when all that had begun is answered: the callers have the other calls back."""
+        """Returns the remaining calls once all started ones are answered. In the main thread."""
         executor = self.executor
         if self.answer is None:
             with executor.core.lock:
@@ -68,7 +68,7 @@ class Moving:
             executor.reactor.poll(0.05)
 
     def greet(self, link: Link) -> None:
-        """A caller has just connected, or is about to say who it is."""
+        """Notifies a newly connected caller if the actor is moving."""
         if self.answer is not None:
             link.send(self.answer)
 

@@ -41,7 +41,7 @@ class ActorWaits:
         self._period_ms = 0.0
         """0 while no check is scheduled."""
         self.reasons: dict[bytes, str] = {}
-        """Why each actor waits that only a lost node could host."""
+        """The wait reason of each actor that only a lost node could host."""
 
     def on_actor(self, actor_id: bytes, record: ActorRecord | None) -> None:
         if record is None or record.state not in WAITING:

@@ -1,9 +1,9 @@
-"""Values: `put`, `get`, `wait`.
+"""Object values: `put`, `get`, `wait`.
 
-Role: shell. A small value is bytes in its reference entry. A large one is in the node's store, of which `store_client`
-is this process's side.
+Role: shell. A small value is stored as bytes in its reference entry. A large one is in the node's store, which
+`store_client` accesses.
 
-Rejected: small values in the store as well (a request to the raylet for each).
+Rejected: small values in the store as well (a raylet request for each).
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from ftray.worker.waiting import Callback, GetWaiter, Waiter, block
 log = logging.getLogger("ftray.worker")
 
 READ_PATIENCE_S = 1.0
-"""What is ready in the store may take so long to be read, whatever the caller's timeout: the node is asked for it, and
-it may have to come back from disk. With less, `get(..., timeout=0)` would fail for what `wait` calls ready."""
+"""Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
+perhaps a restore from disk. With less, `get(..., timeout=0)` would fail for an object that `wait` reports ready."""
 PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
 
 if TYPE_CHECKING:
@@ -53,22 +53,22 @@ if TYPE_CHECKING:
 
 
 class ObjectPlane(StoreClient):
-    """See the module."""
+    """Implements `put`, `get` and `wait` over the reference table and the store."""
 
     def __init__(self, core: Core) -> None:
         super().__init__(core)
         self.resolving: dict[bytes, set[bytes]] = {}
-        """Owner -> objects asked of it and not answered."""
+        """Owner -> objects requested from it and not yet answered."""
         self.waits: dict[Waiter, tuple[str, list[bytes]]] = {}
         """Threads that wait in a call (`get`, `wait`) for objects, for `ftray list pending`."""
         self.lending = Lending(core)
         self._rest = (0, 0, 0)
-        """By what `is_rest` knows a list: its identity, its length, its last reference."""
+        """How `is_rest` recognises a list: its identity, length and last reference."""
 
     # --- values arrive -----------------------------------------------------------------------------------------------
 
     def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
-        """A `Value` arrived for an object known here (or not: then the store is told to free it)."""
+        """Records a received `Value`. If the object is unknown here, frees it in the store."""
         entry = self.core.entries.get(object_id)
         if entry is None:
             if value.kind == kinds.IN_STORE:
@@ -91,7 +91,7 @@ class ObjectPlane(StoreClient):
             states.fail(object_id, entry, ObjectFreedError(object_id.hex(), "its owner has freed it"))
 
     def unwanted(self, object_id: bytes, value: Value) -> None:
-        """A value came that is not needed: it is removed from its node, unless it is the one that is known."""
+        """Frees an unneeded value on its node, unless it is the recorded copy."""
         if value.kind == kinds.IN_STORE:
             location = self.core.states.location(object_id)
             if location is not None and location.node_id == self.core.node_id != value.node_id:
@@ -100,7 +100,7 @@ class ObjectPlane(StoreClient):
                 self.free_in_store(object_id, value.node_id)
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
-        """Nobody holds an object owned here."""
+        """An object owned here has no references left."""
         if entry.state is IN_STORE:
             self.unhold(object_id)
             self.core.recovery.on_freed(object_id, entry.value.node_id)
@@ -143,14 +143,14 @@ class ObjectPlane(StoreClient):
                 error = OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex())
                 self.core.states.fail(object_id, entry, error)
         self.resolving.pop(owner, None)
-        if stored:  # who has found them ready may be waiting for others still
+        if stored:  # a waiter that saw them ready may still wait for others
             for waiter in list(self.waits):
                 for ref in waiter.refs if isinstance(waiter, GetWaiter) else ():
                     if ref._id in stored:
                         waiter.ready(ref._id, self.core.entries[ref._id])
 
     def free_leftovers(self, task_id: bytes, num_returns: int) -> None:
-        """A retried task is done, under the lock: an earlier attempt may have stored what is small now, or an error."""
+        """Frees what earlier attempts of a finished task stored for returns now inline or failed. Under the lock."""
         for index in range(num_returns):
             object_id = return_id(task_id, index)
             entry = self.core.entries.get(object_id)
@@ -177,10 +177,10 @@ class ObjectPlane(StoreClient):
             line.send(ObjectsLost((object_id,), location.node_id, why))
 
     def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int, patient: bool) -> None:
-        """Waits until these objects can be read again, or have failed. Not under the lock.
+        """Waits until these objects are readable again, or have failed. Not under the lock.
 
-        `lost` says why each could not be read, `tries` how often that has happened in a row. Raises GetTimeoutError,
-        or ArgumentsPendingError unless the caller is `patient`.
+        `lost` gives the reason for each, and `tries` the number of consecutive failures. Raises GetTimeoutError, or
+        ArgumentsPendingError unless the caller is `patient`.
         """
         core = self.core
         if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
@@ -220,7 +220,7 @@ class ObjectPlane(StoreClient):
     def put(self, serialized: Serialized) -> bytes:
         """Stores a value owned here; returns its id, with one local reference counted.
 
-        Raises ObjectStoreFullError when it does not fit, OutOfDiskError when that is because the disk is full.
+        Raises ObjectStoreFullError if it does not fit, OutOfDiskError if that is because the disk is full.
         """
         core = self.core
         if core.inside():
@@ -252,9 +252,9 @@ class ObjectPlane(StoreClient):
     # --- get ---------------------------------------------------------------------------------------------------------
 
     def wait_ready(self, refs: Sequence[Any], timeout_s: float | None) -> Entry | None:
-        """Blocks until all are ready, or one is known to have failed: that one is returned, whatever the others do.
+        """Blocks until all are ready, or returns a failed entry as soon as there is one.
 
-        Of several that have failed already it is the first in the list. Raises GetTimeoutError naming what is missing.
+        If several have already failed, returns the first in the list. Raises GetTimeoutError naming the missing ones.
         """
         core = self.core
         if core.inside():
@@ -287,7 +287,7 @@ class ObjectPlane(StoreClient):
                     waiters.append(waiter)
                 if entry.owner is not None:
                     borrowed.append(object_id)
-            if borrowed:  # only now: of an owner that is known to be dead the answer comes at once
+            if borrowed:  # last: a request to an owner known to be dead fails at once
                 self.request_all(borrowed)
             core.settle()
             waits = self.waits
@@ -311,9 +311,9 @@ class ObjectPlane(StoreClient):
         return waiter.failed
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
-        """Waits; in a worker, lends the CPU after a moment if what it waits for is still being made.
+        """Waits. A worker releases its CPU after a moment if the objects are still being computed.
 
-        `object_ids` says what that is, unless it is sure to be.
+        `object_ids` names them, or is None if they are known to be unfinished.
         """
         core = self.core
         executor = core.executor
@@ -330,7 +330,7 @@ class ObjectPlane(StoreClient):
                     waiters.remove(waiter)
 
     def describe_pending(self, object_ids: list[bytes], timeout_s: float | None) -> str:
-        """What a `get` that ran out of time was waiting for."""
+        """Describes what a timed-out `get` was waiting for."""
         core = self.core
         with core.lock:
             left = [x for x in object_ids if (e := core.entries.get(x)) is not None and e.state is PENDING]
@@ -342,7 +342,7 @@ class ObjectPlane(StoreClient):
         return head + "\n".join(lines) + more
 
     def hang(self, object_id: bytes, entry: Entry, waiter: Any) -> None:
-        """Has `waiter.ready` called when a pending object is ready; a borrowed one is asked for. Under the lock."""
+        """Calls `waiter.ready` when a pending object is ready, requesting it if borrowed. Under the lock."""
         if entry.waiters is None:
             entry.waiters = [waiter]
         else:
@@ -351,16 +351,16 @@ class ObjectPlane(StoreClient):
             self.request(object_id, entry)
 
     def hang_all(self, object_ids: Iterable[bytes], waiter: Any) -> tuple[int, Entry | None]:
-        """Has `waiter.ready` called for each that is pending; returns how many are. Under the lock.
+        """Registers `waiter` on each pending object and returns their count. Under the lock.
 
-        If one has failed it is returned instead, and nothing is waited for: what needs all of them fails with it.
+        If one has failed, returns it instead and registers nothing: the dependent work fails with it.
         """
         entries = self.core.entries
         pending: list[Entry] = []
         for object_id in object_ids:
             entry = entries[object_id]
             if entry.state is PENDING and entry.owner is not None:
-                self.request(object_id, entry)  # first: of an owner that is known to be dead the answer comes at once
+                self.request(object_id, entry)  # first: a request to an owner known to be dead fails at once
             if entry.state is PENDING:
                 pending.append(entry)
             elif entry.state is FAILED:
@@ -374,7 +374,7 @@ class ObjectPlane(StoreClient):
         return len(pending), None
 
     def request_all(self, object_ids: list[bytes]) -> None:
-        """The same for many, with one message to each owner."""
+        """Like `request` for many objects, with one message per owner."""
         entries, peers = self.core.entries, self.core.peers
         by_owner: dict[bytes, dict[bytes, None]] = {}
         for object_id in object_ids:
@@ -431,7 +431,7 @@ class ObjectPlane(StoreClient):
             if state is INLINE:
                 data: Any = entry.value
                 values.append(self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data))
-            elif state is not FAILED:  # stored; or lost since it was ready, which reading it waits for
+            elif state is not FAILED:  # stored, or lost since it was ready: the read then waits
                 stored.append(index)
                 values.append(None)
             else:
@@ -460,7 +460,7 @@ class ObjectPlane(StoreClient):
             return deserialize(data)
 
     def load_ready(self, object_id: bytes, timeout_s: float | None, patient: bool = True) -> Any:
-        """The value of an object that is ready, whatever it has become. Not under the lock. Raises its error."""
+        """The value of an object that was ready, in its current state. Not under the lock. Raises its error."""
         entry = self.core.entries.get(object_id)
         if entry is None:
             raise ObjectFreedError(object_id.hex())
@@ -471,7 +471,7 @@ class ObjectPlane(StoreClient):
         return self.load_stored([object_id], timeout_s, patient=patient)[0]
 
     def error_of(self, entry: Entry) -> BaseException:
-        """The exception that a failed object stands for; a new one each time, since raising adds a traceback."""
+        """A failed object's exception; a new one each time, since raising adds a traceback."""
         value = entry.value
         if isinstance(value, bytes | bytearray | memoryview):
             error = load_task_error(value)
@@ -479,14 +479,14 @@ class ObjectPlane(StoreClient):
                 return error.as_instance_of_cause()
             return error
         assert isinstance(value, FtrayError)
-        return copy(value)  # its traceback would keep the caller's variables, and with them references
+        return copy(value)  # a shared traceback would keep the caller's references alive
 
     # --- wait --------------------------------------------------------------------------------------------------------
 
     def wait(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> tuple[list[Any], list[Any]]:
         """Splits into (ready, not ready) once `num_returns` are ready or time is up.
 
-        Raises ForeignRefError for a reference of another session, if it comes across it: they are not all looked at.
+        Raises ForeignRefError if it meets a reference of another session. Not every reference is checked.
         """
         core = self.core
         if core.inside():
@@ -528,7 +528,7 @@ class ObjectPlane(StoreClient):
         return [refs[index] for index in ready], rest
 
     def _ready(self, refs: list[Any], most: int) -> list[int]:
-        """The places of those that are ready, `most` of them at most."""
+        """The indexes of at most `most` ready references."""
         core = self.core
         entries = core.entries
         ready: list[int] = []
@@ -543,15 +543,15 @@ class ObjectPlane(StoreClient):
         return ready
 
     def is_rest(self, refs: list[Any]) -> bool:
-        """Whether `wait` has returned this very list last, as what is not ready.
+        """Whether this is the same not-ready list that `wait` last returned.
 
-        Programs wait for one of many, again and again, with what was left. To look through all of it each time would be
-        nearly all of the cost. The list itself is not kept, since that would keep its objects.
+        Programs call `wait` in a loop on the remainder. Scanning all of it each time would dominate the cost. The list
+        itself is not kept, since that would keep its objects alive.
         """
         return bool(refs) and self._rest == (id(refs), len(refs), id(refs[-1]))
 
     def next_of_rest(self, refs: Any) -> tuple[list[Any], list[Any]] | None:
-        """What `wait` returns for the list that it has returned last, if the first of it is ready; else None."""
+        """Fast path of `wait` for the list it last returned, if the first item is ready; else None."""
         known = self._rest
         if known[0] != id(refs) or type(refs) is not list or known[1] != len(refs) or known[2] != id(refs[-1]):
             return None
@@ -564,7 +564,7 @@ class ObjectPlane(StoreClient):
         return [first], rest
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
-        """Calls `fn` (under the lock: it must only hand over) when the object is ready; at once if it is."""
+        """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
         core = self.core
         core.check_entry()
         with core.lock:
@@ -578,7 +578,7 @@ class ObjectPlane(StoreClient):
 
 
 class Answer:
-    """Where a thread waits for the answer to one request."""
+    """A slot in which a thread waits for the reply to one request."""
 
     __slots__ = ("error", "message", "payload", "waiter")
 

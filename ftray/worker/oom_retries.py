@@ -1,9 +1,8 @@
-"""Tasks whose worker its node has ended: for want of memory, or because the node is drained.
+"""Retries tasks whose worker the node killed, for lack of memory or for a drain.
 
-Role: shell, under the core's lock. The node says before it kills (`WorkerDoomed`). For want of memory the task that ran
-rests for a while, longer each time, since memory that was short a moment ago is short still; then it is queued again,
-alone on its worker, which counts by itself. What ran on a node that is drained runs elsewhere at once, and that costs
-nothing.
+Role: shell, under the core's lock. The node announces the kill (`WorkerDoomed`). After an OOM kill the running task
+backs off exponentially, since memory is probably still short. It is then requeued, to run alone on its worker; these
+retries are counted separately. After a drain the task runs elsewhere at once, without spending a retry.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ PAUSE_MAX_MS = 30_000
 
 
 class Drained(str):
-    """Why a worker is ended whose node is drained."""
+    """The kill reason for a worker on a draining node."""
 
 
 class OomRetries:
-    """See the module."""
+    """Counts OOM kills per task, and schedules the retries."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.spent: dict[bytes, int] = {}
-        """Task -> how often its worker has been ended for want of memory."""
+        """Task -> number of OOM kills."""
 
     def doomed(self, message: WorkerDoomed) -> None:
-        """A worker that is leased here is about to be ended."""
+        """A worker leased here is about to be killed."""
         core = self.core
         for lease in core.submitter.dispatcher.leases.values():
             if lease.worker_id == message.worker_id:
@@ -46,7 +45,7 @@ class OomRetries:
         core.reactor.flush_dirty()
 
     def take(self, lease: Lease, task: TaskRecord) -> None:
-        """The worker that ran this task was ended: sees to its repetition, or fails it."""
+        """Retries or fails a task whose worker was killed."""
         core = self.core
         if isinstance(lease.doomed, Drained):
             self._elsewhere(lease, task)
@@ -86,5 +85,5 @@ class OomRetries:
         self.core.settle()
 
     def ended(self, task_id: bytes) -> None:
-        """A task that was repeated has ended."""
+        """Forgets a retried task that has ended."""
         self.spent.pop(task_id, None)

@@ -1,8 +1,7 @@
-"""What becomes of a task or call: done, failed, again, and what it yields on the way.
+"""Handles the outcomes of tasks and actor calls: results, failures, retries and yielded items.
 
-Role: shell, in the owner, under the core's lock. Replies of workers to tasks (`submit.py`) and of actors to calls
-(`actors.py`) come here; what was made is entered into the reference table, and what lineage needs of the task is kept
-(`recovery.py`).
+Role: shell, in the owner, under the core's lock. Replies to tasks (`submit.py`) and actor calls (`actors.py`) arrive
+here. Results go into the reference table, and the task's lineage is kept (`recovery.py`).
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ INDEX0 = RETURN_INDEX[0]
 
 
 class Outcomes:
-    """See the module."""
+    """Records task results and errors, and releases task arguments."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.partial: dict[bytes, tuple[int, int]] = {}
-        """Tasks that have delivered some of their returns, and run on: the newest attempt, and its newest return."""
+        """Running tasks that have delivered some returns -> the latest attempt, and its latest return."""
 
     def done(self, task: TaskRecord, payload: Any) -> None:
         """A task has returned one small value, without references: the common case."""
@@ -49,8 +48,7 @@ class Outcomes:
     def yielded(
         self, task: TaskRecord | None, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str
     ) -> None:
-        """A generator has yielded: an item of a stream, or one of a fixed number of returns, which stays what it is
-        whatever becomes of the task."""
+        """Handles a yielded stream item, or one of a fixed number of returns, which is final even if the task fails."""
         core = self.core
         if task is not None and task.rerun and task.num_returns < 0:
             self._replay_item(task, message, payload, worker_id, endpoint)
@@ -66,12 +64,12 @@ class Outcomes:
             self.partial[task.task_id] = (message.attempt, message.index)
         if current and core.states.is_pending(object_id):
             self._take_item(object_id, message, payload, worker_id, endpoint)
-        else:  # nobody wants it, or an earlier attempt has delivered it
+        else:  # unwanted, or delivered by an earlier attempt
             self._refuse_item(object_id, message, worker_id, endpoint)
         core.run_effects()
 
     def _replay_item(self, task: TaskRecord, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
-        """An item of a stream that has no reader: it runs again for its lost items."""
+        """Handles an item of a stream that has no reader and is rerun to reconstruct lost items."""
         core, value = self.core, message.value
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
@@ -135,15 +133,15 @@ class Outcomes:
             self.core.objects.free_run(unused, node_id, attempt)
 
     def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
-        """Whether a task of ours that yields its values one by one is about to make this one again: it runs anew, since
-        it has died with what it had yielded."""
+        """Whether one of our generator tasks is about to yield this object again, because it died with its items and is
+        being retried."""
         if task.num_returns < 0:
             return self.core.streams.is_to_come(task, object_id)
         attempt, newest = self.partial.get(task.task_id, (-1, -1))
         return attempt >= 0 and (attempt < task.attempt or newest < int.from_bytes(object_id[16:], "little"))
 
     def finish(self, task: TaskRecord, message: TaskReturns, payload: Any, worker_id: bytes, endpoint: str) -> None:
-        """A task's returns have arrived: enters them, takes over the references in them, lets go of its arguments."""
+        """Records a task's returns, takes over the references in them, and releases its arguments."""
         core = self.core
         if task.cancelled:
             core.canceller.discard(task, message, worker_id, endpoint)
@@ -189,9 +187,10 @@ class Outcomes:
             self.fail(task, bytes(payload))
 
     def fail(self, task: TaskRecord, error: object) -> None:
-        """Makes all returns of a task `error` (packed bytes or an exception), and lets go of its arguments.
+        """Fails all returns of a task with `error` (packed bytes or an exception), and releases its arguments.
 
-        For one that was cancelled, the error is always that it was."""
+        A cancelled task always gets the cancellation error.
+        """
         core = self.core
         if task.original is not None:  # a backup that never started
             core.submitter.backups.lose(task, final=True)
@@ -208,7 +207,7 @@ class Outcomes:
             if entry is not None and entry.state is PENDING:
                 core.states.fail(object_id, entry, error)
             if isinstance(error, Exception) or task.num_returns > 1:
-                core.objects.free_in_store(object_id)  # it may have been written before what failed the task
+                core.objects.free_in_store(object_id)  # it may have been stored before the failure
         yielded = ALL_RETURNS
         if task.num_returns < 0:
             yielded = core.streams.yielded(task, None)
@@ -218,7 +217,7 @@ class Outcomes:
         self.release(task)
 
     def release(self, task: TaskRecord) -> None:
-        """A task is over, one way or the other."""
+        """Releases what a finished or failed task holds."""
         core = self.core
         if core.submitter.oom.spent:
             core.submitter.oom.ended(task.task_id)

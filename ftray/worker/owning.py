@@ -1,18 +1,18 @@
-"""What others would lose with this worker: objects that it owns, actors, tasks that it has submitted.
+"""Tracks what others would lose if this worker exited: its objects, actors and submitted tasks.
 
-Role: shell, in workers. The node hears of it (`WorkerOwns`) so that it runs other work elsewhere, and so does the owner
-of what runs here (`TasksReturned.owns`), before the reply that makes it true. A worker that is to end for good stays
-until nothing of the kind is left, and serves nobody meanwhile (`WorkerKeeps`).
+Role: shell, in workers. The node is notified (`WorkerOwns`) so that it runs other work elsewhere. So is the running
+task's owner (`TasksReturned.owns`), before the reply that makes it true. A retiring worker stays until nothing of the
+kind is left, and takes no tasks meanwhile (`WorkerKeeps`).
 
 Rules:
-- Only what *others* hold counts. References in globals of this process are nobody's once it runs nothing.
-- That something is owned is said at once; that nothing is any more, when it has been so for `QUIET_MS`: a program whose
-  every task returns a reference, and drops it, would change it with each.
-- An object that was pickled out of band may be held by somebody or not. Workers stay for these as well, but the node
-  asks the oldest to leave when there are many.
+- Only what *others* hold counts. References in this process's globals do not, once it runs nothing.
+- Ownership is reported at once, and its end only after `QUIET_MS`. Otherwise a program whose every task returns a
+  short-lived reference would toggle it with each task.
+- An object pickled out of band may or may not be held. Workers stay for these too, but the node asks the oldest to exit
+  when there are many.
 
-Rejected: handing what is owned to another process while this one can stay (`succession.py`: that costs a new
-process); a message for each change (as dear as the task).
+Rejected: transferring ownership while this process can stay (`succession.py`: it costs a new process); a message per
+change (as costly as the task).
 """
 
 from __future__ import annotations
@@ -31,38 +31,38 @@ if TYPE_CHECKING:
 
 QUIET_MS = 200.0
 LOOK_AGAIN_S = 0.5
-"""How often a worker that stays looks whether it is needed, besides whenever something is let go of."""
+"""How often a retiring worker checks whether it is needed, besides on each release."""
 
 
 class Owning:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """Reports whether this worker owns objects that others need. Methods run under the core's lock unless noted."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
         self.core = executor.core
         self.said = False
-        """The node takes this worker for one that owns something."""
+        """The node has been told that this worker owns something."""
         self._owned_ms = 0.0
         """When that was last true."""
         self.lent = self.core.table._borrowed_by
         """Not empty while other processes hold objects owned here."""
 
     def owns(self) -> bool:
-        """Whether others would lose something now, other than what the running task may still give away."""
+        """Whether others would lose something now, not counting what the running task may still return."""
         if self.lent:
             return True
         entries, replies = self.core.entries, self.core.table._handoffs
         return bool(replies) and any(entries[x].owner is None for _, object_ids in replies.values() for x in object_ids)
 
     def say(self) -> None:
-        """From now on others would lose something. Tasks of other functions that wait here are handed back."""
+        """Reports ownership, and returns the queued tasks of other functions."""
         self.said = True
         executor, core = self.executor, self.core
         self._owned_ms = core.reactor.now_ms()
         core.raylet.send(WorkerOwns(True))
         core.settle()
         if executor.actor is not None:
-            return  # it serves its callers alone, and for good
+            return  # an actor only ever serves its own callers
         core.tick_soon()
         running = executor.running
         function_id = running.function_id if isinstance(running, PushTask) else b""
@@ -83,12 +83,12 @@ class Owning:
                 each.send(TasksReturned(tuple(task_ids), owns=True))
 
     def look(self) -> bool:
-        """From time to time. Returns whether to look again soon."""
+        """Periodic check. Returns whether to check again soon."""
         executor = self.executor
         if executor.actor is not None or executor.exiting:
             return False
         if executor.running is not None and not self.said:
-            return False  # what it has lent to its children it may have back at its end
+            return False  # its children may release what they borrow before it ends
         if self.owns() or self.unfinished():
             self._owned_ms = self.core.reactor.now_ms()
             if not self.said:
@@ -117,8 +117,8 @@ class Owning:
     # --- at the end --------------------------------------------------------------------------------------------------
 
     def await_lent(self) -> None:
-        """An actor is to end: waits for results of what it has submitted that others hold. They would end with it. Not
-        under the lock."""
+        """Before an actor exits, waits for its submitted tasks' results that others hold, which would otherwise be
+        lost. Not under the lock."""
         core = self.core
         with core.lock:
             pending = self.pending_lent()
@@ -141,13 +141,13 @@ class Owning:
             inside = [x for x in entry.contains or () if x not in seen]
             seen.update(inside)
             ahead += inside
-            handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be made
+            handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be created
             if entry.owner is None and entry.state is PENDING and not handle:
                 pending.append(object_id)
         return pending
 
     def _needed(self) -> bool:
-        """Whether the process must not end yet, for the sake of others."""
+        """Whether others still need this process."""
         core = self.core
         core.drain()
         creation = core.actors.creation
@@ -159,8 +159,8 @@ class Owning:
         )
 
     def stay(self) -> None:
-        """In the main thread, when the last task has been answered: returns when nobody needs this process any more, or
-        when it is told to go. Not under the lock."""
+        """After the last reply, waits until this process is not needed or is told to exit. In the main thread, not
+        under the lock."""
         executor, core = self.executor, self.core
         said: WorkerKeeps | None = None
         while True:
@@ -183,4 +183,4 @@ class Owning:
             while (item := executor._next()) is not None:
                 if isinstance(item[1], ExitWorker):
                     return
-                # Pushed before its owner knew: it has queued it again.
+                # Any other item was pushed before its owner knew, and the owner has requeued it.

@@ -1,10 +1,9 @@
-"""Other workers: borrowing from them, and lending to them.
+"""Borrowing objects from other workers, and serving borrowers.
 
-Role: shell around the borrowing protocol (`ownership/references.py`). What this process tells an owner goes over a
-*line* of its own to it, so that "add" and "remove" arrive in order; answers come back on it. A line outlives its link:
-when that breaks, and the other process lives (`liveness.py` says so), the next one begins with what may have been lost
-(`ownership/outbox.py`), and with all questions that are not answered. The owner keeps what it has of a borrower until
-that is dead, whatever becomes of links.
+Role: shell around the borrowing protocol (`ownership/references.py`). Messages to an owner use a dedicated `Line`, so
+"add" and "remove" arrive in order; replies come back on it. A line outlives its link. If the link breaks and the peer
+is alive (`liveness.py`), the next link starts by resending possibly lost messages (`ownership/outbox.py`) and all
+unanswered requests. An owner keeps a borrower's state until the borrower dies, regardless of links.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ log = logging.getLogger("ftray.worker")
 
 
 class Line:
-    """What this process has to say to another one."""
+    """An ordered message channel to another process that survives reconnects."""
 
     __slots__ = ("endpoint", "link", "outbox", "peers", "worker_id")
 
@@ -67,15 +66,15 @@ class Line:
         """None while it is not known whether the other process lives."""
 
     def connect(self) -> Link:
-        """Says hello on a new link. Raises ValueError for what is no endpoint."""
+        """Opens a link and sends the greeting. Raises ValueError for an invalid endpoint."""
         self.link = link = self.peers.core.liveness.dial(self.worker_id, self.endpoint, ROLE_PEER, self.peers)
         link.tag = self
         link.send(self.peers.hello())
         return link
 
     def connect_anew(self) -> None:
-        """Says again on a new link what may have been lost with the former one. No effect of the reference table may
-        be waiting to be carried out: it would be told twice."""
+        """Reconnects and resends what may have been lost. No reference table effect may be pending: it would be sent
+        twice."""
         core = self.peers.core
         link = self.connect()
         again = self.outbox.again()
@@ -89,37 +88,37 @@ class Line:
             link.send(ResolveObjects(tuple(sorted(unanswered))))
 
     def send(self, message: Message) -> None:
-        """Tells or asks something. It arrives, maybe twice, unless the other process dies."""
+        """Sends a message. It arrives, possibly twice, unless the peer dies."""
         if self.link is not None:
             self.link.send(message)
         if type(message) is ResolveObjects:
-            return  # what is not answered is known in `resolving`
+            return  # `resolving` tracks the unanswered ones
         if self.outbox.tell(message):
             self.ask(AddBorrowers(()))
 
     def ask(self, message: AddBorrowers) -> None:
-        """Asks what is answered by `BorrowersAdded`. Without a link it is asked when there is one."""
+        """Sends a request that `BorrowersAdded` answers. Without a link, it is sent on reconnect."""
         if self.link is not None:
             self.outbox.asked()
             self.link.send(message)
 
     @property
     def out(self) -> bool:
-        """Whether something waits to be written."""
+        """Whether output is queued."""
         return self.link is None or bool(self.link.out)
 
 
 class Peers:
-    """See the module. All methods but `ref_loader`'s result run under the core's lock."""
+    """Sends and handles peer messages. Everything but `ref_loader`'s result runs under the core's lock."""
 
     def __init__(self, core: Core, make_ref: Callable[[bytes, Core], Any]) -> None:
         self.core = core
         self.make_ref = make_ref
         self.outgoing: dict[bytes, Line] = {}
         self.incoming: dict[bytes, Link] = {}
-        """The newest link from each process that has said who it is."""
+        """The latest link from each identified process."""
         self.absent = False
-        """Another process goes on in place of this one, or this one is about to do so for another: nobody is heard."""
+        """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
         self.is_successor = False
 
     def hello(self) -> PeerHello:
@@ -127,20 +126,20 @@ class Peers:
         return PeerHello(core.worker_id, core.node_id, core.job_id, core.endpoint, system.getpid())
 
     def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
-        """The line to a process, made at first use; None when that is dead."""
+        """The line to a process, created on first use; None if the process is dead."""
         line = self.outgoing.get(worker_id)
         if line is None and worker_id not in self.core.liveness.dead and not self.absent:
             line = Line(self, worker_id, endpoint)
             try:
                 line.connect()
-            except ValueError as error:  # the endpoint came with a reference that nobody of ours has made
+            except ValueError as error:  # the endpoint came from a reference that ftray did not create
                 log.warning("%s", error)
                 return None
             self.outgoing[worker_id] = line
         return line
 
     def leave(self) -> None:
-        """Another process goes on in place of this one: from now on nobody is heard, or told anything."""
+        """Closes all peer links for good, because a successor replaces this process."""
         self.absent = True
         lines = [line.link for line in self.outgoing.values()]
         self.outgoing.clear()
@@ -151,7 +150,7 @@ class Peers:
                 link.close("its process ends, and another one goes on in its place")
 
     def died(self, worker_id: bytes, endpoint: str, why: str) -> None:
-        """A process is dead (`liveness.py`): what it has said before its end counts, then everything of it goes."""
+        """Handles a death (`liveness.py`): reads the process's remaining messages, then drops its state."""
         core = self.core
         line, incoming = self.outgoing.pop(worker_id, None), self.incoming.pop(worker_id, None)
         for link in (incoming, line.link if line is not None else None):
@@ -162,12 +161,12 @@ class Peers:
         core.objects.owner_died(worker_id, endpoint or (line.endpoint if line is not None else ""), why)
 
     def _never_answers(self, owner: bytes, endpoint: str) -> str:
-        """Why nobody answers for a dead owner, which its objects here learn: they may have come after its death."""
+        """Fails a dead owner's objects, which may have arrived after its death, and returns the reason."""
         why = self.core.liveness.dead.get(owner, "it is gone")
         self.core.objects.owner_died(owner, endpoint, why)
         return why
 
-    # --- told by the reference table ---------------------------------------------------------------------------------
+    # --- reference table effects -------------------------------------------------------------------------------------
 
     def add_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
         line = self.link_to(owner, endpoint)
@@ -208,7 +207,7 @@ class Peers:
         if line is not None:
             line.send(RecallTasks(task_ids))
 
-    # --- what peers say ----------------------------------------------------------------------------------------------
+    # --- incoming messages -------------------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         core = self.core
@@ -221,12 +220,12 @@ class Peers:
             elif (why := core.liveness.dead.get(message.worker_id)) is not None:
                 link.send(LifeKnown(message.worker_id, Word.GONE, why))
                 core.reactor.flush_dirty()
-                core.reactor.drop(link, "it is known to be dead")  # nobody would take it out of the tables again
+                core.reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
             else:
                 link.peer = message
                 former, self.incoming[message.worker_id] = self.incoming.get(message.worker_id), link
                 if former is not None:
-                    former.close("the peer has connected anew")  # what it had not been asked yet is asked again
+                    former.close("the peer has connected anew")  # the peer resends its unanswered requests
             return
         kind = type(message)
         if isinstance(message, ObjectResolved):
@@ -271,7 +270,7 @@ class Peers:
         elif isinstance(message, CancelObject):
             core.canceller.asked(message)
         elif isinstance(message, LifeKnown) and self.is_successor and not link.incoming:
-            # The peer saw the former node die before it heard of this process. It will never release anything.
+            # The peer saw the former node die before it learned of this process. It will never release anything.
             core.liveness.from_raylet(LifeKnown(link.tag.worker_id, Word.GONE, "it takes this process for dead"))
         elif isinstance(message, AskClient):
             core.raylet._asked(link, message)
@@ -330,7 +329,7 @@ class Peers:
             with lock:
                 entry = entries.get(object_id)
                 if entry is not None and (entry.owner is None or entry.registration >= REGISTERED):
-                    entry.local += 1  # nothing to say to anybody: the common case, ten thousand times in one value
+                    entry.local += 1  # no message needed: the common case, up to ten thousand times in one value
                     return make_ref(object_id, core)
                 if outer_id is not None:
                     entry = core.table.note_from_outer(outer_id, object_id, owner, endpoint)
@@ -360,7 +359,7 @@ class Peers:
 
 
 def value_of(entry: Entry) -> tuple[Value, bytes]:
-    """A ready entry as it travels."""
+    """A ready entry in wire form."""
     if entry.state is INLINE:
         data: Any = entry.value
         return Value(kinds.INLINE, len(data)), data

@@ -1,11 +1,11 @@
-"""The pickler: cloudpickle's, made faster, with exceptions and views that come back as they were; and references.
+"""A faster cloudpickle pickler that round-trips exceptions and memoryviews, and tracks references.
 
-Role: what happens inside one pickling or unpickling. `serialization.py` decides what to pickle and how it is packed.
+Role: the inside of one pickle or unpickle operation. `serialization.py` decides what to pickle and how to pack it.
 
-References are not found by looking for them: an `ObjectRef` that is pickled calls `note_ref`, one that is unpickled
-calls `load_ref`, and both look at what this thread is doing: fields of a thread-local, set for the duration.
+Values are not scanned for references. An `ObjectRef` calls `note_ref` when pickled and `load_ref` when unpickled, and
+both use thread-local fields that are set for the duration.
 
-Rejected: persistent ids (the C pickler then calls Python for each object, and the pickle is readable by ours alone);
+Rejected: persistent ids (the C pickler then calls Python for each object, and only our unpickler can read the pickle);
 a context variable (each thread starts with an empty one anyway, and reading it costs twice as much).
 """
 
@@ -34,9 +34,9 @@ PROTOCOL = 5
 
 class _Context(threading.local):
     refs: dict[Any, None] | None = None
-    """References met by the serialisation this thread is in; None when it is in none."""
+    """References found by this thread's current serialisation; None outside one."""
     loader: Callable[..., Any] | None = None
-    """Makes the references of the value this thread is deserialising."""
+    """Creates the references of the value this thread is deserialising."""
 
 
 context = _Context()
@@ -56,9 +56,9 @@ _state = system.process_local(_State)
 
 
 def note_ref(ref: Any) -> bool:
-    """Called by a reference that is being pickled. True: it is inside a value of ours, and in its `Serialized.refs`.
+    """Called by a reference being pickled. True: it is inside an ftray value, and in its `Serialized.refs`.
 
-    False: somebody else pickles it, so nobody will tell its owner who holds it. References are kept apart by `==`.
+    False: it is pickled out of band, so its owner cannot track holders. References are distinguished by `==`.
     """
     refs = context.refs
     if refs is None:
@@ -68,15 +68,15 @@ def note_ref(ref: Any) -> bool:
 
 
 def load_ref(*args: Any) -> Any:
-    """What a pickled reference calls with its fields: asks the loader of the value we are loading, or the default one.
+    """Unpickles a reference with the current value's loader, or the default one.
 
-    Raises NotInitializedError when there is neither.
+    Raises NotInitializedError if there is neither.
     """
     return (context.loader or _state.default_loader)(*args)
 
 
 class loading_refs:
-    """`with loading_refs(loader):` references unpickled by this thread are made by `loader`; None: the default one."""
+    """`with loading_refs(loader):` makes `loader` create the references this thread unpickles. None: the default."""
 
     __slots__ = ("_loader", "_outer")
 
@@ -91,7 +91,7 @@ class loading_refs:
 
 
 def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
-    """Who makes references that were pickled out of band, or in a value read without `on_ref`; None: nobody."""
+    """Sets the loader for references pickled out of band, or in a value read without `on_ref`. None unsets it."""
     _state.default_loader = loader or _no_loader
 
 
@@ -99,10 +99,10 @@ def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """cloudpickle's, protocol 5, with exceptions and memoryviews that come back as they were."""
+    """cloudpickle's pickler at protocol 5, with exceptions and memoryviews that round-trip."""
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
-        # A plain dict: the C pickler looks into it for each object, and a ChainMap answers in Python, ten times slower.
+        # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
         self.dispatch_table = {**copyreg.dispatch_table, **_CLOUDPICKLE_TABLE, **registered}
         self.modules: dict[str, None] = {}
         """The modules that a reader has to import, in the order they were met."""
@@ -111,7 +111,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
         if kind in registered:
-            return NotImplemented  # so that the pickler looks into its table
+            return NotImplemented  # so that the pickler uses its dispatch table
         if callable(obj) and (kind is FunctionType or issubclass(kind, type)):
             try:
                 parts = super().reducer_override(obj)
@@ -131,13 +131,13 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if issubclass(kind, BaseException):
             return _reduce_exception(obj, kind)
         if kind.__name__ == "ndarray" and is_ndarray(kind) and not obj.flags.forc:
-            # numpy would put a copy into the pickle itself, to come back writable.
+            # numpy would put a copy into the pickle itself, which would load as writable.
             return obj.copy().__reduce_ex__(PROTOCOL)
         return NotImplemented
 
 
 registered: dict[type, Callable[[Any], Any]] = {}
-"""Reducers that the user has given for types, in this process. They go before all others."""
+"""Reducers that the user registered in this process. They take precedence."""
 
 
 def is_ndarray(kind: type) -> bool:
@@ -147,7 +147,7 @@ def is_ndarray(kind: type) -> bool:
 
 
 _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
-"""Memoryviews of these can be made anew by `cast`; others come back as bytes."""
+"""Formats that `cast` can restore. Other memoryviews load as bytes."""
 
 _CLOUDPICKLE_TABLE: dict[type, Any] = {
     **cloudpickle.Pickler.dispatch_table.maps[0], **by_value.TABLE, **late_names.TABLE,
@@ -156,7 +156,7 @@ _reduce_code_nameless = _CLOUDPICKLE_TABLE[CodeType]
 
 
 def _reduce_code(code: CodeType) -> Any:
-    """With its file's name, which cloudpickle leaves out: tracebacks of tasks show it, and the lines in it."""
+    """Keeps the file name, which cloudpickle drops, so that task tracebacks show it and its lines."""
     rebuild, args = _reduce_code_nameless(code)
     return rebuild, tuple(file_of(code) if arg == "<dynamic-code>" else arg for arg in args)
 
@@ -165,7 +165,7 @@ _CLOUDPICKLE_TABLE[CodeType] = _reduce_code
 
 
 def _reduce_memoryview(view: memoryview) -> Any:
-    # (A view that is not contiguous, or of several dimensions in Fortran's order, has to be copied.)
+    # A non-contiguous or Fortran-ordered multidimensional view must be copied.
     buffer = PickleBuffer(view if view.c_contiguous else view.tobytes())
     return _load_memoryview, (buffer, view.format, view.shape)
 
@@ -180,10 +180,10 @@ def _load_memoryview(buffer: Any, format: str, shape: tuple[int, ...]) -> memory
 
 
 def _reduce_exception(error: BaseException, kind: type[BaseException]) -> Any:
-    """Exceptions whose `__init__` takes other arguments than it passes on are rebuilt without it, like other objects.
+    """Rebuilds an exception without calling an `__init__` whose parameters may differ from its `args`.
 
-    Pickle's default calls `type(*args)`, which for such a class fails in whoever reads it. A class with a `__reduce__`
-    of its own, or a registered one, is left alone.
+    Pickle's default calls `type(*args)`, which fails in the reader for such a class. A class with its own `__reduce__`,
+    or a registered reducer, is left alone.
     """
     base: Any = solid_base(kind)
     if (kind.__init__ is base.__init__ and kind.__new__ is base.__new__) or kind in copyreg.dispatch_table:
@@ -204,4 +204,4 @@ def _load_exception(kind: type[BaseException], base: Any, args: tuple[Any, ...])
 def _set_exception_state(error: BaseException, state: dict[str, Any] | None) -> None:
     if state:
         for name, value in state.items():
-            BaseException.__setattr__(error, name, value)  # past a frozen dataclass's own
+            BaseException.__setattr__(error, name, value)  # bypasses a frozen dataclass's `__setattr__`

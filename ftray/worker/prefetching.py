@@ -1,14 +1,14 @@
-"""Objects brought to nodes ahead of need: the side of whoever asks for it.
+"""The requesting side of prefetching objects to nodes.
 
-Role: shell. Waits until each object is there at all, has the nodes fetch it (`raylet/prefetches.py`), and tells a
-future when all have it.
+Role: shell. Waits until each object exists, asks the nodes to fetch it (`raylet/prefetches.py`), and completes a future
+when all have it.
 
-Rules
-- The references live until the end, so that nothing that is on its way is freed.
-- What a node can't fetch is looked for, or made again, as if somebody had wanted to read it here.
-- A node that dies has no need of anything any more: the others are waited for.
+Rules:
+- The references are held until the end, so that no object is freed in transit.
+- An object that a node cannot fetch is located or reconstructed, as for a local read.
+- A node that dies is skipped; the others are still awaited.
 
-Rejected: a task on each node that takes them as arguments (a worker process for each, which would unpickle them too).
+Rejected: a task per node that takes them as arguments (it needs a worker each, which would also unpickle them).
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from ftray.worker.refs import ObjectRef
 
 TRIES_MAX = 8
-"""So often an object may be found somewhere, and then not arrive at a node."""
+"""How often an object may be located and still fail to reach a node."""
 PAUSE_MS, PAUSE_MAX_MS = 10.0, 1_000.0
 
 
 class Prefetch:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """One prefetch request. Methods run under the core's lock unless noted."""
 
     def __init__(self, core: Core, refs: Sequence[ObjectRef[Any]], node_ids: Iterable[bytes]) -> None:
         self.future: Future[None] = Future()
@@ -40,9 +40,9 @@ class Prefetch:
         self._core = core
         self._refs = {ref._id: ref for ref in refs}
         self._missing = {object_id: set(node_ids) for object_id in self._refs}
-        """Where each is not yet; an object that is nowhere to be brought to any more is not in it."""
+        """Object -> nodes that still lack it. Finished objects are removed."""
         self._ready: list[bytes] = []
-        """What is to be asked for at the end of this turn."""
+        """Objects to request at the end of this loop iteration."""
         self._tries: dict[bytes, int] = {}
 
     def begin(self) -> None:
@@ -56,7 +56,7 @@ class Prefetch:
             core.objects.when_ready(object_id, partial(self._look, object_id))
 
     def _look(self, object_id: bytes) -> None:
-        """It is there, or has failed."""
+        """Advances an object that is ready or has failed."""
         entry = self._core.entries.get(object_id)
         if object_id not in self._missing:
             return
@@ -68,11 +68,11 @@ class Prefetch:
             self._ready.append(object_id)
         elif entry is not None and entry.state is FAILED:
             self._end(self._refs[object_id])
-        else:  # it travels in messages
+        else:  # an inline value needs no transfer
             self._there(object_id, set(self._missing[object_id]))
 
     def ready(self, object_id: bytes, entry: Any) -> None:
-        """As a waiter that hangs on an object."""
+        """Implements the waiter interface."""
         self._look(object_id)
 
     def _ask(self) -> None:
@@ -103,7 +103,7 @@ class Prefetch:
                 self._lost(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
 
     def _lost(self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str, unreachable: bool) -> None:
-        """A node could not have it from where it was."""
+        """A node could not fetch the object from its location."""
         core = self._core
         tries = self._tries[object_id] = min(self._tries.get(object_id, 0), TRIES_MAX) + 1
         if tries > TRIES_MAX and not unreachable:
@@ -128,12 +128,12 @@ class Prefetch:
                     self._end(None)
 
     def _end(self, outcome: BaseException | ObjectRef[Any] | None) -> None:
-        """All is where it should be; or it can't be, by this error, or that of this reference."""
+        """Finishes with success (None), this error, or the error of this reference."""
         self._missing.clear()
         self._core.callbacks.submit(partial(self._finish, outcome))
 
     def _finish(self, outcome: BaseException | ObjectRef[Any] | None) -> None:
-        """Tells whoever waits; their callbacks run here. Not under the lock."""
+        """Completes the future, which runs its callbacks. Not under the lock."""
         if self.future.done():
             return
         error = outcome if isinstance(outcome, BaseException) else None

@@ -1,13 +1,14 @@
-"""stdout and stderr of a worker: what is printed, and by whom.
+"""A worker's stdout and stderr: buffering, and attributing output to tasks and actors.
 
-Role: shell. The node reads both from pipes (`raylet/logs.py`). Whole lines are written at once. One that has no end
-yet, as of `print(..., end="")`, is written after `FLUSH_S` by a thread, which sleeps while there is none.
+Role: shell. The node reads both from pipes (`raylet/logs.py`). Complete lines are written at once. A partial line, as
+from `print(..., end="")`, is written after `FLUSH_S` by a thread that otherwise sleeps.
 
-A marker in the stream says whose output follows: an actor's, all of it, or that of a task. Python code finds out itself
-when it prints. Native code and subprocesses cannot, so a marker is written too when another function begins to run; no
-more than `MARKS_MAX` at once and one each `MARK_EVERY_S` on average, since it costs as much as a small task.
+A marker in the stream names the source of the following output: an actor (all of its output) or a task. Python code
+writes the marker when it prints. Native code and subprocesses cannot, so one is also written when a different function
+starts. These are limited to bursts of `MARKS_MAX` and one per `MARK_EVERY_S` on average, since each costs as much as a
+small task.
 
-Rejected: writing through (`print` calls `write` for each word and for the end of the line: a system call for each).
+Rejected: unbuffered writes (`print` calls `write` for each argument and the newline: a system call each).
 """
 
 from __future__ import annotations
@@ -22,30 +23,30 @@ from ftray.wire.text import visible
 from ftray.worker.core import current_task
 
 MARKER = "\x01ftray-task:"
-"""A line that begins so names whose output follows in the stream; the raylet takes it out."""
+"""Prefix of a line that names the source of the following output. The raylet strips it."""
 NAME_CHARS_MAX = 100
 FLUSH_S = 0.05
 MARKS_MAX, MARK_EVERY_S = 50, 0.01
 
 
 class Prints:
-    """What this process prints: whose it is, and when it is written."""
+    """Tracks the source of this process's output, and flushes partial lines."""
 
     def __init__(self) -> None:
         self.streams: list[TaskStream] = []
         self.actor = ""
-        """The name of the actor that this process is."""
+        """The name of the actor hosted here."""
         self.task = ""
-        """The name of the task that the main thread has begun last."""
+        """The name of the task that the main thread started last."""
         self.asleep = True
         self._bell: Any = None
         self._marks_left: float = MARKS_MAX
         self._marked_s = 0.0
 
-    # --- whose it is -------------------------------------------------------------------------------------------------
+    # --- attribution -------------------------------------------------------------------------------------------------
 
     def begin(self, task: str, now_s: float) -> None:
-        """Another task than before begins in the main thread."""
+        """A different task starts in the main thread."""
         self.task = task
         self._marks_left = min(MARKS_MAX, self._marks_left + (now_s - self._marked_s) / MARK_EVERY_S)
         self._marked_s = now_s
@@ -54,7 +55,7 @@ class Prints:
             self._mark(task)
 
     def become(self, actor: str) -> None:
-        """The process is this actor from now on."""
+        """Attributes all further output to this actor."""
         self.actor = actor
         self._mark(actor)
 
@@ -63,9 +64,9 @@ class Prints:
             try:
                 stream.mark(name)
             except (OSError, RuntimeError, ValueError):
-                pass  # closed by the user's code, or in the middle of a write
+                pass  # closed by user code, or in the middle of a write
 
-    # --- lines without an end ----------------------------------------------------------------------------------------
+    # --- partial lines -----------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
         self.asleep = False
@@ -73,7 +74,7 @@ class Prints:
             self._bell = system.Lock()
             try:
                 system.start_new_thread(self._run, ())
-            except RuntimeError:  # there is no thread to be had: it is written now, and the next line tries again
+            except RuntimeError:  # no thread could be started: write now, and retry on the next line
                 self._bell, self.asleep = None, True
                 self.flush()
         else:
@@ -86,27 +87,27 @@ class Prints:
         self._bell.acquire()
         while True:
             system.sleep(FLUSH_S)
-            self.asleep = True  # first: what is printed from here on wakes it anew
+            self.asleep = True  # set first, so that later output wakes the thread again
             self.flush()
             self._bell.acquire()
 
     def flush(self) -> None:
-        """Writes what stands in the buffers."""
+        """Writes buffered partial lines."""
         for stream in self.streams:
             if stream.partial:
                 stream.partial = False
                 try:
                     stream.flush()
                 except (OSError, RuntimeError, ValueError):
-                    pass  # closed by the user's code, or in the middle of a write
+                    pass  # closed by user code, or in the middle of a write
 
 
 class TaskStream(io.TextIOWrapper):
-    """One of both: says whose output it is whenever that changes."""
+    """stdout or stderr. Writes a marker whenever the source of the output changes."""
 
     _name = ""
     partial = False
-    """The last line has no end yet, and is in the buffer."""
+    """The buffer holds a partial line."""
     prints: Prints
 
     def write(self, text: str) -> int:
@@ -127,14 +128,14 @@ class TaskStream(io.TextIOWrapper):
         return written
 
     def mark(self, name: str) -> None:
-        """What follows is this one's."""
+        """Attributes the following output to `name`."""
         if name != self._name:
             self._name = name
             super().write(f"{MARKER}{visible(name, NAME_CHARS_MAX)}\n")
 
 
 def wrap_streams() -> Prints:
-    """Makes them this process's."""
+    """Replaces `sys.stdout` and `sys.stderr` with `TaskStream`s."""
     prints = Prints()
     for number, attribute in ((1, "stdout"), (2, "stderr")):
         raw = system.raw_output(number)
@@ -146,7 +147,7 @@ def wrap_streams() -> Prints:
 
 
 def name_of_actor(instance: Any, class_name: str) -> str:
-    """What a class says by a `__repr__` of its own, or else its name."""
+    """The instance's custom `__repr__`, or else its class name."""
     if isinstance(type(instance).__repr__, WrapperDescriptorType):  # of object, dict, ...
         return class_name
     try:
