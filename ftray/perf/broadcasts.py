@@ -1,8 +1,7 @@
-"""Benchmark of a large object that goes to many nodes at once, and of the copies that this can't do without.
+"""Benchmarks the broadcast of a large object, and the memory copies that are its lower bound.
 
-Role: as `nodes.py`. All nodes are on this machine, so eight copies of 100 MB are the least that it can cost. In both
-cases the memory was written before, as that of a store that is in use: the first touch of new memory may take ten times
-as long as the copy.
+Role: as `nodes.py`. All nodes are on this machine, so the minimum cost is eight copies of 100 MB. Both benchmarks use
+memory that was written before, like a store in use: a first touch may take ten times as long as the copy.
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ WARM_UPS = 2
 
 
 def broadcast(system: Any) -> Samples:
-    """Milliseconds until eight other nodes have an object. Where nothing brings it there ahead of need, a task on each
-    of them takes it as its argument."""
+    """Milliseconds until eight other nodes have an object. Without a prefetch API, a task on each node takes it as an
+    argument."""
     nodes = Nodes(system)
     try:
         for number in range(NODES, RECEIVERS + 1):
@@ -49,7 +48,7 @@ def broadcast(system: Any) -> Samples:
 
 
 def copies() -> Samples:
-    """Milliseconds until eight processes have copied as much from shared memory into some of their own."""
+    """Milliseconds until eight processes have each copied as much from shared memory into their own."""
     source = memory_file("ftray-perf-from", PUT_BYTES)
     os.ftruncate(source, PUT_BYTES)
     with mmap.mmap(source, PUT_BYTES) as mapped:
@@ -73,7 +72,7 @@ def copies() -> Samples:
 
 
 def _copy(source: int, asked: socket.socket) -> NoReturn:
-    """The life of such a process: a copy for each byte that it is sent."""
+    """A copier process: makes one copy per byte received."""
     try:
         target = memory_file("ftray-perf-to", PUT_BYTES)
         os.ftruncate(target, PUT_BYTES)

@@ -1,10 +1,9 @@
 """`python -m ftray.perf.child SYSTEM BENCHMARK COUNT BUDGET_S`: measures one benchmark on one system.
 
-Role: shell. Prints a line of JSON for each measurement as it comes, so that what a slow system has measured until it
-is stopped is not lost: a number, or for `growth-*`, of which COUNT is the size, a list. The last line is an object:
-processor time by process. It is started by `runner.py`, for a system such as Ray by another interpreter that has it.
-
-The measurement runs in a fork, and nothing that it starts outlives this process (`processes.py`).
+Role: shell. Prints a JSON line per measurement at once, so a slow system's results survive a timeout. Each is a number,
+or a list for `growth-*`, where COUNT is the size. The last line is an object with CPU time by process. `runner.py`
+starts it, for a system such as Ray in an interpreter that has it installed. The measurement runs in a fork, and nothing
+that it starts outlives this process (`processes.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from ftray.perf.measures import Samples, init_arguments
 from ftray.perf.processes import cpu_ns, descendants, keep, process_name
 
 PREFIX = "measured: "
-"""Of the lines that count, since a system may print too."""
+"""Marks result lines, since a system may print too."""
 
 def run(system_name: str, name: str, count: int, budget_s: float) -> None:
     """Measures, and prints."""
@@ -42,7 +41,7 @@ def run(system_name: str, name: str, count: int, budget_s: float) -> None:
     session = benchmark.session if benchmark is not None else growth.session if growth is not None else None
     if session is not None:
         system.init(**init_arguments(system_name, session))
-    sampling.start_if_asked()  # anew: what importing `remote` has started did not survive the fork
+    sampling.start_if_asked()  # again: the sampler that `remote` started did not survive the fork
     started = time.monotonic()
     before = _used()
     try:
@@ -62,7 +61,7 @@ def _rounds(benchmark: Benchmark, count: int) -> int:
 
 
 def _print_samples(measured: Samples, count: int, deadline: float) -> None:
-    """Takes so many, but one at least, and none that would probably end after the deadline."""
+    """Takes `count` samples: at least one, but no further one that would probably miss the deadline."""
     with closing(measured) as samples:
         started = time.monotonic()
         for _ in range(count):
@@ -74,7 +73,7 @@ def _print_samples(measured: Samples, count: int, deadline: float) -> None:
 
 
 def _used() -> dict[int, tuple[str, int]]:
-    """Name and processor time of this process and all below it."""
+    """Name and CPU time of this process and its descendants."""
     pids: Iterable[int] = (os.getpid(), *descendants(os.getpid()))
     return {pid: (process_name(pid), cpu_ns(pid)) for pid in pids}
 

@@ -1,10 +1,10 @@
-"""What a compaction costs the turns of a head: `python -m ftray.perf.compaction [megabytes] [--actors]`.
+"""Measures how compaction delays a head: `python -m ftray.perf.compaction [megabytes] [--actors]`.
 
-Role: shell. One replica on real files, which is asked for small writes while its journal is compacted, a write in each
-turn; then the same at once (`compact`), as it was done before, and a restart.
+Role: shell. One replica on real files takes a small write per loop iteration while its journal is compacted. A blocking
+compaction (`compact`) and a restart follow.
 
-Prints: how long it took, the longest time between two turns, the latency of the writes before and meanwhile, the memory
-that it took, and how long all of it at once stops the head.
+Prints: the duration, the longest gap between iterations, write latency before and during, the extra memory, and the
+pause of the blocking compaction.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CLUSTER = b"C" * 16
 VALUE_BYTES = 1_000
 ACTOR_BYTES = 330
 PAUSE_S = 0.001
-"""Between turns, as the server's."""
+"""Between loop iterations, as in the server."""
 WRITES_BEFORE = 500
 
 
@@ -45,7 +45,7 @@ def filled(megabytes: int, actors: bool) -> GcsState:
 
 
 class Writer:
-    """A client that writes small values, and notes how long that took."""
+    """A client that writes small values and times them."""
 
     def __init__(self, replica: SingleReplica) -> None:
         self._replica = replica
@@ -60,7 +60,7 @@ class Writer:
 
 
 def memory_mb(what: str) -> float:
-    """VmRSS, or VmHWM: the most since it was reset."""
+    """VmRSS, or VmHWM: the peak since the last reset."""
     lines = Path("/proc/self/status").read_text(encoding="ascii").splitlines()
     return int(next(line for line in lines if line.startswith(what)).split()[1]) / 1000.0
 

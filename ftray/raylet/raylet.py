@@ -1,11 +1,11 @@
-"""The raylet: what the drivers, workers and the GCS say to this node, and what comes of it.
+"""The raylet: routes messages from drivers, workers and the GCS to this node's components.
 
-Role: shell, the hub of the room. It knows who is at the other end of each link and hands each message to the part that
-deals with it: `leases`, `actors`, `store_service`, `deaths`. Everything runs under the reactor's lock.
+Role: shell, the hub of the package. It knows the client on each link, and dispatches to `leases`, `actors`,
+`store_service` and `deaths`. Everything runs under the reactor's lock.
 
-Rules: a process is dead when its link closes or when the template has reaped it, whichever comes first; both end in
-`client_gone`, once. A client that says what its role may not say loses its link, and with it all that it held;
-nothing that a client sends raises beyond its link.
+Rules: a process is dead when its link closes or the fork server reaps it, whichever is first; `client_gone` runs once.
+A client that sends a message not allowed for its role loses its link and all that it held. No client message raises
+beyond its link.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ DRAIN_READS = 16
 
 
 class NodeInfo(msgspec.Struct, kw_only=True):
-    """What this node is."""
+    """This node's identity, resources and endpoints."""
 
     node_id: bytes
     cluster_id: bytes
@@ -87,11 +87,11 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     token: bytes
     gpus: Gpus = NO_GPUS
     address: str = ""
-    """Where other machines reach this node, and by way of it its processes: `tcp:HOST:PORT`. Empty if none may join."""
+    """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""
 
 
 class Raylet:
-    """See the module."""
+    """Creates the node's components, and handles its clients' links."""
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ class Raylet:
             self.leases.reclaim_all()
 
     def adopt_config(self, config: Config) -> None:
-        """The settings of the cluster that this node joins, before it has any client."""
+        """Adopts the cluster's settings on joining, before there are clients."""
         self.config = config
         self._registered_payload = msgspec.msgpack.encode(config)
 
@@ -215,7 +215,7 @@ class Raylet:
             self._remove_socket(client)
 
     def _remove_socket(self, client: Client) -> None:
-        """Nobody listens there any more; a process that was killed could not remove it itself."""
+        """Removes a dead client's socket file, which a killed process cannot do itself."""
         path = place_of(client.endpoint).socket.removeprefix("unix:")
         if os.path.dirname(path) == os.path.join(self.info.session_dir, "sockets"):
             try:
@@ -274,7 +274,7 @@ class Raylet:
         self.deaths.ask(message.worker_id, ASK_CAUSE_MS, known)
 
     def _demand(self, client: Client, message: m.LeaseDemand) -> None:
-        """Of a node without others: what may not run just anywhere is looked at as in a cluster."""
+        """Handles demand on a single node. Demand with placement constraints takes the cluster path."""
         dividing = self.cluster.dividing
         if message.where is not None or dividing.knows(client, message.class_id):
             dividing.demand(client, message)
@@ -314,7 +314,7 @@ class Raylet:
     # --- deaths -------------------------------------------------------------------------------------------------------
 
     def what_it_runs(self, client: Client) -> str:
-        """For errors and status: the actor's class, or the task's name as far as it is known."""
+        """For errors and status: the actor's class, or the task's name if known."""
         if client.driver:
             return "driver"
         actor = self.actors.in_worker(client.worker_id)
@@ -376,12 +376,12 @@ class Raylet:
 
     def _linger(self, client: Client, process: Process | None) -> None:
         same = process is not None and self.processes.by_id.get(client.worker_id) is process
-        if same and not self.stopping:  # one that has said goodbye may only be slow to end: that stays the reason
+        if same and not self.stopping:  # a worker that announced its exit may just be slow: keep its reason
             self.processes.kill(client.worker_id, client.goodbye or "its connection to the node was closed")
 
     def _report_worker(self, client: Client, what: str, wait_ms: int) -> None:
-        """Tells the GCS, if it has run code of a job: it may own actors, and objects that others want. If it was an
-        actor, `Actors` reports that first."""
+        """Reports the death to the GCS if the worker served a job, since it may own actors and objects. For an actor,
+        `Actors` reports first."""
         if not client.job_id:
             return
 
@@ -392,7 +392,7 @@ class Raylet:
         self.deaths.ask(client.worker_id, wait_ms, known)
 
     def _process_exited(self, process: Process) -> None:
-        """The template has reaped a worker. Its link may have closed already, or be about to."""
+        """The fork server has reaped a worker. Its link may or may not have closed yet."""
         client = self.clients.by_id.get(process.worker_id)
         what = ""
         if client is not None:
@@ -413,14 +413,14 @@ class Raylet:
         self.heirs.reaped(process.worker_id)
 
     def read_rest(self, link: Link) -> None:
-        """What a dead process has sent before it died counts; a child that it left behind may hold the link open."""
+        """Reads a dead process's last messages. A child that it left behind may hold the link open."""
         for _ in range(DRAIN_READS):
             if link.closed:
                 return
             self.reactor._receive(link)
 
     def fork_failed(self, worker_id: bytes, error: str) -> None:
-        """There is no such worker, nor will there be."""
+        """Handles a worker that could not be forked."""
         log.error("cannot start a worker: %s", error)
         if self.leases.worker_gone(worker_id, None):
             self.leases.start_failed(None, error)
@@ -429,12 +429,12 @@ class Raylet:
     # --- from the GCS -------------------------------------------------------------------------------------------------
 
     def gcs_connected(self) -> None:
-        """The control service can be reached (again): what it had to say meanwhile may be lost."""
+        """Resynchronizes after each GCS connection, since messages may have been lost."""
         self.groups.gcs_connected()
         self.jobs.gcs_connected()
 
     def from_gcs(self, message: Message, payload: bytes | bytearray) -> None:
-        """Handles what the GCS sends of its own accord."""
+        """Handles unsolicited messages from the GCS."""
         if self.stopping:
             return
         if isinstance(message, m.StartActor):
@@ -468,7 +468,7 @@ class Raylet:
         )
 
     def tell_drivers(self, reason: str) -> None:
-        """The node stops: programs that others have started learn why before their links close."""
+        """Tells connected drivers why the node stops, before their links close."""
         for client in self.clients.by_id.values():
             if client.driver:
                 client.link.send(m.ExitWorker(reason))
@@ -480,7 +480,7 @@ class Raylet:
                 client.link.stop_reading()
 
     def tell_workers_to_exit(self, reason: str) -> None:
-        """The node stops: workers may finish what they run, for a moment."""
+        """Asks workers to exit at node shutdown. They get a moment to finish their work."""
         self.heirs.over = True
         for client in self.clients.by_id.values():
             if not client.driver:

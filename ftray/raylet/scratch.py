@@ -1,9 +1,9 @@
-"""Folders of programs, for what is to go with them: the sessions of a test cluster and its heads' state, say.
+"""Scratch folders that end with their program, such as for a test cluster's sessions and GCS state.
 
-Role: shell. They lie among the sessions of this user, and like those they are swept when their program is dead, by the
-next node or program that starts.
+Role: shell. They are in this user's session root. Like sessions, those of dead programs are removed by the next node or
+program that starts.
 
-Rejected: temporary folders of the standard library (who is killed leaves them for ever).
+Rejected: the standard library's temporary folders (a killed process leaves them for ever).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PREFIX = "program_"
 
 
 def make() -> str:
-    """Makes a folder for this program, which can be a session root; returns its path. Raises SessionError."""
+    """Creates a folder for this program, usable as a session root; returns its path. Raises SessionError."""
     root = session.checked_root(session.default_root())
     sweep()
     try:
@@ -29,14 +29,14 @@ def make() -> str:
 
 
 def remove(made: str) -> None:
-    """Removes one that this program has made. Never raises."""
+    """Removes a folder that `make` created. Never raises."""
     session.remove_tree(made)
     claims.release(made)
 
 
 @contextlib.contextmanager
 def folder() -> Iterator[str]:
-    """One that is there for a `with` block."""
+    """A scratch folder for a `with` block."""
     made = make()
     try:
         yield made
@@ -45,9 +45,9 @@ def folder() -> Iterator[str]:
 
 
 def sweep() -> None:
-    """Removes what dead programs have left. Never raises."""
+    """Removes the folders of dead programs. Never raises."""
     for path in session.folders(session.default_root(), _PREFIX):
-        over = claims.state_of(path) in (State.OVER, None)  # without a holder it is being removed, or was
+        over = claims.state_of(path) in (State.OVER, None)  # no holder: its removal has begun
         sessions = session.folders(path)
         if over and all(session.state_of(each) is State.OVER for each in sessions):
             for each in sessions:

@@ -1,12 +1,11 @@
-"""Session folders: where a node keeps its sockets, logs and journal, and how others find it.
+"""Session folders, which hold a node's sockets, logs and journal, and let other processes find it.
 
-Role: shell, without any of the node's machinery, because the command line and `init` use it before anything else is
-imported. One node process has one folder, `<root>/session_<YYYYmmdd-HHMMSS>_<pid>/`; docs/operations.md says what is in
-it.
+Role: shell, without node imports, because the CLI and `init` use it before anything else is imported. Each node process
+has one folder, `<root>/session_<YYYYmmdd-HHMMSS>_<pid>/`; docs/operations.md lists its contents.
 
-Rules: root and folder belong to the user alone (mode 0700), since whoever can read the token can join the cluster.
-`claims.py` says whether a session lives, and whether here: only those can be joined or stopped. What a node that died
-by force left behind is swept by the next one that starts; what may live is left alone.
+Rules: root and folder are private to the user (mode 0700), since the token gives access to the cluster. `claims.py`
+decides whether a session is alive and local; only those can be joined or stopped. A starting node cleans up after
+killed ones, but leaves alone any session that may be alive.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from ftray.raylet.claims import State
 from ftray.wire.text import is_text
 
 SESSIONS_KEPT = 10
-"""Folders of dead sessions that stay, for their logs."""
+"""How many dead sessions' folders are kept, for their logs."""
 SOCKET_PATH_BYTES_MAX = 107
 """The kernel's limit for the path of a unix socket."""
 _PREFIX = "session_"
@@ -34,7 +33,7 @@ _LONGEST_SOCKET = "/sockets/w-000000000000.sock"
 
 
 class SessionError(FtrayError):
-    """The session folder can't be made, or must not be trusted."""
+    """The session folder cannot be created, or must not be trusted."""
 
 
 def default_root() -> str:
@@ -43,13 +42,13 @@ def default_root() -> str:
 
 
 def state_of(session_dir: str) -> State:
-    """Whether the session's node lives, and whether here."""
+    """Whether the session's node is alive, and whether it is local."""
     return claims.state_of(session_dir) or unclaimed.state_of(session_dir)
 
 
 def create_session(root: str) -> str:
-    """Makes the folder of this process's session, with what it contains; returns its path. The session lives as long as
-    this process does.
+    """Creates this process's session folder with its subfolders; returns its path. The session lives as long as the
+    process.
 
     Raises SessionError if the root is another user's, is not a directory, or is too long for sockets below it.
     """
@@ -75,7 +74,7 @@ def _check_length(session_dir: str) -> None:
 
 
 def checked_root(root: str) -> str:
-    """The root's absolute path; it is made if it is missing. Raises SessionError as `create_session` does."""
+    """Creates the root if missing, and returns its absolute path. Raises SessionError like `create_session`."""
     if not is_text(root):
         raise SessionError(f"the session root {root!r} is not UTF-8, as addresses are: choose another one")
     try:
@@ -108,8 +107,8 @@ def write_node_json(session_dir: str, node: dict[str, Any]) -> None:
 
 
 def read_session(session_dir: str, state: State = State.HERE) -> dict[str, Any] | None:
-    """The session's `node.json` with `session_dir` and `token` (hex) added, or None if there is none in that state.
-    Only those that live here can be used."""
+    """The session's `node.json` plus `session_dir` and `token` (hex); None unless it is in that state. Only sessions in
+    state HERE can be used."""
     try:
         with open(os.path.join(session_dir, "node.json"), encoding="utf-8") as file:
             node = json.load(file)
@@ -130,24 +129,24 @@ def find_sessions(root: str, state: State = State.HERE) -> list[dict[str, Any]]:
 
 
 def find_session(root: str | None = None) -> dict[str, Any] | None:
-    """The newest session that lives here, under the root (default: this user's), or None."""
+    """The newest live local session under the root (default: this user's), or None."""
     sessions = find_sessions(root or default_root())
     return sessions[0] if sessions else None
 
 
 def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
-    """Sends the signal to the node of a session that `read_session` has given, and to no other process; returns what
-    tells whether the node has ended. Raises ProcessLookupError if it had before."""
+    """Signals the node of a session from `read_session`, and never another process. Returns a function that tells
+    whether the node has exited. Raises ProcessLookupError if it already had."""
     pid: int = session["pid"]
     try:
-        pidfd = os.pidfd_open(pid)  # however soon the id is another's, this one is not
+        pidfd = os.pidfd_open(pid)  # unlike the pid, this is never reused
     except ProcessLookupError:
         raise
     except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
         pidfd = -1
     try:
         ticks = claims.start_ticks(pid)
-        if state_of(session["session_dir"]) is not State.HERE:  # or else it has had this id all the time
+        if state_of(session["session_dir"]) is not State.HERE:  # if HERE, it has had this pid throughout
             raise ProcessLookupError(f"process {pid} is not the node any more")
         if pidfd >= 0:
             signal.pidfd_send_signal(pidfd, signum)
@@ -160,7 +159,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
 
 
 def clean_session(session_dir: str) -> None:
-    """Removes what must not outlive the node: everything but the logs. Never raises."""
+    """Removes everything but the logs. Never raises."""
     for name in ("node.json", "node.json.new", "token", claims.HOLDER):
         _unlink(os.path.join(session_dir, name))
     for name in ("sockets", "gcs", "environments"):
@@ -168,7 +167,7 @@ def clean_session(session_dir: str) -> None:
     spill = os.path.join(session_dir, "spill")
     if not os.path.islink(spill):
         remove_tree(spill)
-    elif os.path.isdir(spill):  # or else it leads to what only the node's container has, and the next node there sweeps
+    elif os.path.isdir(spill):  # else the target is in the node's container, whose next node cleans it up
         target = os.readlink(spill)
         if os.path.basename(target).startswith(_SPILL_PREFIX):
             remove_tree(target)
@@ -176,13 +175,13 @@ def clean_session(session_dir: str) -> None:
 
 
 def spill_elsewhere(session_dir: str, parent: str) -> None:
-    """Has this session's spilled objects written below another directory, on a larger disk say.
+    """Redirects this session's spill files to another directory, such as on a larger disk.
 
-    They go with the session all the same, since its `spill` is a link to that. Raises SessionError.
+    They are still removed with the session, whose `spill` links there. Raises SessionError.
     """
     target = os.path.join(os.path.abspath(parent), f"{_SPILL_PREFIX}{os.urandom(8).hex()}")
     try:
-        os.symlink(target, os.path.join(session_dir, "spill"))  # first, so that what there is can be found
+        os.symlink(target, os.path.join(session_dir, "spill"))  # first, so that cleanup can always find it
         os.mkdir(target, 0o700)
     except OSError as error:
         raise SessionError(f"cannot spill objects to {parent!r} (FTRAY_SPILL_DIRECTORY): {error.strerror}") from error
@@ -190,8 +189,7 @@ def spill_elsewhere(session_dir: str, parent: str) -> None:
 
 
 def clean_dead_sessions(root: str, kept: int = SESSIONS_KEPT) -> None:
-    """Sweeps sessions whose node is gone, and removes the folders of all but the newest `kept` of them. The root must
-    be a checked one."""
+    """Cleans dead sessions, and removes the folders of all but the newest `kept`. The root must have been checked."""
     dead = [path for path in folders(root) if state_of(path) is State.OVER]
     for path in dead:
         clean_session(path)
@@ -201,8 +199,7 @@ def clean_dead_sessions(root: str, kept: int = SESSIONS_KEPT) -> None:
 
 
 def folders(root: str, prefix: str = _PREFIX) -> list[str]:
-    """Session folders under the root, newest first by name; none if the root is the usual one, in `/tmp`, and somebody
-    else has made it."""
+    """Session folders under the root, newest first by name; none if another user owns the default root in `/tmp`."""
     try:
         if root == default_root() and os.stat(root).st_uid != os.getuid():
             return []
@@ -220,15 +217,15 @@ def _unlink(path: str) -> None:
 
 
 def remove_tree(path: str) -> None:
-    """Removes a folder and what is in it, as far as that can be removed. Never raises.
+    """Removes as much of a folder tree as possible. Never raises.
 
-    Without a call for each level: programs may have nested folders more deeply than calls can be.
+    Not recursive, since programs may nest folders deeper than the recursion limit.
     """
     if os.path.islink(path):
         _unlink(path)
         return
     found = [path]
-    for folder in found:  # which grows: what is in a folder comes after it
+    for folder in found:  # the list grows: children come after their parent
         try:
             entries = list(os.scandir(folder))
         except OSError:

@@ -1,11 +1,11 @@
-"""Has what is over give back what it held, before somebody is told what is free.
+"""Reclaims resources from finished work before reporting available resources.
 
-Role: shell, under the reactor's lock. Owners keep an idle worker for a moment, in case another task comes; workers that
-are being ended hold their resources until they are gone. Neither is in use, as people see it: who has got the result of
-a task counts its CPU as free.
+Role: shell, under the reactor's lock. Owners keep an idle worker briefly for a next task, and exiting workers hold
+their resources until they are gone. Users count neither as in use: with a task's result, they expect its CPU to be
+free.
 
-Rules: the answers of owners come on the links on which they return leases, so behind those. Nobody is waited for
-without end: the interpreter of an owner may be busy, and an actor may have calls to finish.
+Rules: owners reply on the links on which they return leases, so the replies come after the returns. All waits are
+bounded: an owner's interpreter may be busy, and an actor may have calls to finish.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ LOOK_AGAIN_MS = 2.0
 
 
 def settle(raylet: Raylet, asker: bytes, ends_wait_ms: float, done: Callable[[], None]) -> None:
-    """Calls `done` when that has happened. `asker` is the client who wants to know, if it is one: all that it has said
-    before is handled first."""
+    """Calls `done` once the resources are reclaimed. `asker` is the querying client, if any; its earlier messages are
+    handled first."""
     owners = {lease.client_id for lease in raylet.leases.given.values()} | {asker}
     clients = [client for owner in sorted(owners) if (client := raylet.clients.by_id.get(owner)) is not None]
     reactor: Reactor = raylet.reactor
@@ -40,7 +40,7 @@ def settle(raylet: Raylet, asker: bytes, ends_wait_ms: float, done: Callable[[],
 
 
 def _somebody_ends(raylet: Raylet) -> bool:
-    """Whether a worker that holds resources is being ended, or is on its way to an owner who will give it back."""
+    """Whether a worker with resources is exiting, or is being granted to an owner that will return it."""
     if any(actor.stopping for actor in raylet.actors.hosted.values()):
         return True
     if any(row.held > row.want and row.token is None for row in raylet.leases.scheduler.demands()):

@@ -1,18 +1,18 @@
-"""Where leases and actors meet runtime environments: demand that waits for packages, workers that are being set up.
+"""Sets up runtime environments for leases and actors: defers demand for packages, and tracks worker setup.
 
-Role: shell, under the reactor's lock. Nothing here is touched by jobs without an environment.
+Role: shell, under the reactor's lock. Jobs without an environment skip all of this.
 
     LeaseDemand ──► held back ──packages are here──► the scheduler ──► a worker ──WorkerAssigned──► setting up
                         │                                                                              │
                         └── LeaseEnvironmentFailed ◄── it can't be ────────────────── EnvironmentReady ┴──► LeaseGranted
 
 Rules:
-- Demand reaches the scheduler when its environment is on the node, so a download holds nobody's resources.
-- A lease is granted when its worker has applied the environment: an owner never pushes tasks to one that might not.
-- An environment that can't be set up fails the tasks that wait for it, and ends the demand. Later demand tries again.
-- When nobody wants its lease any more, a worker is set up to the end, but holds no resources meanwhile.
-- A worker that dies while it is set up is replaced (somebody may have killed it); after `DEATHS_MAX` in a row the
-  environment is taken to be what kills.
+- Demand reaches the scheduler once its environment is on the node, so a download holds no resources.
+- A lease is granted once its worker has applied the environment, so no task goes to a worker whose setup may fail.
+- A failed setup fails the waiting tasks and ends the demand. Later demand retries.
+- If its lease is no longer wanted, a worker finishes its setup without holding resources.
+- A worker that dies during setup is replaced, since it may have been killed from outside. After `DEATHS_MAX` in a row
+  the environment is blamed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ClassEnvironment:
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
         self.held: LeaseDemand | None = None
-        """What the client has asked for while the packages were not here."""
+        """The demand that waits for the packages."""
         self.preparing = False
 
 
@@ -66,12 +66,12 @@ class Setup:
         self.environment = environment
         self.done = done
         self.lease = lease
-        """None for an actor, whose death has other ways, and when nobody waits for it any more."""
+        """None for an actor, whose death is handled elsewhere, or if the lease is no longer wanted."""
         self.timer: Timer | None = None
 
 
 class Setups:
-    """See the module."""
+    """Tracks demand that waits for packages, and workers that are applying an environment."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
@@ -80,7 +80,7 @@ class Setups:
     # --- demand -------------------------------------------------------------------------------------------------------
 
     def admit(self, client: Client, demand: LeaseDemand) -> bool:
-        """Whether this demand may go to the scheduler now. If not, it goes there when the packages are here."""
+        """Whether this demand may go to the scheduler now. If not, it goes there when the packages arrive."""
         known = client.environments.get(demand.class_id)
         if known is None:
             if not demand.environment:
@@ -111,7 +111,7 @@ class Setups:
         if client.gone or held is None:
             return
         if error:
-            held.want = 0  # its resources are said only once, so it is kept
+            held.want = 0  # kept, since its resources are sent only once
             self._tell(client, class_id, error)
             return
         known.held = None
@@ -135,9 +135,9 @@ class Setups:
     def begin(
         self, worker: Client, environment: Environment, done: Callable[[str], None], lease: GivenLease | None = None
     ) -> None:
-        """The worker has been told to apply the environment; `done` is told "" when it has, or why it could not.
+        """Waits for the worker to apply the environment; `done` gets "" or the error.
 
-        When it dies meanwhile, `done` is told after `DEATHS_MAX` such deaths, and never for an actor (`lease` is None).
+        Worker deaths call `done` only after `DEATHS_MAX` of them, and never for an actor (`lease` is None).
         """
         self.raylet.environments.hold_again(environment)
         worker.environment = environment
@@ -146,7 +146,7 @@ class Setups:
             setup.timer = self.raylet.reactor.call_later(environment.timeout_ms, lambda: self._late(setup))
 
     def ready(self, worker: Client, message: EnvironmentReady) -> None:
-        """The worker says how it went."""
+        """Handles the worker's setup result."""
         setup = self._setups.get(worker.worker_id)
         if setup is None:
             raise ProtocolError(f"worker {short(worker.worker_id)} has set up an environment that nobody asked for")
@@ -168,12 +168,12 @@ class Setups:
         setup.done(error)
 
     def nobody_waits(self, client: Client, class_id: int) -> None:
-        """The client wants no lease of this class."""
+        """Frees the leases of this class that are still in setup, since the client wants none."""
         leases = self.raylet.leases
         for setup in self._setups.values():
             lease = setup.lease
             if lease is not None and (lease.client_id, lease.class_id) == (client.worker_id, class_id):
-                worker = self.raylet.clients.by_id[setup.worker_id]  # it leaves there and here at the same time
+                worker = self.raylet.clients.by_id[setup.worker_id]  # it leaves both tables together
                 setup.lease = None
                 setup.done = functools.partial(leases.set_up_for_nobody, setup.worker_id)
                 leases.let_go(lease, worker)
@@ -183,7 +183,7 @@ class Setups:
         return worker.worker_id in self._setups
 
     def is_for_nobody(self, worker: Worker) -> bool:
-        """Whether it is being set up, and nobody waits for it any more."""
+        """Whether it is being set up for a lease that is no longer wanted."""
         setup = self._setups.get(worker.worker_id)
         return setup is not None and setup.lease is None and not worker.dedicated
 
@@ -216,7 +216,7 @@ class Setups:
         self.raylet.deaths.ask(worker.worker_id, CAUSE_WAIT_MS, known)
 
     def class_gone(self, client: Client, class_id: int) -> None:
-        """A client has forgotten a scheduling class."""
+        """A client has dropped a scheduling class."""
         known = client.environments.pop(class_id, None)
         if known is not None:
             known.held = None

@@ -1,10 +1,10 @@
-"""What a node is told when it is started, checked and completed.
+"""A node's start specification: parsing, validation and defaults.
 
-Role: what was left out is filled in by what this process may have of its machine (`machine.py`). The specification is
-one line of JSON on the standard input of `python -m ftray.raylet.main`; ARCHITECTURE.md and `NodeSpec` say what may be
-in it.
+Role: defaults come from this process's machine limits (`machine.py`). The specification is one line of JSON on the
+standard input of `python -m ftray.raylet.main`. `NodeSpec` lists its fields; docs/internals/processes.md describes the
+node process.
 
-Rejected: command-line arguments (the token would be in everybody's `ps`).
+Rejected: command-line arguments (`ps` would show the token to all users).
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from ftray.wire.paths import received
 
 TOKEN_BYTES = 32
 STORE_SHARE = 0.3
-"""The part of the memory that the object store may use."""
+"""The fraction of memory for the object store."""
 STORE_BYTES_MIN = 1 << 20
 HEAP_SHARE = 0.6
-"""The part of the memory that tasks may ask for."""
+"""The fraction of memory that tasks may request."""
 
 
 class SpecError(FtrayError):
-    """The node's specification is wrong."""
+    """The node's specification is invalid."""
 
 
 class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """See the module. What is None is found out or has a default."""
+    """A node's start options. A field that is None is detected or gets a default."""
 
     head: bool = True
     address: str | None = None
@@ -52,25 +52,24 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     object_store_bytes: int | None = None
     session_root: str | None = None
     host: str | None = "127.0.0.1"
-    """Where to listen. None, for a node that joins: where the other members reach this machine."""
+    """The listen address. None, for a joining node: the address at which the other members reach this machine."""
     advertise: str | None = None
-    """The `HOST` or `HOST:PORT` that others use, where it is not the one that is listened on."""
+    """The `HOST` or `HOST:PORT` that others use, if it differs from the listen address."""
     port: int | None = None
-    """TCP port of the node, and of the GCS of a head; 0 is any. None: of a head that nobody joins; any, if it is
-    none."""
+    """The TCP port of the node, and of a head's GCS; 0 for any. None: no port for a head, any port for other nodes."""
     heads: list[str] = []
-    """All heads of a cluster with several, as `tcp:host:port`, this one among them; of a cluster to be joined, if
-    `join`. Empty for a head that goes on with what its `gcs_dir` says."""
+    """All heads of a replicated cluster, as `tcp:host:port`, including this one; with `join`, the existing heads. Empty
+    for a head that takes them from its `gcs_dir`."""
     head_endpoint: str | None = None
     """Which of the heads this one is; None for the only head of its cluster."""
     join: bool = False
-    """This head is a new one for a cluster that runs: it waits to be added (`ftray heads add`)."""
+    """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
     gcs_dir: str | None = None
-    """Where the GCS keeps its journal. Without it in the session, and it ends with the node."""
+    """The GCS journal's directory. By default it is in the session, and ends with the node."""
     join_timeout_ms: float | None = None
-    """How long the node may take to become a member of its cluster."""
+    """How long the node may take to join its cluster."""
     lifeline: bool = False
-    """End when standard input does; and at once, without giving workers time."""
+    """Stop when standard input closes, without a grace period for workers."""
     token: str | None = None
     """Hex."""
     config: dict[str, Any] = {}
@@ -78,14 +77,14 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Whether GCS writes survive a power cut; by default, if others can join."""
     worker_entry: str = WORKER_ENTRY
     worker_start: str = WORKER_START
-    """What a forked worker calls, and with which struct (tests put their own here)."""
+    """A forked worker's entry function and argument struct; tests substitute their own."""
     hooks: list[tuple[str, str]] = []
-    """Functions, `module:name`, and a text for each with which it is called before anything of the node is made: how
-    the chaos harness puts faults into connections and disks. Workers inherit what they do."""
+    """Pairs of `module:name` and a text argument, called before the node is built. The chaos harness uses them to
+    inject network and disk faults. Workers inherit their effects."""
 
 
 def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
-    """Calls those of `NodeSpec.hooks`. Raises SpecError for what is no function."""
+    """Calls the functions of `NodeSpec.hooks`. Raises SpecError if one cannot be imported."""
     for name, text in hooks:
         module, _, function = name.partition(":")
         try:
@@ -96,9 +95,9 @@ def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
 
 
 def goes_on(data: bytes) -> bool:
-    """Whether a specification is not complete at the end of this line: programs write it on one, people on several."""
+    """Whether the specification continues after this line: programs write one line, people several."""
     if b"\0" in data:
-        return True  # UTF-16, which no program writes here: so it is a file, and has an end
+        return True  # UTF-16, which no program writes here: it is a file, so read to its end
     text = data.decode("utf-8-sig", "replace")
     try:
         json.loads(text)
@@ -110,7 +109,7 @@ def goes_on(data: bytes) -> bool:
 
 
 def parse_spec(line: bytes) -> NodeSpec:
-    """The specification in a line of JSON, or in a file that a person has written. Raises SpecError."""
+    """Parses a line of JSON, or a hand-written file. Raises SpecError."""
     try:
         spec = msgspec.json.decode(line, type=NodeSpec)
     except (ValueError, RecursionError):
@@ -157,7 +156,7 @@ def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
 
 
 def endpoints_of(address: str) -> list[str]:
-    """`host:port,host:port` as endpoints; what is an endpoint already stays. Raises SpecError."""
+    """Converts `host:port,host:port` to endpoints; endpoints pass unchanged. Raises SpecError."""
     found = []
     for part in address.split(","):
         part = part.strip()
@@ -195,7 +194,7 @@ def gpus_of(spec: NodeSpec, environ: Mapping[str, str]) -> Gpus:
 
 
 def resources_of(spec: NodeSpec, gpus: Gpus = NO_GPUS) -> dict[str, float]:
-    """What the node has. Raises SpecError."""
+    """The node's total resources. Raises SpecError."""
     cpus = spec.num_cpus if spec.num_cpus is not None else usable_cpus()
     memory = spec.memory if spec.memory is not None else int(memory_limit().limit_bytes * HEAP_SHARE)
     try:

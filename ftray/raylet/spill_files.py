@@ -1,15 +1,15 @@
 """Spill files and the threads that write, read and remove them.
 
-Role: shell. The raylet's loop hands jobs over and never touches the disk; what is done comes back through a queue and
-an eventfd that its reactor watches. `store/spilling.py` decides what is to be done.
+Role: shell. The raylet's loop submits jobs and never touches the disk. Results return through a queue and an eventfd
+that its reactor watches. `store/spilling.py` decides which jobs to run.
 
-Rules: three lanes, each a thread of its own that starts with its first job: a slow write delays no restore, and
-neither delays removals, which make room on the disk. Files are numbered, never written twice, and lie in the session's
-`spill/` folder, which goes with the session however the node ends. A lane whose thread can't be started is tried again
-with the next job: writes and reads fail as they do when the disk fails, removals wait.
+Rules: there are three lanes, each a thread that starts with its first job. So a slow write delays no restore, and
+neither delays removals, which free disk space. Files are numbered and written once. They are in the session's `spill/`
+folder, which is removed however the node ends. If a thread cannot start, the next job retries; meanwhile writes and
+reads fail like disk errors, and removals wait.
 
-Rejected: a pool of threads (writes would take them all); a thread for each call (without order); several writers (one
-fills a disk).
+Rejected: a thread pool (writes would occupy all of it); a thread per call (no ordering); several writers (one saturates
+a disk).
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ from ftray.wire.threads import start_thread
 log = logging.getLogger("ftray.raylet")
 
 JOIN_S = 2.0
-"""How long `close` waits for a thread; a disk that hangs must not keep the node from ending."""
+"""How long `close` waits for a thread; a hung disk must not block the node's exit."""
 
 
 class Done(NamedTuple):
-    """A job has ended."""
+    """The result of a job."""
 
     job: Job
     checksum: int = 0
     error: str = ""
-    """What went wrong, if anything did."""
+    """The error, if any."""
     disk_full: bool = False
-    """A write found no room on the disk."""
+    """A write found the disk full."""
     damaged: bool = False
-    """A read found that the file is of no use."""
+    """A read found the file damaged."""
 
 
 class _Lane:
-    """A thread that does one thing after another, from its first job on."""
+    """A thread that runs jobs in order, started by the first one."""
 
     def __init__(self, name: str, work: Callable[[Job], None]) -> None:
         self._name = name
@@ -63,7 +63,7 @@ class _Lane:
         self._thread: system.Thread | None = None
 
     def submit(self, job: Job) -> None:
-        """Raises RuntimeError when there can be no thread now: the job is not taken."""
+        """Raises RuntimeError, and rejects the job, if the thread cannot start."""
         if self._thread is None:
             self._thread = start_thread(self._name, self._run)
         self._todo.put(job)
@@ -82,7 +82,7 @@ class _Lane:
 
 
 class SpillFiles:
-    """See the module. All methods are the raylet's, under the reactor's lock."""
+    """Runs spill, restore and removal jobs in threads. The raylet calls all methods under the reactor's lock."""
 
     def __init__(self, directory: str, arena: Arena) -> None:
         self._directory = directory
@@ -93,13 +93,13 @@ class SpillFiles:
         self._reader = _Lane("ftray-restore", self._read)
         self._remover = _Lane("ftray-unlink", self._remove)
         self._unwanted: deque[int] = deque()
-        """Files for whose removal there was no thread yet."""
+        """Files that wait for the removal thread to start."""
 
     def path(self, number: int) -> str:
         return os.path.join(self._directory, str(number))
 
     def submit(self, job: Job) -> None:
-        """Writes (`job.file` is 0) or reads; a Done comes."""
+        """Queues a write (`job.file` is 0) or a read. A `Done` follows."""
         try:
             (self._reader if job.file else self._writer).submit(job)
         except RuntimeError as error:
@@ -108,7 +108,7 @@ class SpillFiles:
             self.unlink(())
 
     def unlink(self, numbers: tuple[int, ...]) -> None:
-        """Removes files; nothing comes back."""
+        """Removes files, without a result."""
         self._unwanted += numbers
         while self._unwanted:
             try:
@@ -123,11 +123,11 @@ class SpillFiles:
         return self._news.fileno()
 
     def take_done(self) -> list[Done]:
-        """What has ended since the last time."""
+        """The jobs finished since the last call."""
         return self._news.take()
 
     def close(self) -> None:
-        """Ends the threads, in the middle of what they do. The files are the session's to remove."""
+        """Interrupts and ends the threads. The session removes the files."""
         self._stopped = True
         ended = [lane.close() for lane in (self._writer, self._reader, self._remover)]
         if all(ended):
@@ -145,7 +145,7 @@ class SpillFiles:
             return
         except OSError as error:
             self._news.say(Done(job, error=error.strerror or str(error), disk_full=error.errno in FULL_ERRORS))
-        except Exception as error:  # whatever it is, somebody waits for an answer
+        except Exception as error:  # any error must be answered, since a client waits
             log.exception("spilling failed")
             self._news.say(Done(job, error=repr(error)))
 

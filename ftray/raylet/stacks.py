@@ -1,10 +1,9 @@
-"""The stack of a worker that does not answer, because its interpreter is held by C code: through a signal.
+"""Gets the stacks of a worker whose interpreter is blocked in C code, by a signal.
 
-Role: shell, under the reactor's lock. A worker has set up a signal whose handler writes the stacks of its threads to a
-memory file of its own, without the interpreter (`worker/introspection.py`). The file is found by its name among the
-worker's descriptors.
+Role: shell, under the reactor's lock. The worker's signal handler writes its threads' stacks to a memory file, without
+the interpreter (`worker/introspection.py`). The node finds that file by name among the worker's descriptors.
 
-Rejected: `ptrace` (needs rights, stops the process); asking only (the process that hangs is the one of interest).
+Rejected: `ptrace` (needs privileges, stops the process); queries alone (the hung process is the interesting one).
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ def _open_file(pid: int) -> int:
             if STACK_FILE in os.readlink(path):
                 return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
-            pass  # it has closed that one meanwhile
+            pass  # that descriptor was closed meanwhile
     return -1
 
 
 def dump_stack(reactor: Reactor, pid: int, done: Callable[[str], None]) -> None:
-    """Has the worker write its stacks; `done` gets the text, or an explanation in parentheses."""
+    """Makes the worker dump its stacks; `done` gets the text, or an explanation in parentheses."""
     try:
         fd = _open_file(pid)
     except (FileNotFoundError, ProcessLookupError):
@@ -62,7 +61,7 @@ def dump_stack(reactor: Reactor, pid: int, done: Callable[[str], None]) -> None:
         nonlocal looks, last
         looks += 1
         size = os.fstat(fd).st_size
-        if size > start and size == last:  # it has not grown since the last look: all is written
+        if size > start and size == last:  # no growth since the last poll: the dump is complete
             finish(os.pread(fd, min(size - start, _FRESH_BYTES), start).decode("utf-8", "replace"))
         elif looks >= LOOKS_MAX:
             finish(f"(no answer to the signal either: {_state(pid)})")
@@ -79,7 +78,7 @@ def dump_stack(reactor: Reactor, pid: int, done: Callable[[str], None]) -> None:
 
 
 def _state(pid: int) -> str:
-    """The kernel's word on a process."""
+    """The process's kernel state, in words."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             state = file.read().rpartition(b")")[2].split()[0].decode()

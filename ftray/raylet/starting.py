@@ -1,14 +1,14 @@
-"""Starting a node process and ending it: for `init`, the command line and test clusters alike.
+"""Launches and stops node processes, for `init`, the command line and test clusters.
 
-Role: shell. The process begins before it is known what the node is to be, since importing what it needs takes most of
-its start. It gets its spec as one line on stdin and answers with one line on stdout. With a `lifeline` in the spec it
-lives until that stdin closes: when its starter ends, however it ends, the kernel closes the pipe and the node stops.
+Role: shell. The process starts before its spec is known, since imports take most of its start time. It reads the spec
+as one line on stdin and replies with one line on stdout. With `lifeline` in the spec it stops when that stdin closes,
+which the kernel does on any exit of the launcher.
 
-Rules: this module imports next to nothing, because `init` waits for it. A child that the starter forks lets go of the
-pipes, so that the node ends with the starter all the same.
+Rules: this module imports almost nothing, because `init` waits for it. Forked children of the launcher close the pipes,
+so that the node still ends with the launcher.
 
-Rejected: `atexit` as the only way to stop it (a SIGKILL runs no handler); a fork of the starter instead of a fresh
-interpreter (it has threads, and modules of the user's).
+Rejected: `atexit` alone (SIGKILL runs no handler); forking the launcher instead of a fresh interpreter (it has threads,
+and the user's modules).
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
 STOP_TIMEOUT_S = 5.0
 LAST_WORDS_BYTES = 8192
 FOLDERS = ("session_root", "gcs_dir")
-"""What a spec says that need not be text."""
+"""Spec fields that are paths, and need not be valid UTF-8."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _CODE = (
     f"import sys; {_ROOT!r} in sys.path or sys.path.insert(0, {_ROOT!r}); from ftray.raylet.main import main; main()"
 )
 
 _started: list[NodeProcess] = []
-"""Those that this process has to do with."""
+"""The node processes that this process manages."""
 _forks_watched = False
 
 
 class NotStartedError(Exception):
-    """A process has become no node. `said` is the reason if it gave one, or else `last_words` is what it printed."""
+    """A node failed to start. `said` is its reported reason, if any; otherwise `last_words` has its output."""
 
     def __init__(self, how: str, node: NodeProcess, said: str = "", kind: str = "") -> None:
         super().__init__(said or ": ".join(filter(None, (how, node.last_words))))
@@ -53,14 +53,14 @@ class NodeProcess:
     """A node process that this process has started."""
 
     def __init__(self, *, own_session: bool = True) -> None:
-        """In a session of its own, or just in a group: `raylet/terminal.py` says why the node of `init` is. Either way
-        Ctrl-C on the terminal does not reach it."""
+        """Starts the process in a new session, or only a new process group (for `init`; see `raylet/terminal.py`).
+        Either way Ctrl-C does not reach it."""
         global _forks_watched
         if not _forks_watched:
             _forks_watched = True
             os.register_at_fork(after_in_child=_forget)
         self.last_words = ""
-        """What it had printed when it answered, or ended."""
+        """Its output up to its reply or exit."""
         self._begun = False
         self._errors = _memory_file()
         try:
@@ -79,7 +79,7 @@ class NodeProcess:
         _started.append(self)
 
     def begin(self, spec: dict[str, Any]) -> None:
-        """Tells it what node to be. Folders may have any name, all else is text that UTF-8 can hold."""
+        """Sends the spec. Folder names may be any bytes; all other text must be valid UTF-8."""
         import json
 
         from ftray.wire.paths import sendable
@@ -94,12 +94,12 @@ class NodeProcess:
             if not spec.get("lifeline"):
                 stdin.close()
         except OSError:
-            pass  # it has died already: `ready` says why
+            pass  # already dead: `ready` reports why
 
     def ready(self, timeout_s: float) -> dict[str, Any]:
-        """Waits until it is a member of its cluster; returns what it says of itself.
+        """Waits until the node has joined its cluster; returns its description.
 
-        Raises NotStartedError if it becomes none; then it has ended.
+        Raises NotStartedError on failure; the process has then exited.
         """
         import json
 
@@ -120,7 +120,7 @@ class NodeProcess:
         raise NotStartedError("the node process could not start", self, said, kind)
 
     def _read_line(self, timeout_s: float) -> bytes | None:
-        """Its answer; empty if it has ended without one, None if that takes too long."""
+        """The reply line; empty if the process exited without one, None on timeout."""
         import select
         import time
 
@@ -140,8 +140,8 @@ class NodeProcess:
         return data
 
     def stop(self, signum: int = 0, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Ends it, by a signal or by the end of its lifeline, and waits for that. What takes too long, or has not been
-        told what node to be, is killed. May be repeated."""
+        """Stops the node by a signal or by closing its lifeline, and waits. Kills it on timeout, or if it has no spec
+        yet. Idempotent."""
         process = self.process
         if signum or not self._begun:
             process.send_signal(signum if self._begun else signal.SIGKILL)
@@ -150,7 +150,7 @@ class NodeProcess:
         self.wait(timeout_s)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Waits for the end of one that has been told to end. What takes too long is killed."""
+        """Waits for a stopping node to exit, and kills it on timeout."""
         try:
             self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -159,7 +159,7 @@ class NodeProcess:
         self._let_go()
 
     def let_go(self) -> None:
-        """It outlives this process: nobody waits for it here, and Python need not warn of that."""
+        """Detaches a node that outlives this process, without Python's warning about a running child."""
         self._let_go()
         self.process.returncode = 0
 
@@ -173,11 +173,11 @@ class NodeProcess:
         assert self.process.stdin is not None
         try:
             self.process.stdin.close()
-        except OSError:  # what it has not read is lost
+        except OSError:  # unread input is lost
             pass
 
     def _hear_no_more(self) -> None:
-        """It has answered, and prints into its log from now on, or has ended."""
+        """Collects and closes its output, once it has replied (and writes to its log) or exited."""
         assert self.process.stdout is not None
         self.process.stdout.close()
         if self._errors >= 0:
@@ -189,11 +189,11 @@ class NodeProcess:
 
 
 def _memory_file() -> int:
-    """What it prints before it has a log: in memory, since there may be no folder for temporary files."""
+    """A file for output before the log exists. In memory, since there may be no temporary folder."""
     try:
         return os.memfd_create("ftray-errors")
     except (AttributeError, OSError):
-        from ftray.store.arena import memory_file  # knows other ways, and takes longer to import
+        from ftray.store.arena import memory_file  # has fallbacks, but is slower to import
 
         return memory_file("ftray-errors")
 
@@ -206,6 +206,6 @@ def _no_process(error: OSError) -> Exception:
 
 
 def _forget() -> None:
-    """In a forked child: the nodes are the parent's."""
+    """In a forked child: detaches the parent's nodes."""
     for node in list(_started):
         node.let_go()

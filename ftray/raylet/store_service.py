@@ -1,18 +1,17 @@
-"""The object store as the clients of this node see it: requests in, answers out, over the pure `SpillingStore`.
+"""Serves this node's clients' object store requests, using the pure `SpillingStore`.
 
-Role: shell, under the reactor's lock. The bytes themselves never pass through here: clients write and read the arena,
-and threads of `spill_files` move what does not fit to the disk and back.
+Role: shell, under the reactor's lock. Object data never passes through here: clients write and read the arena, and the
+threads of `spill_files` spill and restore it.
 
 Rules:
-- A pin request is answered once, when each of its objects can be read, or is known not to be here: what is still being
-  written is waited for, and is missing when its writer dies or gives up.
-- A creation for which there is no room waits for some, as `store/spilling.py` says; what a refusal says to the user is
-  said here.
-- What a dead process had pinned is let go, and what it owned is freed.
-- A client's mistakes (a release too many, another's object) are logged and have no effect.
+- A pin request is answered once, when each object is readable or known to be absent. An unsealed object is waited for,
+  and is absent if its writer dies or aborts.
+- A creation waits for free space as `store/spilling.py` decides. The text of a refusal is built here.
+- A dead process's pins are released, and its objects freed.
+- A client's mistakes (an extra release, another client's object) are logged and ignored.
 
-Rejected: refusing at once when the store is full (a reader may let go a moment later); waiting without end (a program
-that holds all of it would hang without a word).
+Rejected: refusing at once when the store is full (a reader may release a moment later); waiting for ever (a program
+that holds the whole store would hang silently).
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ log = logging.getLogger("ftray.raylet")
 
 DEAD_OWNERS_MAX = 10_000
 TICK_MS = 20
-"""How often is looked at what waits for room, even if nothing happens."""
+"""The poll period for requests that wait for space."""
 _NOWHERE = (-1, 0)
 _READ_FILE = -2
 
@@ -61,7 +60,7 @@ class PullFailure(NamedTuple):
 
 
 class StoreService:
-    """See the module. `spill_directory` is made when it is first needed."""
+    """The node's object store service. `spill_directory` is created on first use."""
 
     def __init__(self, reactor: Reactor, arena: Arena, node_id: bytes, spill_directory: str) -> None:
         self._reactor = reactor
@@ -77,9 +76,9 @@ class StoreService:
         """Called when an object fits neither in memory nor on the disk."""
         self._ticking = False
         self._touched_bytes = 0
-        """Up to here the arena has been given to writers before."""
+        """The high-water mark of allocations in the arena."""
         self._clients: dict[bytes, Client] = {}
-        """Who has asked for anything, by worker id."""
+        """Clients that have made a request, by worker id."""
         self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
         self._far_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
@@ -93,7 +92,7 @@ class StoreService:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def create(self, client: Client, message: m.CreateObject, primary: bool = True) -> None:
-        """Room for a new object; answered at once, or when there is some. Not `primary`: for a copy, which may go."""
+        """Allocates a new object, and replies once there is space. Not `primary`: an evictable copy."""
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
             self._far_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
@@ -104,7 +103,7 @@ class StoreService:
         self._settle()
 
     def seal(self, client: Client, message: m.SealObject) -> None:
-        """The bytes are there: who waits for them may look."""
+        """Marks an object complete, so that waiting readers can pin it."""
         try:
             self._store.seal(message.object_id, client.worker_id, message.checksum)
         except StoreError as error:
@@ -112,7 +111,7 @@ class StoreService:
         self._settle()
 
     def abort(self, client: Client, message: m.AbortObject) -> None:
-        """The writer gives up."""
+        """Discards an unsealed object."""
         try:
             self._store.abort(message.object_id, client.worker_id)
         except StoreError as error:
@@ -123,7 +122,7 @@ class StoreService:
         self._settle()
 
     def free(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
-        """The owner needs these no more, or not what that run of their task has made."""
+        """Frees objects for their owner; with `attempt`, only the values of that attempt."""
         for object_id in object_ids:
             try:
                 self._store.free(object_id, owner, attempt)
@@ -132,7 +131,7 @@ class StoreService:
         self._settle()
 
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
-        """Frees those of these that are copies."""
+        """Frees those objects that are non-primary copies here."""
         for object_id in object_ids:
             owner = self.table.owner_of_copy(object_id)
             if owner is not None:
@@ -142,7 +141,7 @@ class StoreService:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, PullFailure] | None = None) -> None:
-        """A client wants to look into these. `lost` says of some why they are not here."""
+        """Pins objects for a client. `lost` has the reasons for failed pulls."""
         self._clients[client.worker_id] = client
         self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
         self._settle()
@@ -159,7 +158,7 @@ class StoreService:
         return True
 
     def release(self, client: Client, message: m.ReleaseObjects) -> None:
-        """A client looks into these no more."""
+        """Releases a client's pins."""
         for object_id in message.object_ids:
             try:
                 self._store.release(object_id, client.worker_id)
@@ -172,7 +171,7 @@ class StoreService:
     # --- deaths -------------------------------------------------------------------------------------------------------
 
     def client_gone(self, client: Client, heir: bool = False) -> None:
-        """A process is dead: its pins go, what it was writing, and what it owned, unless it has an heir."""
+        """Drops a dead process's pins and unsealed objects, and its own objects unless it has a successor."""
         self._clients.pop(client.worker_id, None)
         if not heir:
             self._far_owners.pop(client.worker_id, None)
@@ -193,18 +192,18 @@ class StoreService:
             self.owner_gone(owner)
 
     def owner_gone(self, owner: bytes) -> None:
-        """A process of another node is dead: what it owned here goes."""
+        """Frees the objects of a dead remote owner."""
         self._far_owners.pop(owner, None)
         self._store.drop_client(owner)
         self._settle()
 
     def owner_at(self, owner: bytes, node_id: bytes) -> None:
-        """The successor of an owner is on this other node; b'': on this one."""
+        """Records the node of an owner's successor; b'' for this one."""
         self._far_owners[owner] = node_id
         self._dead_owners.pop(owner, None)
 
     def home_of(self, owner: bytes) -> bytes:
-        """The node of an owner on another one of objects here, or b''."""
+        """The node of a remote owner of objects here, or b''."""
         return self._far_owners.get(owner, b"")
 
     def owner_nodes(self) -> set[bytes]:
@@ -212,7 +211,7 @@ class StoreService:
         return set(self._far_owners.values()) - {b""}
 
     def owners_on(self, node_id: bytes) -> list[bytes]:
-        """Who owns objects here, and lives on that node."""
+        """The owners on that node that have objects here."""
         return [owner for owner, at in self._far_owners.items() if at == node_id]
 
     # --- the disk -----------------------------------------------------------------------------------------------------
@@ -235,7 +234,7 @@ class StoreService:
                 store.read(job.number)
         self._settle()
 
-    # --- what comes of it ---------------------------------------------------------------------------------------------
+    # --- effects ------------------------------------------------------------------------------------------------------
 
     def _settle(self) -> None:
         store = self._store
@@ -265,7 +264,7 @@ class StoreService:
     def _answer_creation(self, token: Any, outcome: Outcome) -> None:
         client, request, size = token
         if isinstance(outcome, Created):
-            # The allocator takes the lowest place that fits: what lies beyond all that was ever given is untouched.
+            # The allocator takes the lowest offset that fits, so memory above the high-water mark is untouched.
             fresh = outcome.offset >= self._touched_bytes
             if fresh:
                 self._touched_bytes = outcome.offset + size
@@ -328,11 +327,11 @@ class StoreService:
                 client.link.send(m.StorePressure(effect.request))
 
     def damaged(self, object_id: bytes, why: str) -> None:
-        """The file of a spilled object is of no use."""
+        """Records that a spilled object's file is damaged."""
         self.table.damaged(object_id, why)
         self._settle()
 
-    # --- what there is ------------------------------------------------------------------------------------------------
+    # --- contents -----------------------------------------------------------------------------------------------------
 
     def promote(self, object_id: bytes) -> bool:
         """Makes a copy the primary one, if it is here. Returns whether it is."""
@@ -349,16 +348,16 @@ class StoreService:
         return self.table.primaries()
 
     def has(self, object_id: bytes) -> bool:
-        """Whether the object is here, whole."""
+        """Whether the complete object is here."""
         return object_id in self._store.table
 
     @property
     def used_share(self) -> float:
-        """The part of the memory that can't be made free by letting go of copies."""
+        """The fraction of memory that evicting copies cannot free."""
         table = self._store.table
         return table.solid_bytes / table.capacity_bytes
 
-    # --- for tools ----------------------------------------------------------------------------------------------------
+    # --- for the CLI --------------------------------------------------------------------------------------------------
 
     def usage(self) -> dict[str, int]:
         """Bytes used, pinned, evictable and on disk, and numbers of objects."""
@@ -370,7 +369,7 @@ class StoreService:
         }
 
     def rows(self) -> list[dict[str, Any]]:
-        """Every object here, with all that keeps it."""
+        """Every object here, with its owner and pins."""
         return [
             {
                 **row._asdict(),
@@ -384,7 +383,7 @@ class StoreService:
 
 
 def limits_of(config: Config, capacity_bytes: int) -> Limits:
-    """When a store of this size is under pressure, by the settings."""
+    """The spilling limits for a store of this size, from the settings."""
     percent = config.spill_threshold_percent
     threshold = int(capacity_bytes * percent / 100) if 0 <= percent <= 100 else capacity_bytes
     return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)

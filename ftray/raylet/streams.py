@@ -1,6 +1,6 @@
-"""A socket as trio tasks use it: whole buffers in, whole buffers out, and no wait without an end.
+"""A socket wrapper for trio tasks: sends and receives whole buffers, with a timeout on every wait.
 
-Role: shell. `raylet/transfers.py` says what is sent over it.
+Role: shell. `raylet/transfers.py` runs the protocol over it.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from ftray.wire.endpoints import parse_endpoint
 from ftray.wire.handshake import ROLE_TRANSFER
 
 SILENCE_S = 10.0
-"""A peer that sends or takes nothing for so long is given up; who wants the object looks for it elsewhere."""
+"""A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
 _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
-"""What a system says that does not send from such a file to such a socket, or at all."""
+"""Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
 SOCKET_BYTES = 4 << 20
-"""Buffers of the sockets, as far as the system allows."""
+"""The requested socket buffer size; the system may cap it."""
 
 
 class Stream:
-    """A socket, as a trio task uses it. Raises OSError for all that goes wrong, silence included."""
+    """A socket for a trio task. Raises OSError for every failure, including timeouts."""
 
     __slots__ = ("on_received", "sock")
 
@@ -35,7 +35,7 @@ class Stream:
         self.on_received = on_received
 
     async def fill(self, view: memoryview) -> None:
-        """Receives as many bytes as there is room for."""
+        """Receives until the view is full."""
         at = 0
         while at < view.nbytes:
             try:
@@ -120,7 +120,7 @@ def is_here(sock: system.Socket) -> bool:
 
 
 def tune(sock: system.Socket) -> None:
-    """Buffers and delays as large objects want them."""
+    """Sets buffers and delays for large transfers."""
     if sock.family != socket.AF_UNIX:
         tcp.configure(sock, ROLE_TRANSFER)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)

@@ -1,22 +1,22 @@
-"""The template: a warm, single-threaded process that becomes workers by forking.
+"""The fork server: a warm, single-threaded process that forks workers.
 
-Role: shell. The node forks it before it starts a thread, so that a fork here is safe and takes a few milliseconds. It
-imports what workers need, then does three things only: fork on request, end on request, reap.
+Role: shell. The node forks it before starting any thread, so forks here are safe and take a few milliseconds. It
+imports the workers' modules, then only forks, ends and reaps workers.
 
-    node -> template   Fork (with the worker's stdout and stderr as SCM_RIGHTS), End, Kill, Terminating
-    template -> node   Forked | ForkFailed, Reaped
+    node -> fork server   Fork (with the worker's stdout and stderr as SCM_RIGHTS), End, Kill, Terminating
+    fork server -> node   Forked | ForkFailed, Reaped
 
 Rules:
-- It holds no descriptor of the node but its end of the socketpair, the arena and the log.
-- Kills go through here, because only the parent can be sure that a process id still means the child it knows. A
-  worker leads a process group; what it started goes with it, whether it is killed or ends by itself.
-- A worker that is to end in order gets SIGTERM first, on which it runs the user's `atexit` functions
-  (`worker/ending.py`); it is killed if it does not begin within `BEGIN_MS`, or is not done within `END_MS`.
-- It ends with the node: at end-of-file, and by SIGTERM as its parent-death signal; all workers are ended first.
-  Should it be killed itself, the workers' parent-death signal ends them. It ignores SIGTERM while the node lives.
+- Of the node's descriptors it holds only its end of the socketpair, the arena and the log.
+- Kills go through here, because only the parent can be sure that a pid has not been reused. Each worker leads a process
+  group, which is killed however the worker ends.
+- For a graceful exit a worker gets SIGTERM, and runs the user's `atexit` functions (`worker/ending.py`). It is killed
+  unless it begins within `BEGIN_MS` and finishes within `END_MS`.
+- It exits with the node, on end-of-file or its parent-death signal (SIGTERM), after ending all workers. It ignores
+  SIGTERM while the node lives. If it is killed, the workers' parent-death signal ends them.
 
-Rejected: `multiprocessing.forkserver` (a second protocol, no descriptors of ours, no process groups); forking from
-the node (threads, sockets and a running loop would be inherited); signalfd (not in the standard library; the wake-up
+Rejected: `multiprocessing.forkserver` (a second protocol, without our descriptors or process groups); forking from the
+node (workers would inherit threads, sockets and a running loop); signalfd (not in the standard library; the wakeup
 descriptor does the same).
 """
 
@@ -45,12 +45,12 @@ from ftray.wire.threads import explained
 MESSAGE_BYTES_MAX = 1 << 16
 LATER_MS = 500
 LATER = ("asyncio", "concurrent.futures", "trio")
-"""Imported when nothing has been asked for `LATER_MS`: what many workers want, but not the first ones."""
+"""Imported after `LATER_MS` without a request: many workers need these, but not the first ones."""
 BEGIN_MS, END_MS = 1_000, 3_000
 LOOK_MS = 20
-"""How often those who are ending are looked after."""
+"""The poll period for exiting workers."""
 ENDING = "ftray:ending"
-"""What a worker calls itself that has begun to end."""
+"""The process name of a worker that has begun to exit."""
 _FDS = array("i")
 
 
@@ -84,7 +84,7 @@ class ForkFailed(msgspec.Struct, array_like=True, tag=4):
 
 
 class Reaped(msgspec.Struct, array_like=True, tag=5):
-    """`status` is an exit code, or the negative number of a signal."""
+    """`status` is an exit code, or the negated signal number."""
 
     worker_id: bytes
     pid: int
@@ -106,14 +106,14 @@ def die_with_parent(parent_pid: int, signum: int) -> None:
 
 
 class Template:
-    """The template's own side. `entry` is `module:function`, called with the decoded start in each forked worker."""
+    """The fork server's loop. `entry` is `module:function`, called with the decoded start in each forked worker."""
 
     def __init__(self, sock: system.Socket, entry: str, start_type: str, kept_fds: tuple[int, ...]) -> None:
         self._sock = sock
         self._entry = entry
         self._start_type = start_type
         self._kept_fds = kept_fds
-        """What workers inherit (the arena)."""
+        """The descriptors that workers inherit (the arena)."""
         self._workers: dict[int, bytes] = {}
         self._pids: dict[bytes, int] = {}
         self._queue: deque[tuple[Fork, tuple[int, ...]]] = deque()
@@ -216,7 +216,7 @@ class Template:
                 return
 
     def _fork(self, request: Fork, fds: tuple[int, ...], function: Any, start_type: Any) -> None:
-        # SIGTERM would be lost on the child as long as it has our handler.
+        # SIGTERM would be lost in the child while it still has our handler.
         system.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
         try:
             pid = system.fork(partial(self._become_worker, request, fds, function, start_type))
@@ -266,7 +266,7 @@ class Template:
             finally:
                 system.exit_now(code)
 
-    # --- the end of workers ------------------------------------------------------------------------------------------
+    # --- worker exits ------------------------------------------------------------------------------------------------
 
     def _ask_to_end(self, pid: int) -> None:
         if pid not in self._ending:
@@ -275,7 +275,7 @@ class Template:
             system.kill(pid, signal.SIGTERM)
 
     def _insist(self) -> None:
-        """Kills those who take too long to end."""
+        """Kills workers that take too long to exit."""
         now = system.monotonic()
         for pid, asked in self._ending.items():
             passed_ms = (now - asked) * 1000.0
@@ -288,9 +288,9 @@ class Template:
             if self._ending.pop(pid, None) is not None:
                 self._termination.set_exit_requested(pid, False)
             if worker_id is not None:
-                _kill_group(pid)  # as long as it has not been reaped, its id means this group
+                _kill_group(pid)  # until it is reaped, its pid still names this group
             _, status = system.waitpid(pid, 0)
-            if worker_id is not None:  # otherwise it was a grandchild that was left to us
+            if worker_id is not None:  # otherwise an adopted grandchild
                 del self._pids[worker_id]
                 self._report(Reaped(worker_id, pid, os.waitstatus_to_exitcode(status)))
 
@@ -317,7 +317,7 @@ def _kill_group(pid: int) -> None:
         system.killpg(pid, signal.SIGKILL)
     except ProcessLookupError:
         pass
-    except PermissionError:  # a member has become another user's: the leader is still ours
+    except PermissionError:  # a member runs as another user; the leader is still ours
         system.kill(pid, signal.SIGKILL)
 
 
@@ -338,9 +338,9 @@ def receive(sock: system.Socket) -> tuple[bytes, tuple[int, ...]]:
 def run_template(
     fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str
 ) -> NoReturn:
-    """Turns this process, a fresh child of the node, into the template. `fd` is its socket to the node."""
+    """Turns this fresh child of the node into the fork server. `fd` is its socket to the node."""
     try:
-        system.adopt_orphans()  # what workers leave behind is reaped here
+        system.adopt_orphans()  # reap the workers' orphans here
         die_with_parent(parent_pid, signal.SIGTERM)
         system.set_process_name("ftray:template")
         null = system.open_fd(os.devnull, os.O_RDONLY)
@@ -358,7 +358,7 @@ def run_template(
 
 
 def main(arguments: list[str]) -> NoReturn:
-    """A template that replaces one which died: executed, because the node can't fork safely any more."""
+    """Runs a replacement fork server, which is executed because the node can no longer fork safely."""
     fd, parent_pid, entry, start_type, arena_fd, log_path = arguments
     kept = (int(arena_fd),) if int(arena_fd) >= 0 else ()
     run_template(int(fd), int(parent_pid), entry, start_type, kept, log_path)

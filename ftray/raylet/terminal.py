@@ -1,11 +1,11 @@
-"""A node leaves the terminal of its starter, but stays in its session.
+"""Detaches a node from its launcher's terminal, while staying in the launcher's session.
 
-Role: shell, at the start of a node process. Its process group is its own, so Ctrl-C does not reach it, and without a
-terminal nothing that its workers do can touch, or be stopped by, that of the program.
+Role: shell, at the start of a node process. The node has its own process group, so Ctrl-C does not reach it. Without a
+terminal, its workers can neither affect the driver's terminal nor be stopped by it.
 
-Rejected: a session of its own, which does all of this. The kernel shares out a busy processor between sessions first
-(autogroups), so that driver and workers, which wait for each other by turns, would each wait for the other programs as
-well: with ten of those a task's round trip took 1.5 ms instead of 0.1.
+Rejected: a new session, which does all of this. The kernel divides a busy CPU between sessions first (autogroups), so
+driver and workers, which alternate, would each also wait for other programs. With ten of those, a task's round trip
+took 1.5 ms instead of 0.1.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import termios
 
 
 def leave_terminal() -> None:
-    """Gives up the controlling terminal, for this process and those that it starts. The leader of a session keeps it:
-    others would be told that it has hung up."""
+    """Gives up the controlling terminal, for this process and its children. A session leader keeps it, since other
+    processes would get a hangup."""
     if os.getsid(0) == os.getpid():
         return
     try:

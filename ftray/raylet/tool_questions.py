@@ -1,7 +1,7 @@
-"""Queries of tools that ask the processes of this node: memory, pending, stack, timeline.
+"""CLI queries that involve this node's processes: memory, pending, stack, timeline.
 
-Role: shell, under the reactor's lock. Each gathers what drivers and workers say (`asking.py`) and adds what the raylet
-knows itself. Joining and judging is the tool's: here nothing is decided.
+Role: shell, under the reactor's lock. Each query gathers the replies of drivers and workers (`asking.py`) and adds the
+raylet's own data. The CLI joins and interprets them.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def ask_processes(raylet: Raylet, what: str, arguments: dict[str, Any], done: Do
 
 
 def _runs(raylet: Raylet, client: Client, said: Said) -> str:
-    """A worker knows it better than the node, which knows what it was leased for."""
+    """The running task. Prefers the worker's reply, since the node knows only its lease."""
     if said.answer is not None and raylet.actors.in_worker(said.worker_id) is None:
         return str(said.answer.get("running", ""))
     return raylet.what_it_runs(client)
@@ -101,7 +101,7 @@ def _timeline(raylet: Raylet, said: list[Said]) -> dict[str, Any]:
 
 
 def _stacks(raylet: Raylet, said: list[Said], done: Done) -> None:
-    """Workers that did not answer are asked once more, by a signal."""
+    """Falls back to a signal for workers that did not reply."""
     stuck = [each for each in said if each.error == BUSY and not each.driver]
     dumps: dict[bytes, str] = {}
 

@@ -1,7 +1,7 @@
-"""Answers to command-line tools: what this node is doing, its logs, its objects; and the request to stop.
+"""Serves CLI requests: this node's status, logs and objects, and the request to stop.
 
-Role: shell. Each `ToolQuery` gets one `ToolReply` with JSON, or with an error that says what to ask instead. What the
-GCS knows is asked there (`gcs_tables.py`); a node whose GCS is away still answers for itself.
+Role: shell. Each `ToolQuery` gets one `ToolReply` with JSON, or with an error that names the valid queries. Cluster
+data comes from the GCS (`gcs_tables.py`); without the GCS, a node still reports its own state.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
 
 ASK_WAIT_MS = 200.0
-"""How long workers may take to say what they run."""
+"""How long workers may take to report their running task."""
 ENDS_WAIT_MS, LAST_ENDS_WAIT_MS = 100.0, 1_000.0
-"""How long workers that are being ended may take: for who looks at the node, and for a program that counts on it."""
+"""How long to wait for exiting workers: for a status query, and for a driver's resource query."""
 TAIL_LINES = 100
 _LISTED = {"actors": Table.ACTORS, "jobs": Table.JOBS}
 _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
@@ -97,7 +97,7 @@ class ToolHandler:
         raise ValueError(f"{what!r} is no query: ask for {known} or stop")
 
     def _resources(self, link: Link, request: int, arguments: dict[str, Any]) -> None:
-        """What the cluster has and what is free, once what is over has given back what it held."""
+        """Replies with the cluster's total and free resources, after reclaiming those of finished work."""
         raylet = self._raylet
 
         def answer() -> None:
@@ -137,7 +137,7 @@ class ToolHandler:
             running.append({each.worker_id: each.answer.get("running", "") for each in said if each.answer is not None})
             answer_if_all()
 
-        # What runs in a worker only the worker knows: the node knows what it was leased for.
+        # Only a worker knows its running task; the node knows just its lease.
         raylet = self._raylet
         clients = raylet.clients.by_id.values()
         leased = [each for each in clients if each.lease_id and raylet.actors.in_worker(each.worker_id) is None]
@@ -165,7 +165,7 @@ class ToolHandler:
         read_tables(self._raylet.gcs, (table, Table.NODES), got)
 
     def local_status(self, running: dict[bytes, str]) -> dict[str, Any]:
-        """What this node knows itself, and what its workers have said they run."""
+        """This node's own status, with the tasks that its workers reported in `running`."""
         raylet = self._raylet
         info, scheduler = raylet.info, raylet.leases.scheduler
         return {
@@ -294,7 +294,7 @@ def _add(amounts: dict[str, float], more: dict[str, float]) -> None:
 
 
 def _of_node(amounts: dict[str, float]) -> dict[str, float]:
-    """Without what bundles of placement groups offer of it under names of their own."""
+    """The amounts without the resources that placement group bundles add."""
     return {name: amount for name, amount in amounts.items() if "_group_" not in name}
 
 
@@ -350,7 +350,7 @@ def _gcs_status(tables: Tables, suspects: Collection[bytes], avoided: Mapping[by
                         "avoided": bool(why),
                     }
                 )
-        if states or table is not Table.PLACEMENT_GROUPS:  # few programs make any
+        if states or table is not Table.PLACEMENT_GROUPS:  # few programs create any
             counts[table.value] = states
     return {"counts": counts, "nodes": nodes, "placement_groups": groups, "waiting_actors": waiting_actors(tables)}
 

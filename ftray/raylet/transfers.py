@@ -1,22 +1,23 @@
-"""The bytes of objects from node to node: connections of their own, in a thread of its own.
+"""Transfers object data between nodes, on dedicated connections and a dedicated thread.
 
-Role: shell. The raylet's loop says what to fetch and what to send, and hears when that is done (`take_done`, `fileno`).
-The thread is a trio run: each fetch and each connection that is served is a task, with a deadline for each wait and
-cancellation. It sees shared memory and files, and nothing of the raylet's tables. What is said on a connection stands
-in `pieces.py`, who is asked for what in `store/spreading.py`.
+Role: shell. The raylet's loop submits fetches and sends, and collects the results (`take_done`, `fileno`). The thread
+runs trio: each fetch and each served connection is a cancellable task, with a deadline on every wait. It accesses
+shared memory and files, never the raylet's tables. `pieces.py` has the wire format, and `store/spreading.py` chooses
+the sources.
 
-Nodes on one machine copy from memory to memory, which takes a fraction of what a socket does, and nothing of the node
-that is copied from: so each of them takes it from there. Other machines send on to each other what they have of it.
+Nodes on one machine copy from memory to memory, which takes a fraction of a socket's time and costs the source nothing.
+So they all copy from the source. Other machines forward their chunks to each other.
 
-Rules: the kernel copies from shared memory into the socket (`sendfile`), and from there to where the object belongs
-(`recv_into`); checksums are the only time that this process looks at the bytes. What was sent so may still be read from
-where it lies until the other end has it: only then may its room be used for something else. A connection is used for
-one object after another, and is closed when anything about it was wrong. What has come is kept when its source is lost,
-and whoever has the rest is asked for that, once it is sure that both have the same value. A thread that can't be
-started, or has ended, is started again after a moment (`later`): until then what is asked for waits.
+Rules
+- The kernel copies from shared memory to the socket (`sendfile`), and from there to the destination (`recv_into`). This
+  process reads the data only for checksums.
+- The kernel may read sent memory until the receiver has the data; only then may that space be reused.
+- A connection carries one object after another, and is closed after any error.
+- If the source is lost, received data is kept. Another node sends the rest, after checking that it has the same value.
+- If the thread cannot start or has died, it is restarted shortly (`later`). Requests wait meanwhile.
 
-Rejected: bytes on the links between raylets (100 MB would hold up heartbeats and leases); a thread for each transfer;
-CRC-32 (1 GB/s with the usual zlib, where a socket does three).
+Rejected: object data on the links between raylets (100 MB would delay heartbeats and leases); a thread per transfer;
+CRC-32 (1 GB/s with the usual zlib, while a socket does three).
 """
 
 from __future__ import annotations
@@ -47,20 +48,20 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 COPY_BYTES = 8 << 20
-"""Copied from memory to memory without a look at anything else."""
+"""Bytes copied from memory to memory before yielding to other tasks."""
 IDLE_S = 30.0
 IDLE_MAX = 8
-"""Connections to one node that are kept for the next objects, and how long the other end waits for these."""
+"""The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
 JOIN_S = 2.0
 
 
 class Fetch(NamedTuple):
-    """An object to be fetched into this node's memory, or, with a `path`, into a new file. With the number of one whose
-    source was lost it goes on where that was."""
+    """A request to fetch an object into memory or, with a `path`, into a new file. Reusing the number of a fetch whose
+    source was lost resumes it."""
 
     number: int
     address: str
-    """Of the node that has all of it."""
+    """The address of the node with a complete copy."""
     object_id: bytes
     size: int
     offset: int
@@ -69,25 +70,25 @@ class Fetch(NamedTuple):
 
 
 class Fetched(NamedTuple):
-    """A fetch has ended. With an `error` the object is not here."""
+    """The result of a fetch. With an `error` the object is not here."""
 
     number: int
     checksum: int = 0
-    """Of the file, if it is one."""
+    """The file's checksum, if it is a file."""
     error: str = ""
     cancelled: bool = False
-    """Nobody has wanted it any more, or it has to begin anew."""
+    """It is no longer wanted, or must restart."""
     kept: bool = False
-    """It has not ended: the source of all is lost, and what has come is kept. `fetch` tells another one, `cancel` gives
-    it up."""
+    """It is only paused: the source is lost, and the received data is kept. `fetch` resumes it from another source;
+    `cancel` abandons it."""
     unreachable: bool = False
     """The network is at fault, so the source may still have a good copy."""
     disk_errno: int = 0
-    """This node's disk did not take the file, with this error number."""
+    """The errno, if this node's disk failed to store the file."""
 
 
 class Asked(NamedTuple):
-    """Another node wants an object: answered by `send`, sooner or later."""
+    """Another node's request for an object, to be answered by `send`."""
 
     number: int
     object_id: bytes
@@ -95,17 +96,17 @@ class Asked(NamedTuple):
     near: bool = False
     """It is on this machine."""
     origin: bytes = b""
-    """The node that has sent it here, if it is not this one."""
+    """The node that redirected it here, unless that is this one."""
     tried: tuple[bytes, ...] = ()
-    """Whom it has asked in vain, since this node has sent it there."""
+    """The nodes that it was redirected to without success."""
 
 
 class Sent(NamedTuple):
-    """What `send` was told of is not looked into any more."""
+    """The source given to `send` is no longer being read."""
 
     number: int
     damaged: bool = False
-    """Its file was not what had been written."""
+    """Its file was damaged."""
 
 
 class Source(NamedTuple):
@@ -116,17 +117,17 @@ class Source(NamedTuple):
     path: str = ""
     checksum: int = 0
     place: int = 0
-    """Of the asking node, in the order of those that fetch it from here."""
+    """The requester's position among the nodes that fetch the object from here."""
 
 
 class Incoming(NamedTuple):
-    """It is on its way here itself, and sent on as it comes: the number of its fetch."""
+    """The object is still arriving here, and is forwarded as it comes. `number` identifies its fetch."""
 
     number: int
 
 
 class Elsewhere(NamedTuple):
-    """Another node is to be asked, which has some of it, or soon will."""
+    """A redirect to another node that has part of the object, or soon will."""
 
     size: int
     node_id: bytes
@@ -134,11 +135,11 @@ class Elsewhere(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The thread has ended by itself."""
+    """The thread has exited unexpectedly."""
 
 
 class Transfers:
-    """See the module. Methods are the raylet's, under the reactor's lock."""
+    """The transfer thread and its interface. The raylet calls the public methods under the reactor's lock."""
 
     def __init__(self, arena: Arena, node_id: bytes, token: bytes, config: Config) -> None:
         self._arena = arena
@@ -147,29 +148,29 @@ class Transfers:
         self._config = config
         self.cluster_id = b""
         self.sent_bytes_total = 0
-        """Over the network, to nodes that have all of an object by that."""
+        """Bytes sent over the network in completed transfers."""
         self.later: Callable[[Callable[[], None]], object] = lambda fn: None
-        """Has a function called in a moment."""
+        """Schedules a function after a short delay."""
         self.address_of: Callable[[bytes], str | None] = lambda node_id: None
-        """Where a node is, if it lives. Called in the thread."""
+        """A live node's address. Called in the thread."""
         self._news: News[Fetched | Asked | Sent | Ended] = News()
         self._thread: system.Thread | None = None
         self._put_off = False
-        """Its start is tried again in a moment."""
+        """A retry of the thread's start is scheduled."""
         self._starting = system.Lock()
         self._early: list[Callable[[], object]] = []
-        """What was to be done before the thread was there."""
+        """Calls queued before the thread was running."""
         self._trio: trio.lowlevel.TrioToken | None = None
         self._nursery: Any = None
         self._scopes: dict[int, Any] = {}
         self._arriving: dict[int, Arriving] = {}
-        """By number, what is fetched, until `forget`."""
+        """Fetches by number, until `forget`."""
         self._answers: dict[int, Any] = {}
-        """Questions to the raylet that are not answered: a memory channel for each."""
+        """A memory channel for each request that the raylet has not answered."""
         self._questions = 0
         self._progress: set[str] = set()
         self._idle: dict[str, list[Stream]] = {}
-        """Connections that are open and not in use, by address."""
+        """Idle open connections, by address."""
         self._neighbours: dict[str, Neighbour] = {}
         """The memory of nodes on this machine, by address."""
 
@@ -198,7 +199,7 @@ class Transfers:
         return self._news.fileno()
 
     def take_done(self) -> list[Fetched | Asked | Sent]:
-        """What has happened since the last time."""
+        """The events since the last call."""
         found: list[Fetched | Asked | Sent] = []
         for each in self._news.take():
             if isinstance(each, Ended):
@@ -213,7 +214,7 @@ class Transfers:
         return {self._progress.pop() for _ in range(len(self._progress))}  # The thread only adds.
 
     def fetch(self, fetch: Fetch) -> None:
-        """A `Fetched` comes."""
+        """Starts or resumes a fetch. A `Fetched` follows."""
 
         def begin() -> None:
             import trio
@@ -224,15 +225,15 @@ class Transfers:
             elif arriving.whole is None:
                 arriving.goes_on_at(fetch)
             else:
-                return  # it was cancelled meanwhile, and said so
-            # Made here: whoever cancels a fetch that has not begun yet must not take it for one that rests.
+                return  # cancelled meanwhile, and already reported
+            # Created here, so that `cancel` does not mistake an unstarted fetch for a paused one.
             scope = self._scopes[fetch.number] = trio.CancelScope()
             self._nursery.start_soon(self._fetch, arriving, scope)
 
         self._soon(begin)
 
     def cancel(self, number: int) -> None:
-        """Ends a fetch; its `Fetched` comes when nothing is written any more."""
+        """Cancels a fetch; its `Fetched` follows once all writes have stopped."""
 
         def cancel() -> None:
             scope, arriving = self._scopes.get(number), self._arriving.get(number)
@@ -244,12 +245,11 @@ class Transfers:
         self._soon(cancel)
 
     def forget(self, number: int) -> None:
-        """Nobody is sent to a fetch that has ended any more (`Incoming`)."""
+        """Forgets a finished fetch, which `Incoming` will no longer name."""
         self._soon(lambda: self._arriving.pop(number, None))
 
     def node_died(self, address: str) -> None:
-        """Nothing more comes from there, though nobody may have closed the connections; nor are these and its memory
-        held on to."""
+        """Cancels fetches from a node, whose connections may never close, and releases its connections and memory."""
 
         def died() -> None:
             self._forget(address)
@@ -264,11 +264,11 @@ class Transfers:
             self._soon(died)
 
     def serve(self, sock: system.Socket) -> None:
-        """Takes over a connection of another node, which has been authenticated."""
+        """Takes over an authenticated connection from another node."""
         self._soon(lambda: self._nursery.start_soon(self._serve, sock))
 
     def send(self, number: int, source: Source | Incoming | Elsewhere | None) -> None:
-        """Answers an `Asked`; None: it is not here. A `Sent` comes for each `Source` and `Incoming`."""
+        """Answers an `Asked`; None if the object is not here. A `Sent` follows each `Source` and `Incoming`."""
 
         def answer() -> None:
             channel = self._answers.pop(number, None)
@@ -280,12 +280,12 @@ class Transfers:
         self._soon(answer)
 
     def close(self) -> None:
-        """Ends the thread, in the middle of what it does."""
+        """Interrupts and ends the thread."""
         if self._thread is not None:
             self._soon(lambda: self._nursery.cancel_scope.cancel())
             self._thread.join(JOIN_S)
             if self._thread.is_alive():
-                return  # it may still write there
+                return  # the thread may still write to the queue
         self._news.close()
 
     def _soon(self, fn: Callable[[], object]) -> None:
@@ -341,7 +341,7 @@ class Transfers:
             with scope:
                 try:
                     done = await self._bring(arriving)
-                except Exception as error:  # our own fault: it costs this object, and no other
+                except Exception as error:  # a bug here fails only this object
                     log.exception("a fetch failed")
                     done = Fetched(number, error=repr(error))
         finally:
@@ -354,7 +354,7 @@ class Transfers:
         self._news.say(done)
 
     async def _bring(self, arriving: Arriving) -> Fetched:
-        """Asks one node after another, as the plan says, until all is here."""
+        """Tries the plan's sources in turn until the object is complete."""
         fetch, plan = arriving.fetch, arriving.plan
         had = plan.have
         while True:
@@ -374,7 +374,7 @@ class Transfers:
                 log.info("object %s: %s; it goes on elsewhere", fetch.object_id.hex(), error)
 
     async def _ask(self, address: str | None, arriving: Arriving) -> bool:
-        """True if all is here, False if another node is to be asked. Raises OSError, FtrayError."""
+        """True if the object is complete, False if redirected. Raises OSError, FtrayError."""
         import trio
 
         if address is None:
@@ -438,7 +438,7 @@ class Transfers:
                 stream.sock.close()
 
     async def _copy(self, place: Place, address: str, arriving: Arriving) -> bool:
-        """Copies from the other node's shared memory. False if that can't be had from here."""
+        """Copies from the other node's shared memory. False if that is not accessible."""
         import trio
 
         if arriving.fetch.path:
@@ -484,7 +484,7 @@ class Transfers:
     # --- serving -----------------------------------------------------------------------------------------------------
 
     async def _serve(self, sock: system.Socket) -> None:
-        """One object after another, until the other end closes the connection."""
+        """Serves requests until the other end closes the connection."""
         stream = Stream(sock)
         try:
             tune(sock)
@@ -493,7 +493,7 @@ class Transfers:
                 await self._wait_for_question(stream)
                 await self._answer(stream, await pieces.asked(stream), node_id)
         except OSError:
-            pass  # who asked knows
+            pass  # the requester sees the failure
         except Exception:
             log.exception("an object could not be sent")
         finally:
@@ -559,7 +559,7 @@ class Transfers:
         await self._sent(stream, source.size - question.start)
 
     async def _feed(self, stream: Stream, arriving: Arriving, question: Question) -> None:
-        """Sends on what is on its way here."""
+        """Forwards an object that is still arriving."""
         start, size = question.start, arriving.fetch.size
         if not arriving.may_feed(start, question.origin, question.place):
             await stream.give(ANSWER.pack(ABSENT, 0, 0))
@@ -571,7 +571,7 @@ class Transfers:
             await self._sent(stream, size - start)
 
     async def _send_file(self, stream: Stream, source: Source, question: Question) -> bool:
-        """Returns whether it was what had been written."""
+        """Sends a spill file. Returns whether its checksum matched."""
         spilled = pieces.SpilledObject(source.path, source.size)
         try:
             if question.start and await spilled.digest(question.start) != question.digest:
@@ -586,21 +586,21 @@ class Transfers:
             spilled.close()
 
     async def _sent(self, stream: Stream, count: int, whole: bool = True) -> None:
-        self.sent_bytes_total += count  # first: the other end may say at once that it has all
+        self.sent_bytes_total += count  # first: the receiver may report completion at once
         await stream.give(bytes([whole]))
         await stream.take(len(RECEIVED))
 
 
 class _UnansweredError(OSError):
-    """A connection has ended before anything was said of the object."""
+    """The connection ended before any reply about the object."""
 
 
 class _NothingThereError(OSError):
-    """There is no use in asking that node again."""
+    """Retrying that node is pointless."""
 
 
 class _UselessError(Exception):
-    """What has arrived is of no use. `anew`: another beginning may be."""
+    """The received data is unusable. `anew`: a restart may succeed."""
 
     def __init__(self, why: str, anew: bool = False) -> None:
         super().__init__(why)

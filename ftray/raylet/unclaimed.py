@@ -1,8 +1,7 @@
-"""Sessions without a holder's lock: those that earlier versions have begun, and may still run.
+"""The state of sessions without a holder's lock, which earlier versions started and may still run.
 
-Role: shell. What is known of such a session is the process id that it has written down, and whether somebody listens on
-its socket, which can be seen from other containers too. Nothing tells whether one on a share lives on another machine:
-that one is left alone.
+Role: shell. The evidence is the recorded pid, and whether a process listens on the session's socket, which other
+containers can see too. A session on a share may be alive on another machine, so it is left alone.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ def state_of(session_dir: str) -> State:
     try:
         with open(os.path.join(session_dir, "node.json"), encoding="utf-8") as file:
             process = json.load(file)
-    except FileNotFoundError:  # it has ended, or is about to begin: then the process in its name lives
+    except FileNotFoundError:  # ended, or starting: then the pid in its name is alive
         digits = os.path.basename(session_dir).rpartition("_")[2].partition(".")[0]
         process = {"pid": int(digits) if digits.isdecimal() else 0}
     except (OSError, ValueError):
@@ -33,13 +32,13 @@ def state_of(session_dir: str) -> State:
 
 
 def _is_served(path: str) -> bool:
-    """Whether a process listens there, or that can't be known."""
+    """Whether a process listens there; True if unknown."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(path)
         except (ConnectionRefusedError, FileNotFoundError):
             return False
-        except OSError:  # too many wait to be accepted, say
+        except OSError:  # e.g. a full accept queue
             pass
         return True

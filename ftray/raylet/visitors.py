@@ -1,14 +1,13 @@
-"""Other nodes, and what their drivers and workers want here: the answering end of `cluster.py`.
+"""Serves other nodes and their drivers and workers: the server end of `cluster.py`.
 
-Role: shell, under the reactor's lock. A driver or worker of another node that has leases here is a `Client` like any
-other, with a `FarLink` in place of its connection: the parts of the raylet need not know that it is elsewhere.
+Role: shell, under the reactor's lock. A remote driver or worker with leases here is an ordinary `Client`, with a
+`FarLink` as its connection, so other components need not know that it is remote.
 
 Rules
-- A node that connects anew says who lives there, and which leases they know of. What is held here for anybody else has
-  been left over by a lost message, and ends. It is told which of its leases have ended meanwhile.
-- A link that breaks ends nothing: the node may come back. What it had ends when the control service says that it is
-  dead.
-- What a client says wrong is logged, and costs its node nothing.
+- A connecting node lists its clients and their leases. Anything else held here for it is left over from a lost message,
+  and is released. The node is told which of its leases have ended meanwhile.
+- A broken link releases nothing, since the node may reconnect. Only the GCS declaring it dead does.
+- A remote client's invalid message is logged, and does not affect its node.
 """
 
 from __future__ import annotations
@@ -65,15 +64,15 @@ log = logging.getLogger("ftray.raylet")
 
 LOAD_PERIOD_MS = 300.0
 LOAD_SOON_MS = 3.0
-"""A change of what is free is told after this time, so that several make one message."""
+"""The delay before a load change is reported, to batch several."""
 NODES_AT_ONCE = 8
-"""In a larger cluster it takes in proportion, so that each node hears of all others at the same rate."""
+"""Above this many nodes the delay grows in proportion, so each node receives reports at a constant rate."""
 NAMES_AT_ONCE = 50
-"""The same with more resources than this: each placement group has its own."""
+"""The same for the number of resource names; each placement group adds its own."""
 
 
 class FarLink:
-    """Leads to a client by way of its node. What is sent while no connection is there is lost: `NodeHello` mends it."""
+    """A proxy link to a client through its node. Messages are lost while disconnected; `NodeHello` resynchronizes."""
 
     __slots__ = ("_visitors", "node_id", "worker_id")
 
@@ -91,18 +90,18 @@ class FarLink:
 
     @property
     def out(self) -> bytes | bytearray:
-        """What waits to be written, for who holds back when it is much."""
+        """The unsent bytes, for backpressure."""
         link = self._visitors.links.get(self.node_id)
         return link.out if link is not None else b""
 
 
 class Visitors:
-    """See the module."""
+    """Handles incoming peer links, and sends this node's load reports."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
         self.links: dict[bytes, Link] = {}
-        """The newest link of each node that has said who it is."""
+        """The newest link of each identified node."""
         leases = raylet.leases
         self._handlers: dict[type[Message], Any] = {
             LeaseDemand: leases.demand,
@@ -116,7 +115,7 @@ class Visitors:
             Unregister: self._goodbye,
         }
         self._heard: dict[bytes, int] = {}
-        """Of each node, the newest `Numbered`."""
+        """The newest `Numbered` from each node."""
         self._telling = self._ticking = False
         self._said: NodeLoad | None = None
 
@@ -186,7 +185,7 @@ class Visitors:
             del self.links[link.peer]
 
     def node_died(self, node_id: bytes, why: str) -> None:
-        """With it are its drivers and workers."""
+        """Releases everything that the dead node's drivers and workers held here."""
         link = self.links.pop(node_id, None)
         if link is not None:
             link.close("its node was declared dead")
@@ -196,7 +195,7 @@ class Visitors:
             self.raylet.store.owner_gone(owner)
 
     def fenced(self, why: str) -> None:
-        """All others take this node for dead, and have done without it: nobody has anything here any more."""
+        """Releases everything held for other nodes, which consider this one dead."""
         nodes = {client.node_id for client in self.raylet.clients.elsewhere.values()}
         for node_id in sorted(nodes | self.links.keys() | self.raylet.store.owner_nodes()):
             self.node_died(node_id, why)
@@ -209,7 +208,7 @@ class Visitors:
         return NodeLoad(scheduler.total, scheduler.available, round(store.used_share, 2), asked, avoided, awaiting)
 
     def load_changed(self) -> None:
-        """Something may have been taken, or given back."""
+        """Schedules a load report, since free resources may have changed."""
         if self.links and not self._telling:
             self._telling = True
             names = len(self._said.total) if self._said is not None else 0
@@ -217,7 +216,7 @@ class Visitors:
             self.raylet.reactor.call_later(min(LOAD_SOON_MS * slower, LOAD_PERIOD_MS), self.announce_load)
 
     def announce_load(self, again: bool = False) -> None:
-        """Tells all nodes; what they know already only if it is said `again`, as a sign of life."""
+        """Sends the load to all nodes if it has changed, or with `again` as a heartbeat."""
         self._telling = False
         load = self._load()
         if again or load != self._said:
@@ -262,7 +261,7 @@ class Visitors:
             log.warning("client %s of another node: %s", short(client.worker_id), error)
 
     def _goodbye(self, client: Client, message: Unregister) -> None:
-        """A driver leaves: it gets what its workers here have printed so far, and then an empty message."""
+        """Sends an exiting driver its workers' output so far, then an empty message."""
         raylet = self.raylet
         workers = [process.logs for process in raylet.processes.by_id.values() if process.logs is not None]
         if not raylet.logs.goodbye(client.job_id, workers):
@@ -287,13 +286,12 @@ class Visitors:
             client.gone = True
             self.raylet.pulls.client_gone(client)
             self.raylet.leases.owner_gone(client)
-        if not heir and worker_id not in self.raylet.clients.by_id:  # else its heir is here
+        if not heir and worker_id not in self.raylet.clients.by_id:  # else its successor is here
             self.raylet.heirs.ended(worker_id)
             self.raylet.store.owner_gone(worker_id)
 
     def lease_over(self, lease: GivenLease) -> None:
-        """A lease has ended with its worker: an owner here sees that itself, and the node of another one has to
-        know."""
+        """Notifies a remote owner's node that a lease has ended with its worker. A local owner sees that itself."""
         client = self.raylet.clients.elsewhere.get(lease.client_id)
         link = self.links.get(client.node_id) if client is not None else None
         if link is not None:

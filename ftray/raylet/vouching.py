@@ -1,7 +1,7 @@
-"""Which drivers and workers of this node live, told to those who have lost a connection to one.
+"""Answers liveness queries about this node's drivers and workers, from clients that lost a connection to one.
 
-Role: shell, under the reactor's lock. A process is here as long as its link is, and gone when that has closed or the
-template has reaped it (`raylet.py`). What its death was is told along, if that is known within a moment.
+Role: shell, under the reactor's lock. A process is alive until its link closes or the fork server reaps it
+(`raylet.py`). The reply includes the cause of death, if that is known within a moment.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet
 
 CAUSE_MS = 20
-"""A process that has closed its connections is reaped a millisecond later; longer than this nobody waits for that."""
+"""The longest wait for the cause. A process is usually reaped a millisecond after its connections close."""
 
 
 class Vouching:
-    """See the module."""
+    """Answers liveness queries, and notifies the askers of a later death or successor."""
 
     def __init__(self, raylet: Raylet) -> None:
         self._raylet = raylet
         self._asked: dict[bytes, set[bytes]] = {}
-        """Processes that are here -> who is to hear of their end."""
+        """Live local process -> the clients to notify when it ends."""
 
     def asked(self, client: Client, message: AskLife) -> None:
         """A client has lost a connection to another process."""
         raylet, worker_id = self._raylet, message.worker_id
         other = raylet.clients.by_id.get(worker_id)
         if other is not None and other.link.hung_up:
-            raylet.read_rest(other.link)  # it is dead, which was about to be noticed
+            raylet.read_rest(other.link)  # it is dead, but that was not yet noticed
             other = raylet.clients.by_id.get(worker_id)
         if other is not None:
             self._asked.setdefault(worker_id, set()).add(client.worker_id)
@@ -62,14 +62,14 @@ class Vouching:
             self._tell(worker_id, askers)
 
     def goes_on(self, worker_id: bytes, endpoint: str) -> None:
-        """The heir of a process is in place: who has asked for that one finds it there."""
+        """Sends a ready successor's endpoint to the clients that asked about its predecessor."""
         for asker in sorted(self._asked.get(worker_id, ())):
             link = self._raylet.clients.link_of(asker)
             if link is not None:
                 link.send(LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
 
     def _is_ours(self, endpoint: str) -> bool:
-        """Whether a process that listened there was one of this node."""
+        """Whether the endpoint belonged to a process of this node."""
         sockets = os.path.join(self._raylet.info.session_dir, "sockets")
         return os.path.dirname(place_of(endpoint).socket.removeprefix("unix:")) == sockets
 
@@ -85,7 +85,7 @@ class Vouching:
                 if link is not None:
                     link.send(LifeKnown(worker_id, Word.GONE, why))
 
-        waits = worker_id in self._raylet.processes.by_id  # a driver is nobody's child here
+        waits = worker_id in self._raylet.processes.by_id  # a driver is not a child of this node
         if waits:
             self._raylet.deaths.ask(worker_id, CAUSE_MS, known)
         else:
