@@ -36,7 +36,7 @@ def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> No
     core.actor_place = spec.place
     birth = Birth(executor, message, spec)
     if spec.asynchronous == "trio":
-        from ftray.worker.actor_trio import TrioMode  # trio and asyncio are most of what a worker would import
+        from ftray.worker.actor_trio import TrioMode  # trio and asyncio would dominate worker import time
 
         executor.actor = TrioMode(executor, spec, birth)
     else:

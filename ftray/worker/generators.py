@@ -382,7 +382,7 @@ def _release(waiter: Waiter) -> None:
 
 def _primitives() -> tuple[Callable[[], Any], Callable[[Flow], Any]]:
     """The functions to yield control and to wait for window space in the running event loop."""
-    import asyncio  # not before: it would be a good part of what a worker imports, and few need it
+    import asyncio  # imported late: it is slow to import, and few workers need it
 
     try:
         asyncio.get_running_loop()

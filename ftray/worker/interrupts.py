@@ -1,26 +1,23 @@
-"""Interrupts never tear the runtime's tables: Ctrl-C and other signals in a driver or worker, a cancelled task.
+"""Keeps interrupts from corrupting the runtime's tables: Ctrl-C and other signals, and task cancellation.
 
-Role: shell. A user thread runs the runtime's own logic (it submits, and it reads while it waits), so that a signal
-handler that raises, as Python's own of SIGINT does, could tear a table in the middle of an update. While a session
-runs, each handler of the program is therefore called by a `Patient` one, which looks at where the main thread is: in
-user code, or in one of the two functions that only wait, it calls the handler at once; inside the runtime it does so a
-moment later, by when the main thread has left or waits.
+Role: shell. A user thread runs runtime code (it submits, and reads while it waits), so a signal handler that raises, as
+Python's SIGINT handler does, could leave a table half updated. During a session, each user handler is therefore wrapped
+in a `Patient`. If the main thread is in user code, or in one of the two functions that only wait, the wrapper calls the
+handler at once. Inside the runtime, it defers the call until the main thread has left or is waiting.
 
-The program does not see that: `signal.signal` and `signal.getsignal` go on to speak of its own handlers. It matters to
-asyncio and trio, which handle Ctrl-C only where they find `signal.default_int_handler`.
+The program does not see the wrappers: `signal.signal` and `signal.getsignal` still return its own handlers. asyncio and
+trio need this, because they handle Ctrl-C only if they find `signal.default_int_handler`.
 
-In a worker `TaskInterrupts` interrupts the task that is to be cancelled and nothing else. A signal of our own makes the
-main thread leave `time.sleep`, a lock or a system call; its handler looks whether that task runs still and whether the
-main thread is in the task's code, and then does what Ctrl-C would: it calls the program's handler of SIGINT (asyncio's
-and trio's end their runs in good order) or raises KeyboardInterrupt. A thread sends the signal until one of both has
-happened. Since the signal is nobody else's, one that comes too late is known for what it is, and does nothing. An
-import is let finish: modules written in C (numpy's) that are cut short can't be imported again in that process.
+In a worker, `TaskInterrupts` interrupts only the cancelled task. A dedicated signal wakes the main thread from
+`time.sleep`, a lock or a system call. If the task is still running and the main thread is in its code, the handler acts
+like Ctrl-C: it calls the program's SIGINT handler (asyncio's and trio's end their runs gracefully) or raises
+KeyboardInterrupt. A thread resends the signal until then. Nothing else uses this signal, so a late one is recognised
+and ignored. Imports may finish first: an interrupted C module (numpy's) cannot be imported again in that process.
 
-Rejected: a flag set around each entry (60 ns on each call of the fast path, and a check after each); blocking signals
-around entries (two system calls); a handler of ours that the program sees, under whatever name (asyncio and trio leave
-it alone, and then Ctrl-C breaks into any of their tasks); an asynchronous exception (`PyThreadState_SetAsyncExc` wakes
-nothing that blocks, and may hit the next task); SIGINT for tasks (a late one cannot be told from one that the task
-sends to itself).
+Rejected: a flag set around each entry (60 ns per fast-path call, and a check after each); blocking signals around
+entries (two system calls); any handler of ours that the program can see (asyncio and trio leave it in place, and Ctrl-C
+then breaks into any of their tasks); an asynchronous exception (`PyThreadState_SetAsyncExc` wakes nothing that blocks,
+and may hit the next task); SIGINT for tasks (a late one looks like one that the task sends to itself).
 """
 
 from __future__ import annotations

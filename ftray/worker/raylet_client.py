@@ -1,7 +1,7 @@
-"""The link of a driver or worker to its node's raylet.
+"""The link from a driver or worker to its node's raylet.
 
-Role: shell. Requests that are answered carry a number; a thread waits for an answer by reading (`ask`), the runtime's
-own code gets a callback (`request`).
+Role: shell. Requests that expect a reply carry a number. A thread waits for the reply by driving the reactor (`ask`);
+runtime code gets a callback (`request`).
 """
 
 from __future__ import annotations
@@ -63,21 +63,21 @@ log = logging.getLogger("ftray.worker")
 
 
 class RayletClient:
-    """See the module."""
+    """Sends requests to the raylet, and routes its messages to the core's components."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.link: Link | None = None
         self.registered: Answer = Answer()
         self.stops = ""
-        """Why the node stops, if it has said so."""
+        """Why the node is stopping, if it has reported that."""
         self.output_ended: Answer = Answer()
-        """After a driver's goodbye: the raylet has sent all that the workers have printed."""
+        """Set after a driver unregisters, once the raylet has sent all worker output."""
         self._requests: dict[int, Answer | Callable[[Any, Any], None]] = {}
         self._next_request = 0
 
     def connect(self, endpoint: str, hello: RegisterClient) -> None:
-        """Connects and registers; `registered` gets the answer. Raises OSError when nobody listens."""
+        """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self.core.lock:
             self.link = self.core.reactor.connect(endpoint, ROLE_CLIENT, self)
             hello.wants_peer_states = True
@@ -95,9 +95,9 @@ class RayletClient:
         self.send(make(self._next_request))
 
     def ask(self, make: Callable[[int], Message], timeout_s: float | None = None) -> Any:
-        """Sends a request and waits for its answer. Not under the lock.
+        """Sends a request and waits for its reply. Not under the lock.
 
-        Raises LocalRayletDiedError when the raylet goes, GetTimeoutError after `timeout_s`.
+        Raises LocalRayletDiedError if the raylet dies, GetTimeoutError after `timeout_s`.
         """
         core = self.core
         core.check_entry()
@@ -116,7 +116,7 @@ class RayletClient:
             if not block(core.reactor, answer.waiter, timeout_s):
                 raise GetTimeoutError(f"this node's store did not answer within {timeout_s} s")
         except BaseException:
-            # Out of time or interrupted: what is granted later must be given back, or what was granted just now.
+            # Timed out or interrupted: release anything granted just now or later.
             with core.lock:
                 if answer.message is not None:
                     self._give_back(asked, answer.message)
@@ -211,7 +211,7 @@ class RayletClient:
         link.send(ClientAnswer(message.request), payload)
 
     def say_events(self) -> None:
-        """A worker that leaves gives the raylet what it remembers of its tasks, under the lock."""
+        """Sends an exiting worker's task events to the raylet, under the lock."""
         executor = self.core.executor
         if executor is not None and self.link is not None:
             rows = executor.events.rows(executor.events.kept_max)
@@ -231,7 +231,7 @@ class RayletClient:
             core.fail_all(error or LocalRayletDiedError(f"this session {what}"))
 
     def fail_all(self, error: BaseException) -> None:
-        """Ends all waiting for answers, under the lock."""
+        """Fails all outstanding requests, under the lock."""
         requests, self._requests = self._requests, {}
         for waiting in requests.values():
             if isinstance(waiting, Answer):

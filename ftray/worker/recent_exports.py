@@ -6,7 +6,7 @@ Role: pure.
 from __future__ import annotations
 
 QUESTION = "function"
-"""What a worker asks the submitter of its task; the argument `id` is the function's id in hex."""
+"""The query that a worker sends its task's submitter. The argument `id` is the function's id in hex."""
 BYTES_MAX = 16 << 20
 
 

@@ -1,8 +1,8 @@
-"""`ObjectRef`: a counted reference to an object that is or will be.
+"""`ObjectRef`: a counted reference to an existing or future object.
 
-Role: what user code holds. Its life is its count: making one (by the runtime) follows an increment of the entry's
-`local`, its end appends the id to a deque that the next entry of the runtime drains; no lock, no message, from any
-thread and from inside the garbage collector.
+Role: the handle that user code holds. The runtime increments the entry's `local` count before it creates one. The
+finaliser appends the id to a deque that the next runtime call drains. It takes no lock and sends no message, so it is
+safe in any thread and in the garbage collector.
 
 Rejected: `weakref.finalize` for each reference (600 bytes); counting in `__init__` (the runtime counts under its lock
 anyway).
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ftray.worker.core import Core
 
 R_co = TypeVar("R_co", covariant=True)
-"""A reference to a list is one to a sequence."""
+"""Covariant: a reference to a list is a reference to a sequence."""
 
 
 class ObjectRef(Generic[R_co]):
@@ -50,7 +50,7 @@ class ObjectRef(Generic[R_co]):
         try:
             self._core.released.append(self._id)
         except AttributeError:
-            pass  # made without __init__, by hand
+            pass  # created without __init__
 
     def binary(self) -> bytes:
         """The object's id, 20 bytes."""
@@ -61,7 +61,7 @@ class ObjectRef(Generic[R_co]):
         return self._id.hex()
 
     def task_id(self) -> str:
-        """The id of the task that makes the object, in hexadecimal."""
+        """The id of the task that produces the object, in hexadecimal."""
         return self._id[:16].hex()
 
     def is_nil(self) -> bool:
@@ -77,7 +77,7 @@ class ObjectRef(Generic[R_co]):
         return f"ObjectRef({self._id.hex()})"
 
     def wire(self) -> Ref:
-        """As messages carry it: the object, and where its owner lives."""
+        """The wire form: the object's id, and its owner's id and endpoint."""
         core = self._core
         entry = core.entries.get(self._id)
         if entry is None or entry.owner is None:
@@ -125,7 +125,7 @@ class ObjectRef(Generic[R_co]):
         check_current(self)
         entry = core.entries.get(self._id)
         waited = False
-        while entry is not None and entry.state is PENDING:  # again if it was lost before this coroutine's turn came
+        while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             core.objects.when_ready(self._id, wake)
             await wait()
@@ -134,9 +134,9 @@ class ObjectRef(Generic[R_co]):
         if not waited and asyncio_loop() is None:
             import trio
 
-            await trio.lowlevel.checkpoint()  # what is awaited in trio lets others run
+            await trio.lowlevel.checkpoint()  # every trio await must be a checkpoint
         if entry is not None and entry.state is IN_STORE:
-            # It may have to come back from disk, or take long to unpickle, and the loop has others to serve.
+            # Restoring from disk or unpickling may be slow, and must not block the loop.
             return await in_thread(core, partial(core.objects.get_one, self, None))
         value: R_co = core.objects.get((self,), None)[0]
         return value
@@ -148,7 +148,7 @@ def check_current(ref: ObjectRef[Any]) -> None:
     if ref._core is not core:
         from ftray.worker.core import get_core
 
-        get_core()  # says so when no session runs at all
+        get_core()  # raises if no session is running
         raise ForeignRefError(
             f"{ref!r} belongs to a session that is over or to another cluster; "
             "references do not outlive ftray.shutdown()"

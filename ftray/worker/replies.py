@@ -1,7 +1,7 @@
-"""Replies of tasks: from a result or an exception to what its owner gets.
+"""Turns a task's result or exception into the reply to its owner.
 
-Role: shell, in workers. Small values travel in the reply, large ones are written into the node's store first. A reply
-whose task keeps references waits until those have been registered (`ownership/references.py`).
+Role: shell, in workers. Small values are sent in the reply; large ones are written to the node's store first. If the
+task keeps references, its reply waits until they are registered (`ownership/references.py`).
 
 Rules: all returns are serialised before any is written or handed off. The channels' lock is taken after the core's.
 """
@@ -41,7 +41,7 @@ DEFERRED_WAIT_MS = 10_000.0
 HANDOFF_WAIT_MS = 1_000.0
 """The same for the acknowledgement of returned references. Without it a successor takes them over."""
 WAITING_BYTES_MAX = 16 << 20
-"""When so much waits for a caller that does not read, what is over `SMALL_BYTES` goes into the store."""
+"""Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
 MAX_CALLS = "its function has run max_calls times"
 
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:
-    """Raises SerializationError that says which one it is, if there are several."""
+    """Raises SerializationError, which names the return value if there are several."""
     try:
         return [serialize(item, "return value") for item in results]
     except SerializationError:
@@ -62,7 +62,7 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
 
 
 class Replies:
-    """See the module."""
+    """Builds, defers and sends the replies to tasks and actor calls."""
 
     def __init__(self, executor: Executor) -> None:
         self.executor = executor
@@ -74,10 +74,10 @@ class Replies:
         self.keeps_events = executor.core.config.task_events_max > 0
         self.note_event = executor.events.append
         self.exits = False
-        """The worker ends after the reply that comes next: its function has run `max_calls` times here."""
+        """The worker exits after the next reply: its function has reached `max_calls`."""
         self.owning = Owning(executor)
         self.stays = False
-        """It ends of its own will, and so only when nobody needs what it owns."""
+        """The exit is voluntary, so it waits until others no longer need what this worker owns."""
         self.lent = self.owning.lent
 
     def succeed(self, link: Link, message: PushTask | PushActorTask, result: Any, started: float, held: bool) -> None:
@@ -125,8 +125,8 @@ class Replies:
         kept: list[tuple[Any, list[bytes]]] = []
         limit = core.config.inline_bytes_max if len(link.out) < WAITING_BYTES_MAX else SMALL_BYTES
         room = core.config.frame_bytes_max
-        # All are serialised before any is written, and all written before any is handed off: one that cannot be, or an
-        # interrupt while the store makes room, must not leave holds of others that nobody would let go of.
+        # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
+        # while the store frees space, would leak the holds of the others.
         packed = _serialize_all(results)
         sizes = tuple([serialized.size for serialized in packed if not serialized.refs])
         if len(sizes) == len(packed) and max(sizes, default=0) <= limit and sum(sizes) <= room:
@@ -156,7 +156,7 @@ class Replies:
         if kept:
             with core.lock:
                 core.drain()
-                if not link.closed and link.peer.worker_id not in core.liveness.dead:  # else nobody would let go
+                if not link.closed and link.peer.worker_id not in core.liveness.dead:  # else the holds leak
                     for token, ids in kept:
                         core.table.hand_off(token, ids, link.peer.worker_id)
             held = True
@@ -179,11 +179,11 @@ class Replies:
         exits = self.exits or isinstance(error, SystemExit | ActorExit)
         cancelled = bool(executor.cancelled) and message.task_id in executor.cancelled
         if cancelled:
-            payload = b""  # its owner knows what to say
+            payload = b""  # the owner creates the error
         else:
             payload = task_error_payload(error, name, system.getpid(), self.core.node_id.hex())
         mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
-        BaseException.with_traceback(error, None)  # its class may refuse to have attributes set
+        BaseException.with_traceback(error, None)  # its class may forbid setting attributes
         work_us = int((system.perf_counter() - started) * 1e6)
         answer = TaskFailed(message.task_id, work_us, exits, mro, cancelled)
         if message.num_returns < 0:
@@ -194,7 +194,7 @@ class Replies:
             executor.exiting = "exit_actor was called" if isinstance(error, ActorExit) else "the task called sys.exit"
 
     def cancelled(self, link: Link, message: PushTask | PushActorTask) -> None:
-        """Answers for a task or call that was cancelled before it began."""
+        """Replies to a task or call that was cancelled before it started."""
         self.reply(link, message, TaskFailed(message.task_id, 0, cancelled=True), b"", False)
 
     @staticmethod
@@ -208,13 +208,13 @@ class Replies:
         )
 
     def leave_after(self) -> None:
-        """The worker serves nobody after this reply."""
+        """Retires the worker after this reply."""
         self.stays = True
         self.executor.exiting = MAX_CALLS
 
     def finish(self) -> None:
-        """The worker is about to end: replies that still wait for registrations go out first, and what they refer to is
-        acknowledged, in bounded time. One that ends of its own will stays for as long as others need what it owns."""
+        """Before exit, waits a bounded time for deferred replies and the acknowledgement of their references. A worker
+        that exits voluntarily stays as long as others need what it owns."""
         core = self.core
         if self.stays and self.executor.actor is None:
             self.owning.stay()
@@ -241,7 +241,7 @@ class Replies:
         if self.executor.cancelled:
             self.executor.cancelled.discard(message.task_id)
         if self.deferred and self.executor.actor is None and getattr(answer, "exits", False):
-            self._await_deferred()  # after this reply the owner takes all unanswered tasks for unstarted
+            self._await_deferred()  # after this reply the owner treats all unanswered tasks as unstarted
         if held:
             core = self.core
             token = (message.task_id, message.attempt)
@@ -263,7 +263,7 @@ class Replies:
             link.send(answer, payload)
 
     def may_reply(self, token: Any) -> None:
-        """What the task kept has been registered, under the core's lock."""
+        """Sends a deferred reply once the task's kept references are registered. Under the core's lock."""
         reply = self.deferred.pop(token, None)
         if reply is not None:
             link, answer, payload = reply

@@ -1,6 +1,6 @@
-"""Values to bytes and back: which pickler, which buffers stay out of the pickle, which references are inside.
+"""Serialises values: chooses the pickler, keeps buffers out of band, and collects contained references.
 
-Role: pickling shell of a process; no sockets, no locks. Packed values come in two forms, told apart by the first byte:
+Role: pickling shell of a process; no sockets, no locks. The first byte distinguishes the two packed forms:
 
     0x80            a plain pickle (this is pickle's own PROTO opcode)
     0x01            u8 1, u8 0, u16 0, u32 n, u64 pickle_len, n x u64 buffer_len, pickle, then the buffers, each
@@ -8,22 +8,21 @@ Role: pickling shell of a process; no sockets, no locks. Packed values come in t
 
 In both forms the pickle may end with a trailer of package versions (`package_versions.py`).
 
-Arguments are one more value: a tuple (positional only), a list `[args, kwargs]`, or no bytes at all for a call without
-arguments.
+A call's arguments are one value: a tuple (positional only), a list `[args, kwargs]`, or no bytes if there are none.
 
 Rules:
-- Plain scalars and small containers of them, and numpy arrays of numbers, go to the C pickler: nothing in them can
-  be a reference or need pickling by value. All else goes through `Pickler`, which adds to cloudpickle's: buffers
-  out of band, exceptions rebuilt without their `__init__`, and the capture of references.
-- References are noted by themselves: `ObjectRef.__reduce__` calls `note_ref`, which says whether we are serialising
-  (the reference is *contained*, its owner is told by the protocol) or somebody else is (*out of band*, pinned).
-- Buffers alias the user's memory until `write_into` or `to_bytes`: write before giving control back to user code.
-- Arrays come back read-only, whatever their size, so that code which works in a test works on large data too.
-- numpy is never imported here; it is recognised once the user has.
+- Plain scalars, small containers of them, and numeric numpy arrays use the C pickler: they hold no references and
+  nothing to pickle by value. Everything else uses `Pickler`, which extends cloudpickle with out-of-band buffers,
+  exceptions rebuilt without their `__init__`, and reference capture.
+- References report themselves: `ObjectRef.__reduce__` calls `note_ref`, which says whether ftray is serialising (the
+  reference is *contained*, and the protocol notifies its owner) or other code is (*out of band*, pinned).
+- Buffers alias the user's memory until `write_into` or `to_bytes`: write before returning to user code.
+- Arrays load read-only at any size, so that code which works in a test works on large data too.
+- numpy is never imported here; it is recognised once the user imports it.
 
-Rejected: trying the C pickler first and cloudpickle on failure (it pickles `__main__` by reference, which succeeds here
-and fails there); MessagePack for plain values (no tuples, a second format, and no faster); walking values for
-references ahead of pickling (twice the work, and it can't see into `__reduce__`).
+Rejected: trying the C pickler first and cloudpickle on failure (it pickles `__main__` by reference, which fails only in
+the reader); MessagePack for plain values (no tuples, a second format, and no faster); scanning values for references
+before pickling (twice the work, and it can't see into `__reduce__`).
 """
 
 from __future__ import annotations
@@ -55,16 +54,16 @@ from ftray.worker.pickler import (
 from ftray.worker.values import explain, text_of
 
 POP = b"0"
-"""Pickle's opcode that drops the last value made."""
+"""The pickle opcode that discards the top of the stack."""
 PACKED = 0x01
 PLAIN = 0x80
 ALIGNMENT_BYTES = 64
 HUGE_BYTES = 1 << 20
-"""A piece of this size is worth a way of writing of its own."""
+"""Chunks of at least this size use `write_huge`."""
 LARGE_BYTES = 64 * 1024
-"""From here on top-level bytes are written straight to their place, not into the pickle first."""
+"""Top-level bytes of at least this size are written straight to the target, not into the pickle first."""
 SMALL_ITEMS_MAX = 16
-"""Containers up to this length are looked through for plainness; beyond, the general pickler costs little more."""
+"""Containers up to this length are checked for plain contents. Above it, the general pickler costs little more."""
 
 _HEAD = Struct("<BBHIQ")
 _SCALARS = frozenset((type(None), bool, int, float, str))
@@ -83,7 +82,7 @@ __all__ = [
 
 
 class Serialized(msgspec.Struct, eq=False, gc=False):
-    """A value ready to be written. `refs` are the references inside, each once, in the order they were met."""
+    """A value ready to be written. `refs` are the distinct references inside, in order of appearance."""
 
     inband: bytes
     """The pickle."""
@@ -95,9 +94,9 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
     def write_into(
         self, target: memoryview, write_huge: Callable[[int, bytes | memoryview], None] | None = None
     ) -> None:
-        """Write the packed form into the first `size` bytes of a writable memoryview of bytes.
+        """Writes the packed form into the first `size` bytes of a writable memoryview of bytes.
 
-        `write_huge(position, data)` is called instead for pieces of at least `HUGE_BYTES`, if it is given.
+        If given, `write_huge(position, data)` is called instead for chunks of at least `HUGE_BYTES`.
         """
         inband = self.inband
         if not self.buffers:
@@ -127,7 +126,7 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
         return b"".join(self.pieces()) if self.buffers else self.inband
 
     def pieces(self) -> list[bytes | memoryview]:
-        """The packed form, nothing of it copied."""
+        """The packed form as chunks, without copying."""
         inband = self.inband
         if not self.buffers:
             return [inband]
@@ -163,7 +162,7 @@ def _finish(file: BytesIO, pickler: Pickler) -> bytes:
 
 
 def dump_inband(value: Any) -> bytes:
-    """Pickle a value with all its buffers inside, references in it out of band. Raises whatever pickling raises."""
+    """Pickles a value with its buffers in band and its references out of band. Propagates pickling errors."""
     outer, context.refs = context.refs, None
     try:
         file = BytesIO()
@@ -188,7 +187,7 @@ class _Nowhere:
 
 
 def attempt(value: Any) -> tuple[Exception | None, int]:
-    """Why a value can't be pickled, or None; and how many bytes were made in finding out."""
+    """The error from pickling a value, or None; and the number of bytes produced."""
     outer, context.refs = context.refs, {}
     file = _Nowhere()
     try:
@@ -208,7 +207,7 @@ _numpy_trailer = b""
 
 
 def _learn_numpy(kind: type) -> None:
-    """Called for a type whose module is numpy's: remember what arrays and numbers look like."""
+    """Caches numpy's array and scalar types. Called for a type from the numpy module."""
     global _ndarray, _numpy_trailer
     numpy = sys.modules.get("numpy")
     if numpy is None:
@@ -221,7 +220,7 @@ def _learn_numpy(kind: type) -> None:
 
 
 def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
-    """Whether the C pickler does the same as ours for this value; looks at a bounded part of it."""
+    """Whether the C pickler is equivalent to ours for this value. Inspects a bounded part of it."""
     if kind in _PLAIN:
         return True
     if kind is tuple or kind is list:
@@ -252,7 +251,7 @@ def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
 
 
 class _OutOfBand:
-    """Wraps large bytes at the top of a value: they go to the buffers, and come back as what they were."""
+    """Wraps large top-level bytes so that they become a buffer, and load as their original type."""
 
     __slots__ = ("value",)
 
@@ -286,7 +285,7 @@ def _serialize_general(value: Any) -> Serialized:
 
 
 def serialize(value: Any, what: str = "value") -> Serialized:
-    """Pickle a value. `what` names it in errors ("return value", "actor state").
+    """Pickles a value. `what` names it in errors ("return value", "actor state").
 
     Raises SerializationError, with the path to the part that can't be pickled.
     """
@@ -313,10 +312,10 @@ def deserialize(
 ) -> Any:
     """The value of a packed payload. Buffers in it are read-only views of the payload, not copies.
 
-    `on_ref` is called with the fields of each reference inside, and returns the reference; without it the loader of the
-    surrounding `loading_refs` is, or the default one. `load` unpickles, as `pickle.loads` does. Raises
-    SerializationError when the value can't be rebuilt (a module is missing here, a constructor raises, the payload is
-    damaged); errors of ours, such as from the reference loader, come through.
+    `on_ref` creates each contained reference from its fields. Without it, the loader of the enclosing `loading_refs` is
+    used, or the default one. `load` unpickles, like `pickle.loads`. Raises SerializationError if the value can't be
+    rebuilt (missing module, failing constructor, damaged payload). ftray's own errors, such as the reference loader's,
+    propagate.
     """
     if on_ref is not None:
         with loading_refs(on_ref):
@@ -378,7 +377,7 @@ class ArgsPayload(msgspec.Struct, eq=False, gc=False):
     deps: Sequence[tuple[int | str, Any]]
     payload: Serialized
     large: Sequence[tuple[int | str, Serialized]] = ()
-    """Arguments that are too large to travel in the payload, which has None in their place."""
+    """Arguments too large for the payload, which has None in their place."""
 
 
 EMPTY_ARGS = ArgsPayload((), Serialized(b"", (), (), 0))
@@ -388,10 +387,9 @@ EMPTY_ARGS = ArgsPayload((), Serialized(b"", (), (), 0))
 def serialize_args(
     args: tuple[Any, ...], kwargs: dict[str, Any], ref_type: type, inline_bytes_max: int = sys.maxsize
 ) -> ArgsPayload:
-    """Pickle the arguments of a call, with None in place of those that are instances of `ref_type`, and of those that
-    take more than `inline_bytes_max`.
+    """Pickles a call's arguments, with None in place of `ref_type` instances and values over `inline_bytes_max`.
 
-    What can take long, or runs the user's code, is pickled once. Raises SerializationError, whose path begins with the
+    Anything that is slow or runs user code is pickled only once. Raises SerializationError, whose path begins with the
     argument ("argument 1" is the first, "argument 'name'").
     """
     if not kwargs:
@@ -407,7 +405,7 @@ def serialize_args(
     deps: list[tuple[int | str, Any]] = []
     large: list[tuple[int | str, Serialized]] = []
     unknown: list[tuple[Any, int | str]] = []
-    """Those that may be large, as far as can be told without pickling them: where they are."""
+    """The positions of arguments whose size is unknown until they are pickled."""
     plain = True
     positional = list(args)
     named = kwargs.copy()
@@ -459,12 +457,11 @@ def _one_by_one(
     positional: list[Any], named: dict[str, Any], unknown: list[tuple[Any, int | str]], inline_bytes_max: int,
     large: list[tuple[int | str, Serialized]],
 ) -> Serialized:  # fmt: skip
-    """Pickles what may be large one after another, the last of it with the whole, which finds the others in the
-    pickler's memory. What turns out to be large is added to `large`, and None takes its place.
+    """Pickles the possibly large arguments in turn, the last with the whole, which finds the others in the pickler's
+    memo. An argument that proves large is added to `large` and replaced by None.
 
-    The pickles that follow each other are one: each ends with a POP in place of its STOP. So what small arguments share
-    is one object where they arrive. A large one is cut off, and forgotten by the pickler; it keeps the small ones
-    before it, since it may refer to them.
+    The consecutive pickles form one: each ends with POP instead of STOP, so objects shared by small arguments stay
+    shared. A large one is cut off and dropped from the memo. It keeps the small ones before it, which it may refer to.
     """
     buffers: list[PickleBuffer] = []
     refs: dict[Any, None] = {}
@@ -480,7 +477,7 @@ def _one_by_one(
             buffers_before, refs_before = len(buffers), len(refs)
             if begin:
                 before = before or pickle.Pickler(file)
-                before.memo = pickler.memo  # the C pickler copies the memory of another one fast
+                before.memo = pickler.memo  # the C pickler copies another's memo quickly
             if left:
                 pickler.dump(places[place])
             else:
@@ -503,7 +500,7 @@ def _one_by_one(
             if not left:
                 file.seek(end - 1)
                 file.write(POP)
-                pickler.dump(places[place])  # which says only where it is in the whole
+                pickler.dump(places[place])  # writes only a memo reference into the whole
             large.append((place, _with_buffers(_finish(file, pickler), buffers, list(refs))))
             places[place] = None
             file.seek(begin)
@@ -538,7 +535,7 @@ def deserialize_args(
 
 
 def serialize_function(function: Any) -> tuple[bytes, bytes]:
-    """Pickle a function or class: (bytes, 16-byte hash of them). By reference if importable, by value in `__main__`.
+    """Pickles a function or class: (bytes, their 16-byte hash). By reference if importable, by value in `__main__`.
 
     References in its closure are pickled out of band. Raises SerializationError naming the closure variable, global or
     default that can't be pickled.

@@ -1,11 +1,11 @@
-"""Source lines that are in no file: of notebooks, of an interactive interpreter, of `python -c`, of generated code.
+"""Ships source that has no file: from notebooks, the interactive interpreter, `python -c` and generated code.
 
-Role: shell. Python keeps them in `linecache`, for tracebacks, debuggers and `inspect`, and only in the process that has
-compiled them. A function that travels by value (`by_value.py`) brings the text along that it was defined in, and the
-process where it arrives has it in its own `linecache` from then on.
+Role: shell. Python keeps such source in `linecache`, for tracebacks, debuggers and `inspect`, but only in the process
+that compiled it. A function sent by value (`by_value.py`) carries the text it was defined in, and the receiver adds it
+to its own `linecache`.
 
-Code of `python -c` and whatever `exec` runs have the same file name, `<string>`. What is found to be of the former
-travels under a name of its own, so that nobody is shown the lines of something else.
+Code from `python -c` and from `exec` shares the file name `<string>`. The former is sent under a distinct name, so that
+tracebacks never show unrelated lines.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ import sys
 from types import CodeType
 
 TEXT_CHARS_MAX = 200_000
-"""A longer text stays where it is: it would travel with each function that is an argument."""
+"""Longer text is not sent: it would accompany every function passed as an argument."""
 ANYBODYS, COMMAND = "<string>", "<python -c>"
 
 Source = tuple[str, str]
-"""The name of a file that there is not, and its text."""
+"""The name of a nonexistent file, and its text."""
 
 _files: set[str] = set()
 """Names of real files."""
 _texts: dict[str, tuple[list[str], str]] = {}
-"""The lines as `linecache` has them, and the text that they make up."""
+"""The lines from `linecache`, and their joined text."""
 _learnt: dict[str, str] = {}
 
 
 def source_of(code: CodeType) -> Source | None:
-    """What a function's code was compiled from; None if there is a file, or the source is not known."""
+    """The source of a function's code; None if it has a file or is unknown."""
     name = file_of(code)
     if name in _files:
         return None
@@ -51,26 +51,26 @@ def source_of(code: CodeType) -> Source | None:
 
 
 def file_of(code: CodeType) -> str:
-    """The name of the code's file as other processes are to know it."""
+    """The code's file name as other processes should see it."""
     name = code.co_filename
     return COMMAND if name == ANYBODYS and _position(code) in _command()[1] else name
 
 
 def learn(source: Source | None) -> None:
-    """A function has brought its source."""
+    """Adds a received function's source to `linecache`."""
     if source is None:
         return
     name, text = source
     if _learnt.get(name) == text or (name not in _learnt and name in linecache.cache):
-        return  # it is known, or from here
+        return  # already known, or defined here
     _learnt[name] = text
-    # Without a time of change it is not looked for on the disk.
+    # Without an mtime, `linecache` does not check the disk.
     linecache.cache[name] = len(text), None, text.splitlines(keepends=True), name
 
 
 @functools.cache
 def _command() -> tuple[str, frozenset[object]]:
-    """The text of this process's `python -c`, and where in it code is."""
+    """The text of this process's `python -c`, and the positions of its code objects."""
     if sys.argv[:1] != ["-c"]:
         return "", frozenset()
     texts = [text for option, text in itertools.pairwise(sys.orig_argv) if option[:1] == "-" and option[-1:] == "c"]
@@ -87,5 +87,5 @@ def _command() -> tuple[str, frozenset[object]]:
 
 
 def _position(code: CodeType) -> object:
-    """What tells code of one text from that of another."""
+    """A key that distinguishes code from different texts."""
     return code.co_qualname, code.co_firstlineno, code.co_linetable

@@ -1,10 +1,10 @@
-"""Where a driver or worker is: the stacks of its threads, and of the coroutines that wait in them.
+"""Stack traces of a driver's or worker's threads, and of the coroutines suspended in them.
 
-Role: shell. A thread that runs an event loop says little by itself, so the tasks of asyncio and trio follow as rows of
-their own. They are found through the variables of the loop's frames: neither library tells another thread.
+Role: shell. The stack of an event loop's thread says little, so asyncio and trio tasks get their own rows. They are
+found through the locals of the loop's frames: neither library exposes them to another thread.
 
-A process whose interpreter is held by C code cannot look. Of such a worker the raylet has the stack through the signal
-that `install_stack_signal` sets up, whose handler needs no interpreter.
+A process whose GIL is held by C code cannot run this. For such a worker the raylet uses the signal that
+`install_stack_signal` sets up, whose handler needs no GIL.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ _stack_file = -1
 
 
 def install_stack_signal() -> None:
-    """Has `STACK_SIGNAL` write the stacks of all threads to a memory file of this process, also while C code runs."""
+    """Makes `STACK_SIGNAL` dump all thread stacks to a memory file of this process, even while C code runs."""
     global _stack_file
     _stack_file = memory_file(STACK_FILE)
     faulthandler.register(STACK_SIGNAL, file=_stack_file, all_threads=True, chain=False)
 
 
 def look(limit: int) -> list[dict[str, Any]]:
-    """Threads and coroutines with their frames, the innermost first; the main thread begins."""
+    """Threads and coroutines with their frames, innermost first. The main thread comes first."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     me = threading.get_ident()
     rows = []
     for ident, frame in sys._current_frames().items():
         name = names.get(ident, f"thread {ident}")
         if ident == me and name == "ftray-loop":
-            continue  # the one that answers
+            continue  # the thread that is answering
         frames = traceback.extract_stack(frame)
-        if ident == me:  # it answers while it waits: what it waits in is of interest
+        if ident == me:  # it answers while it waits: show the call it waits in
             while frames and "/ftray/w" in frames[-1].filename:
                 frames.pop()
         row = {"thread": name, "frames": [_line(f.filename, f.lineno, f.name) for f in reversed(frames)]}
@@ -61,7 +61,7 @@ def _line(filename: str, number: int | None, name: str) -> str:
 
 
 def _coroutines(thread: str, frame: FrameType | None) -> Iterator[dict[str, Any]]:
-    """Those that wait in the event loops that a thread runs."""
+    """The suspended coroutines of a thread's event loops."""
     while frame is not None:
         for name, coroutine in _tasks_of(frame):
             frames = [_line(*each) for each in _waits_in(coroutine)]
@@ -80,12 +80,12 @@ def _tasks_of(frame: FrameType) -> Iterable[tuple[str, Any]]:
         if place == ("trio._core._run", "run"):
             return [(task.name, task.coro) for task in tuple(frame.f_locals["runner"].tasks)]
     except Exception:
-        pass  # another loop's, or another version of the library
+        pass  # a different loop, or another version of the library
     return ()
 
 
 def _waits_in(coroutine: Any) -> Iterator[tuple[str, int, str]]:
-    """The frames of a coroutine that waits, the outermost first; none of one that runs."""
+    """The frames of a suspended coroutine, outermost first; none if it is running."""
     if getattr(coroutine, "cr_running", False):
         return
     for _ in range(sys.getrecursionlimit()):

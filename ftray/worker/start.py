@@ -1,6 +1,6 @@
-"""What a worker is told at birth.
+"""The startup parameters of a worker.
 
-Role: leaf, shared by the raylet's template, which forks workers, and the worker's main program.
+Role: leaf, shared by the raylet's fork server and the worker's main program.
 """
 
 from __future__ import annotations
@@ -23,4 +23,4 @@ class WorkerStart(msgspec.Struct, frozen=True):
     session_dir: str
     config: Config
     heir: bool = False
-    """It is to go on in place of a process that has ended, and to hear nobody before it can."""
+    """The worker succeeds an exited process, and ignores peers until it has that process's state."""

@@ -1,15 +1,15 @@
-"""This node's store as a client sees it.
+"""The client of this node's object store.
 
 Role: shell. An object is created and sealed through the raylet, written straight into shared memory, and read through a
 read-only map for each reader.
 
-Pins: this process holds one pin at the raylet for each object that it created or mapped. It is released when the
-entry is gone *and* the last zero-copy view of it is (`arena.read_view` tells), and when the raylet needs room and
-nothing looks into it (`let_go`). The owner's primary pin is the raylet's, dropped by `FreeObjects`. What has no room in
-memory is written to a file, and read from there into memory of this process alone.
+Pins: this process holds one pin at the raylet for each object that it created or mapped. The pin is released when both
+the entry and the last zero-copy view are gone (`arena.read_view` reports that), or when the raylet needs space and
+there is no view (`let_go`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object that does
+not fit in memory is written to a file, and read from there into private memory.
 
-Rejected: a pin for each view (two messages a `get`); copying on `get` (an 80 MB array would cost 20 ms); no pin without
-a view (a message for each `put`, and a request for each `get` of what was put here).
+Rejected: a pin per view (two messages per `get`); copying on `get` (20 ms for an 80 MB array); no pin without a view (a
+message per `put`, and a request per `get` of an object put here).
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ if TYPE_CHECKING:
 ARGUMENT_PATIENCE_S = 0.25
 """How long a task or a constructor keeps its resources while it waits for lost arguments."""
 TRIES_MAX = 12
-"""So often in a row an object may be found and then not be readable. An unreachable node is tried without limit."""
+"""How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
 
 
 class UnreadableError(Exception):
-    """Objects that were stored can't be read. `error` is what to raise if they can't be had again."""
+    """Stored objects can't be read. `error` is raised if they can't be recovered."""
 
     def __init__(self, error: ObjectLostError) -> None:
         super().__init__(str(error))
         self.error = error
         self.damaged = False
-        """The file is of no use to anybody."""
+        """The file is unusable for every reader."""
         self.why: dict[bytes, str] = {}
-        """Which, and what is known of the reason."""
+        """Unreadable object -> the reason, as far as known."""
         self.codes: dict[bytes, int] = {}
         """Why their pulls failed; see `wire.store_messages.NO_COPY`."""
 
@@ -83,11 +83,11 @@ class Pin:
         self.size = size
         self.views = 0
         self.held = True
-        """The entry keeps it, views or not."""
+        """The entry holds the pin, even without views."""
 
 
 class StoreClient:
-    """See the module."""
+    """Writes, pins, reads and frees objects in the node's store."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -95,12 +95,12 @@ class StoreClient:
         self.pins: dict[bytes, Pin] = {}
         self.freeing: list[bytes] = []
         self._freeing_at: dict[int, bytes] = {}
-        """Where they are, by position, if not here."""
+        """Position in `freeing` -> the object's node, if remote."""
         self.asked: dict[int, tuple[bytes, ...]] = {}
-        """What threads have asked to pin and have no answer for: some of it may be pinned already, for tools."""
+        """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
-        """The value of an object owned here is not needed any more. Without a node, it may be on any, or nowhere."""
+        """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
         if not self.freeing:
             self.core.reactor.call_later(0, self._send_frees)
         if node_id != self.core.node_id:
@@ -108,7 +108,7 @@ class StoreClient:
         self.freeing.append(object_id)
 
     def free_run(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
-        """What this run of a task has made on that node is not needed. Another run's values stay."""
+        """Frees the values that one attempt stored on a node. Other attempts' values stay."""
         nodes = {} if node_id == self.core.node_id else dict.fromkeys(range(len(object_ids)), node_id)
         self.core.raylet.send(FreeObjects(object_ids, nodes, attempt))
 
@@ -132,7 +132,7 @@ class StoreClient:
         self.core.raylet.send(ReleaseObjects((object_id,)))
 
     def drop_views(self) -> None:
-        """Views have died (finalisers queued them), under the lock."""
+        """Processes the dead views that finalisers have queued, under the lock."""
         unviewed = self.core.unviewed
         while unviewed:
             try:
@@ -146,7 +146,7 @@ class StoreClient:
                     self._release(object_id)
 
     def let_go(self, request: int) -> None:
-        """The store needs room: releases all that nothing looks into, under the lock. A later `get` pins it again."""
+        """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
         self.core.drain()
         idle = [object_id for object_id, pin in self.pins.items() if not pin.views]
         for object_id in idle:
@@ -154,7 +154,7 @@ class StoreClient:
         self.core.raylet.send(ReleaseObjects(tuple(idle), request))
 
     def open_view(self, object_id: bytes, pin: Pin) -> memoryview:
-        """A read-only view of a pinned object, which keeps it pinned while anything of it lives. Not under the lock."""
+        """A read-only view that keeps an object pinned while any part of it lives. Not under the lock."""
         arena = self.arena
         assert arena is not None
         unviewed = self.core.unviewed
@@ -169,14 +169,14 @@ class StoreClient:
     ) -> None:  # fmt: skip
         """Creates, writes and seals an object in this node's store.
 
-        `keep`: this process keeps its pin. `attempt`: which run of its task makes it. `owner_node`: where the owner is,
-        if not here. Raises ObjectStoreFullError and OutOfDiskError when there is no room.
+        `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
+        remote. Raises ObjectStoreFullError or OutOfDiskError if there is no space.
         """
         core = self.core
         size = serialized.size
         with core.lock:
             core.drain()
-            self._send_frees()  # first: the room of what has just been let go is warm, and may be all that there is
+            self._send_frees()  # first: just-freed space is warm, and may be all there is
         created = self._ask_for_room(object_id, size, owner, attempt, owner_node)
         if created.offset == IN_FILE:
             asked_s = system.monotonic()
@@ -186,7 +186,7 @@ class StoreClient:
                 waited_ms = (system.monotonic() - asked_s) * 1000.0
                 created = self._ask_for_room(object_id, size, owner, attempt, owner_node, waited_ms)
         if created.offset == EXISTS:
-            return  # the same attempt made it before, or a later one does; its owner's pin keeps it
+            return  # this or a later attempt already creates it; its owner's pin keeps it
         arena = self.arena
         assert arena is not None
         try:
@@ -220,7 +220,7 @@ class StoreClient:
         return created
 
     def _write_file(self, object_id: bytes, serialized: Serialized, path: str) -> bool:
-        """Writes an object for which there is no room in memory. False when the disk does not take it."""
+        """Writes an object that does not fit in memory to a file. False if the write fails."""
         core = self.core
         try:
             checksum = write_file(path, serialized.pieces(), lambda: core.closed)
@@ -247,15 +247,13 @@ class StoreClient:
     def load_stored(
         self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
     ) -> list[Any]:
-        """Maps (or reads from files) and deserialises objects of the stores; what is on another node is fetched.
-        `arguments`: for a task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the
-        caller is `patient`."""
+        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
+        task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
         tries = failures = 0
         while True:
             try:
-                # All views are opened first: each pin counts one, and an error in the first value must not leave the
-                # others.
+                # Open all views first: each pin counts one, and an error in the first value must not leak the others.
                 views = self.views_of(object_ids, timeout_s, arguments)
                 break
             except UnreadableError as error:
@@ -372,11 +370,11 @@ class StoreClient:
             try:
                 raise lost
             finally:
-                del lost  # with it this frame, and the views of who tries again, would wait for the garbage collector
+                del lost  # a cycle would keep this frame, and the retrying caller's views, until a GC
         return found, files
 
     def _elsewhere(self, wanted: tuple[bytes, ...]) -> dict[int, Whereabouts]:
-        """Where those are that other nodes have, by position."""
+        """The locations of the objects on other nodes, by position."""
         core = self.core
         found = {}
         for position, object_id in enumerate(wanted):
@@ -387,7 +385,7 @@ class StoreClient:
         return found
 
     def whereabouts(self, entry: Entry, location: Location | None = None) -> Whereabouts:
-        """Where a stored object is, and whose. A caller without the lock passes the `location` that it has read."""
+        """A stored object's location and owner. A caller without the lock passes the `location` it has read."""
         core = self.core
         node_id, size = location or entry.value
         if entry.owner is None:
@@ -404,7 +402,7 @@ class StoreClient:
         return ObjectLostError(object_id.hex(), why, node_id=self.core.node_id.hex())
 
     def _view(self, object_id: bytes) -> Pin | None:
-        """Counts a view of what is pinned already, under the lock."""
+        """Counts a view of an already pinned object, under the lock."""
         pin = self.pins.get(object_id)
         if pin is not None:
             pin.views += 1
@@ -412,7 +410,7 @@ class StoreClient:
         return pin
 
     def _unview(self, object_ids: list[bytes], pins: list[Pin | None]) -> None:
-        """Takes back views that were counted and will not be opened, under the lock."""
+        """Uncounts views that will not be opened, under the lock."""
         for object_id, pin in zip(object_ids, pins, strict=True):
             if pin is not None:
                 pin.views -= 1
@@ -436,7 +434,7 @@ def _late(error: UnreadableError) -> GetTimeoutError:
 
 def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:
     """The bytes of a spilled object, in this process's own memory. Raises UnreadableError."""
-    # A bytearray would be filled with zeros first, and stop all other threads for that.
+    # A bytearray would be zeroed first, blocking all other threads meanwhile.
     data = mmap(-1, size, MAP_PRIVATE | MAP_ANONYMOUS)
     damaged = True
     try:

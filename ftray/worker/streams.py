@@ -1,17 +1,15 @@
-"""The owner's end of generator tasks: items become objects, readers get their references, workers hear of reads.
+"""The owner's side of generator tasks: turns items into objects, serves readers, and reports reads to the worker.
 
-Role: shell around `ownership/streams.py`. A streaming task has, besides its items, two entries in the reference table:
+Role: shell around `ownership/streams.py`. Besides its items, a streaming task has two reference table entries:
+- the *completion* (`completed()`), which is ready when the task has ended;
+- the *handle*, held only by the `ObjectRefGenerator`. Once it is freed, there is no reader.
+The next item to arrive (the *head*) also has an entry, so a reader waits for it as for any object: in `next`, in
+`wait`, under asyncio and trio. If the stream ends without it, the head is freed, which also wakes the reader.
 
-- the *completion* (`completed()`), which is ready when the task has ended, and
-- the *handle*, held by the `ObjectRefGenerator` alone: that it is freed means that nobody will read.
-
-The next item that has not arrived is an entry as well (the *head*), so that a reader waits for it as for any object: in
-`next`, in `wait`, under asyncio and trio. When the stream ends without it, the head is freed, which is an answer too.
-
-Rules: an item is held by the stream from its arrival until it is read; then its reference takes over the hold. When
-handle and completion are gone the worker is told to close the generator. For `num_returns="dynamic"` the completion is
-return 0, whose value is the list of the others' references: it is pickled by a thread of `core.callbacks`, since
-nothing is serialised under the lock.
+Rules: the stream holds an item from its arrival until it is read; then its reference takes over. When the handle and
+completion are gone, the worker is told to close the generator. For `num_returns="dynamic"` the completion is return 0,
+whose value lists the other references. A `core.callbacks` thread pickles it, since nothing is serialised under the
+lock.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ if TYPE_CHECKING:
 W = TypeVar("W")
 HANDLE_INDEX = 0xFFFF_FFFD
 COMPLETION_INDEX = 0xFFFF_FFFE
-"""Returns that no task has: `put` has the one after these, items the ones from 0."""
+"""Reserved return indexes. `put` uses the next one, and items count from 0."""
 NONE_PICKLED = b"\x80\x05N."
 
 
 class DynamicObjectRefGenerator:
-    """The value of a task with `num_returns="dynamic"`: the references of what it has yielded, in order."""
+    """The value of a task with `num_returns="dynamic"`: the references of its items, in order."""
 
     def __init__(self, refs: Sequence[Any]) -> None:
         self._refs = list(refs)
@@ -59,7 +57,7 @@ class DynamicObjectRefGenerator:
 
 
 class CompletionWaiters(list[Any]):
-    """What waits for a stream's end: the first one lifts its bound, for who waits for the end reads no items."""
+    """Waiters for a stream's end. The first lifts backpressure, because such a waiter reads no items."""
 
     def __init__(self, streams: Streams, record: StreamRecord) -> None:
         super().__init__()
@@ -96,7 +94,7 @@ class StreamRecord:
         self.head_id = b""
         self.head: Entry | None = None
         self.orphan = -1
-        """From this item on, the attempt before may have written some into the store without telling of them."""
+        """From this item on, the previous attempt may have stored items without reporting them."""
 
     @property
     def completion_id(self) -> bytes:
@@ -107,14 +105,14 @@ class StreamRecord:
 
 
 class Streams:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """Tracks the streams of tasks submitted here. Methods run under the core's lock unless noted."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
         self.records: dict[bytes, StreamRecord] = {}
 
     def open(self, task: TaskRecord) -> None:
-        """A streaming task is about to be submitted: enters completion, handle and head, a local reference each."""
+        """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
         core = self.core
         config = core.config
         state = Stream(task.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
@@ -136,7 +134,7 @@ class Streams:
     # --- items arrive ------------------------------------------------------------------------------------------------
 
     def item(self, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str) -> None:
-        """An item of a task of ours."""
+        """Handles an item of a task submitted here."""
         record = self.records.get(message.task_id)
         value = message.value
         if record is None or record.task is None or message.attempt != record.task.attempt:
@@ -154,7 +152,7 @@ class Streams:
         elif verdict is TAKE:
             core = self.core
             head, head_id = record.head, record.head_id
-            if head is None:  # a dynamic one: nobody waits for a single item
+            if head is None:  # a dynamic task: single items have no waiters
                 head_id = record.item_id(message.index)
                 head = core.table.add_owned(head_id)
             else:
@@ -181,7 +179,7 @@ class Streams:
     def _takes_back(
         self, record: StreamRecord, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str
     ) -> bool:
-        """Whether the item was lost with the attempt that had made it, so that this one's is taken."""
+        """Accepts a replayed item if the earlier attempt's copy was lost. Returns whether it did."""
         core = self.core
         object_id = record.item_id(message.index)
         entry = core.entries.get(object_id)
@@ -197,7 +195,7 @@ class Streams:
         return True
 
     def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
-        """Whether the present attempt of a task has not got to this item, which one before has yielded."""
+        """Whether the current attempt has yet to reach this item, which an earlier attempt yielded."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return False
@@ -205,21 +203,21 @@ class Streams:
         return int.from_bytes(object_id[16:], "little") - record.offset > newest
 
     def lift(self, task: TaskRecord) -> None:
-        """Its reader waits for something that comes only after its end."""
+        """Lifts backpressure: the reader waits for something that comes only after the task ends."""
         record = self.records.get(task.task_id)
         if record is not None:
             record.state.lift()
             self.tell(record, False)
 
     def _refuse(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
-        """Lets go of an item that is not wanted, and of the references in it."""
+        """Releases an unwanted item and the references in it."""
         core = self.core
         value = message.value
         if value.refs:
             core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
         if value.kind == kinds.IN_STORE:
             record = self.records.get(message.task_id)
-            # Of a stream that has been forgotten it is not known which of two objects it was; both are of no use then.
+            # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
             for offset in (0, 1) if record is None else (record.offset,):
                 object_id = return_id(message.task_id, message.index + offset)
                 entry = core.entries.get(object_id)
@@ -227,7 +225,7 @@ class Streams:
                     core.objects.free_in_store(object_id)
 
     def _stop(self, record: StreamRecord, why: str) -> None:
-        """The worker breaks the rules: its task fails, and it is told to end."""
+        """Fails the task and closes its generator after a protocol violation by the worker."""
         record.state.drop()
         self.tell(record, False)
         task = record.task
@@ -236,8 +234,8 @@ class Streams:
         self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
 
     def read_all(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
-        """Answers an item of an attempt that has no reader: its generator goes on, or is closed. A cancelled one must
-        be closed, since its cancellation may have reached the worker before the task did."""
+        """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
+        must be closed, since the cancellation may have reached the worker before the task did."""
         link = self.core.peers.link_to(worker_id, endpoint)
         if link is not None:
             link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
@@ -250,14 +248,14 @@ class Streams:
         return record.task if record is not None else None
 
     def yielded(self, task: TaskRecord, count: int | None) -> Yielded:
-        """How far a task has got that is about to end, after `count` items of its last attempt. None if it fails."""
+        """The progress of an ending task whose last attempt yielded `count` items (None if it failed)."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return Yielded(count or 0, False)
         return Yielded(record.state.arrived, count == record.state.arrived and not record.state.dropped)
 
     def ended(self, task: TaskRecord, yielded: int) -> None:
-        """The generator has come to its end."""
+        """The generator is exhausted."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return
@@ -280,7 +278,7 @@ class Streams:
         self.core.run_effects()
 
     def failed(self, task: TaskRecord, error: object) -> None:
-        """The task has failed for good, with packed bytes or an exception of ours."""
+        """The task has failed permanently, with packed bytes or an ftray exception."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return
@@ -292,9 +290,9 @@ class Streams:
         if task.attempt or isinstance(error, BaseException):
             self._free_untold(record)
         else:
-            core.objects.free_in_store(lost_id)  # it may have been written before what failed the task
+            core.objects.free_in_store(lost_id)  # it may have been stored before the failure
         if record.offset and not state.left and not isinstance(error, BaseException):
-            # What the function raised is the last of the references, as it is for a stream.
+            # The function's error becomes the last reference, as in a stream.
             state.fail()
             entry = core.table.add_owned(lost_id)
             core.states.fail(lost_id, entry, error)
@@ -313,7 +311,7 @@ class Streams:
         core.run_effects()
 
     def kept(self, task: TaskRecord) -> int:
-        """How many of the first values of a task that runs again have come from earlier attempts, one by one."""
+        """How many leading values of a retried task were already yielded by earlier attempts."""
         if task.num_returns < 0 and task.rerun:
             return HANDLE_INDEX  # all
         if task.num_returns < 0:
@@ -326,7 +324,7 @@ class Streams:
         return task.num_returns
 
     def _free_untold(self, record: StreamRecord) -> None:
-        """Frees what a worker may have written into the store without telling of it, because it died."""
+        """Frees items that a dead worker may have stored without reporting them."""
         config = self.core.config
         most = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
         first = record.state.arrived
@@ -347,7 +345,7 @@ class Streams:
                 self.core.states.fail(completion_id, entry, error)
 
     def _drop_head(self, record: StreamRecord) -> None:
-        """No more items will come: whoever waits for the next one is told, and finds nothing."""
+        """No more items will come: wakes the head's waiters, which find nothing."""
         head = record.head
         if head is not None:
             record.head = None
@@ -362,10 +360,10 @@ class Streams:
         for object_id in object_ids:
             self.core.table.remove_local(object_id)
 
-    # --- dynamic: the list of all ------------------------------------------------------------------------------------
+    # --- dynamic: the list of references -----------------------------------------------------------------------------
 
     def _list(self, record: StreamRecord) -> None:
-        """Hands the items to a thread that makes the list of their references."""
+        """Passes the items to a thread that builds the list of their references."""
         unread = record.state.leave()  # the thread takes over their holds
         ids = [record.item_id(index) for index in unread]
         self.core.callbacks.submit(partial(self._make_list, record, ids))
@@ -419,8 +417,8 @@ class Streams:
         return None
 
     def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
-        """The reference of the next item; or None, with the id of the object that a waiter hangs on now, and the waiter
-        (neither at the end). Not under the lock."""
+        """The next item's reference. If it is pending: None, the awaited object's id, and the registered waiter. At the
+        end of the stream, none of these. Not under the lock."""
         core = self.core
         with core.lock:
             if core.released:
@@ -439,7 +437,7 @@ class Streams:
             return None, record.head_id, waiter
 
     def tell(self, record: StreamRecord, hungry: bool) -> None:
-        """Says to the worker what it has to hear, if anything."""
+        """Sends the worker any due read progress."""
         keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
         while (read := record.state.say(hungry, keep_open)) is not None:
             link = self.core.peers.link_to(record.worker_id, record.endpoint)
@@ -454,7 +452,7 @@ class Streams:
             record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
         return record.newest < record.last_lost
 
-    # --- nobody reads ------------------------------------------------------------------------------------------------
+    # --- no reader left ----------------------------------------------------------------------------------------------
 
     def let_go(self, object_id: bytes, record: StreamRecord) -> None:
         """The handle has been freed, or the completion while it was pending. From `ObjectPlane.freed`."""
@@ -467,11 +465,11 @@ class Streams:
                 self.records.pop(record.task_id, None)
                 return
         elif not state.left and not record.offset:
-            return  # somebody reads it still
+            return  # it still has a reader
         if record.completion_id not in self.core.entries:
             if record.offset:
                 self._let_go(record, state.leave())
             state.drop()
             if record.task is not None:
-                record.task.forbid_retries()  # it need not run again for nobody
+                record.task.forbid_retries()  # no reader needs a retry
         self.tell(record, False)

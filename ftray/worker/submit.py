@@ -1,13 +1,13 @@
-"""Submitting tasks: from a call to a frame on a worker's channel, and from its reply to a value.
+"""Task submission: from a call to a frame on a worker's channel, and from the reply to a value.
 
-Role: shell around `ownership/dispatch.py`. The frame of a task without dependencies is encoded at submission; a task
-with some waits for them and is encoded when they are there, with small values inline.
+Role: shell around `ownership/dispatch.py`. A task without dependencies is encoded at submission. Any other is encoded
+once its dependencies are ready, with small values inline.
 
-Output is batched, never delayed: the first task on an idle channel is sent at once, the following ones when 8 KB have
-gathered, and the rest with the first reply, the next blocking call or the next tick, whichever comes first.
+Output is batched, never delayed: the first task on an idle channel is sent at once, later ones at 8 KB, and the rest
+with the first reply, the next blocking call or the next tick, whichever comes first.
 
-Rejected: a flush for each task (a system call of 5 us each); waking the loop to flush (it would compete for the
-interpreter lock with the thread that submits).
+Rejected: a flush per task (a 5 us system call each); waking the loop to flush (it would compete for the GIL with the
+submitting thread).
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ log = logging.getLogger("ftray.worker")
 INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
 NEAR_BYTES = 1 << 20
-"""With less than this on another node, it does not matter where a task runs."""
+"""Remote arguments smaller than this do not affect where a task runs."""
 
 
 def _fits_its_group(cls: ClassQueue) -> bool:
-    """Whether all that these tasks need is of a placement group, which was seen to have it when they were called. If no
-    node seems to, that is because it has not been heard since."""
+    """Whether a class needs only placement group resources, which were checked at the call. If no node seems to have
+    them, the resource reports are stale."""
     return bool(cls.group) and all(map(group_of_resource, cls.resources))
 
 
@@ -79,7 +79,7 @@ class Awaited(str):
 
 
 class DependencyWaiter:
-    """Counts down a task's dependencies; the first that has failed is the last that is waited for."""
+    """Counts down a task's dependencies. A failed one ends the wait."""
 
     __slots__ = ("core", "task")
 
@@ -94,11 +94,11 @@ class DependencyWaiter:
             self.core.submitter.dependencies_ready(task)
         elif task.deps_left > 0 and entry.state is FAILED:
             self.core.submitter.dependencies_ready(task)
-            task.deps_left = -1  # what still comes is of no interest
+            task.deps_left = -1  # ignore the rest
 
 
 class Submitter:
-    """See the module. Methods run under the core's lock unless they say otherwise."""
+    """Manages leases, pushes tasks and handles their replies. Methods run under the core's lock unless noted."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
@@ -108,10 +108,10 @@ class Submitter:
             config.recall_after_ms * 1000.0,
         )  # fmt: skip
         self.channels: dict[bytes, Link] = {}
-        """Worker -> open task channel, kept over leases."""
+        """Worker -> open task channel, reused across leases."""
         self.linger_ticks = max(1, config.lease_linger_ms // config.recall_after_ms)
         self.unfinished: dict[bytes, TaskRecord] = {}
-        """Tasks with dependencies that are not there yet."""
+        """Tasks that wait for dependencies."""
         self.infeasible_classes: dict[int, str] = {}
         self.oom = OomRetries(core)
         self.backups = Backups(self.dispatcher, self.unfinished, core.outcomes.yields)
@@ -125,7 +125,7 @@ class Submitter:
     # --- submission --------------------------------------------------------------------------------------------------
 
     def submit(self, task: TaskRecord, payload: bytes) -> None:
-        """Enters the returns (one local reference each) and sends the task on its way. Not under the lock."""
+        """Adds the returns (one local reference each) and sends or queues the task. Not under the lock."""
         core = self.core
         if core.inside():
             core.check_entry()
@@ -172,7 +172,7 @@ class Submitter:
                 self.say_demands()
 
     def waits(self, task: TaskRecord, payload: bytes) -> bool:
-        """Hangs a task on its pending dependencies; True when there are any (or one has failed)."""
+        """Makes a task wait for its pending dependencies. True if there are any, or one has failed."""
         core = self.core
         task.args = payload
         if core.reconstruction.stranded:
@@ -188,7 +188,7 @@ class Submitter:
         return False
 
     def dependencies_ready(self, task: TaskRecord) -> None:
-        """The last dependency has come, or one that has failed."""
+        """The last dependency is ready, or one has failed."""
         if task.cancelled:
             return
         self.unfinished.pop(task.task_id, None)
@@ -212,7 +212,7 @@ class Submitter:
         self.say_demands()
 
     def _move_near(self, task: TaskRecord) -> None:
-        """A task with large arguments had better run where most of their bytes are."""
+        """Prefers the node that holds most of a task's large arguments, by size."""
         at: dict[bytes, int] = {}
         for _, object_id in task.deps:
             if (location := location_of(self.core.entries[object_id])) is not None:
@@ -223,7 +223,7 @@ class Submitter:
                 task.cls = self.dispatcher.near(task.cls, node_id)
 
     def frame(self, task: TaskRecord) -> bytes:
-        """The push frame of a task whose dependencies are there; values that are small travel with it."""
+        """The push frame of a task whose dependencies are ready. Small values are inlined."""
         if task.frame and task.attempt == 0:
             return task.frame
         task.pushed = True
@@ -241,7 +241,7 @@ class Submitter:
             entry = core.entries[object_id]
             value, data = value_of(entry)
             if value.kind == kinds.INLINE and b"ftray" not in data:
-                # Nothing inside that somebody would have to be asked about: the worker need not know whose it is.
+                # It contains no references, so the worker need not know its owner.
                 deps.append(Dependency(position, object_id, b"", "", value))
             else:
                 owner, endpoint = entry.owner or core.worker_id, entry.owner_endpoint or core.endpoint
@@ -270,7 +270,7 @@ class Submitter:
         return PREFIX.pack(len(header), len(payload)) + header + payload
 
     def _too_much(self, task: TaskRecord, size: int) -> tuple[list[Dependency], bytes]:
-        """What a worker gets in place of arguments that no message may carry: the error that it is to raise."""
+        """Replaces arguments that exceed the message limit with an error for the worker to raise."""
         error = error_payload(
             ValueError(
                 f"the small arguments of {task.function.name} have {size:,} bytes in all, more than a message may have "
@@ -312,14 +312,14 @@ class Submitter:
                     dirty.append(link)
 
     def lacks(self, task: TaskRecord) -> bool:
-        """Whether an argument was lost after it had been there."""
+        """Whether an argument was lost after it had been ready."""
         if self.core.reconstruction.stranded:
             self.core.recovery.on_arguments_needed(task)
         entries = self.core.entries
         return any(entries[object_id].state is PENDING for _, object_id in task.deps)
 
     def _wait_again(self, lease: Lease, task: TaskRecord) -> None:
-        """The task goes back, until its arguments have been made again."""
+        """Takes a task back until its arguments are reconstructed."""
         dispatcher = self.dispatcher
         if dispatcher.take_back(lease, task) and not self.waits(task, task.args):
             dispatcher.enqueue(task)
@@ -355,7 +355,7 @@ class Submitter:
                 )  # fmt: skip
                 cls.declared = True
             dispatcher.demands.clear()
-        if dispatcher.returns:  # after the lower demand: what is given back while it is wanted would be granted anew
+        if dispatcher.returns:  # after the lower demand, or the returned leases would be granted again
             raylet.send(ReturnLeases(tuple(dispatcher.returns)))
             dispatcher.returns.clear()
         if len(dispatcher.by_id) > dispatcher.classes_max:
@@ -366,7 +366,7 @@ class Submitter:
             raylet.link.flush()
 
     def _next_arguments(self, cls: ClassQueue) -> dict[bytes, Whereabouts]:
-        """The stored arguments of the task that gets the next lease, if it is worth to fetch them first."""
+        """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
         found = {}
         for _, object_id in cls.queue[0].deps:
             entry = self.core.entries[object_id]
@@ -413,7 +413,7 @@ class Submitter:
             self.say_demands()
 
     def infeasible(self, message: LeaseInfeasible) -> None:
-        """No node could ever run this class: say so now, fail its tasks if that has not changed in a while."""
+        """No node can run this class: warns now, and fails its tasks if that persists."""
         cls = self.dispatcher.by_id.get(message.class_id)
         if cls is None:
             return
@@ -448,9 +448,9 @@ class Submitter:
 
         def fail() -> None:
             if self.infeasible_classes.get(cls.class_id) is not missing or cls.leases:
-                return  # a node that fits has been there, or is
+                return  # a suitable node has joined
             if not self.core.groups.is_there(cls):
-                return  # it has lost bundles meanwhile, which it gets back elsewhere
+                return  # it has lost bundles, which will be rescheduled
             from ftray.gcs.state.lost_resources import never_fitted  # few programs need it
 
             why = never_fitted(missing, after_ms) if after_ms and not cls.group else missing
@@ -462,7 +462,7 @@ class Submitter:
         self.core.reactor.call_later(after_ms, fail)
 
     def group_is_there(self, cls: ClassQueue) -> None:
-        """All bundles of a placement group are there: what is impossible now will stay so."""
+        """All bundles of a placement group are placed: a class that is infeasible now will stay so."""
         if _fits_its_group(cls):
             self.infeasible_classes.pop(cls.class_id, None)
         elif cls.class_id in self.infeasible_classes:
@@ -470,7 +470,7 @@ class Submitter:
             self._infeasible_again(cls, self.core.config.infeasible_timeout_ms)
 
     def tick(self) -> bool:
-        """Housekeeping; True while there is more to keep."""
+        """Housekeeping; True while there is more to do."""
         busy = self.dispatcher.tick(self.linger_ticks)
         while self.dispatcher.stragglers:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
@@ -510,7 +510,7 @@ class Submitter:
         return f"worker pid {lease.pid}" + (f" of node {short(lease.node_id)}, which is unreachable" if suspect else "")
 
     def leave(self) -> None:
-        """This process is about to end: workers that it has leased and does not use are not to end with it."""
+        """Returns idle leases before this process exits, so that their workers are not killed with it."""
         for lease in list(self.dispatcher.leases.values()):
             if not lease.inflight:
                 self.dispatcher.give_back(lease)
@@ -610,13 +610,13 @@ class Submitter:
         lease = link.tag
         if isinstance(lease, Lease):
             if link.handshake is not None:
-                lease.ending = True  # it died before anything was sent to it: no task is to blame, or spends a retry
+                lease.ending = True  # it died before receiving anything: no task is blamed or spends a retry
             self._lease_lost(lease, reason)
         if link.error is not None:
             log.error("a worker refused the task channel: %s", link.error)
 
     def cut_off(self, lease_id: int, why: str) -> None:
-        """Gives up a lease because of a lost node, whatever its channel looks like."""
+        """Gives up a lease because of a lost node, whatever the state of its channel."""
         lease = self.dispatcher.leases.get(lease_id)
         if lease is None:
             return
@@ -637,7 +637,7 @@ class Submitter:
         self.core.settle()
 
     def node_gone(self, node_id: bytes, why: str) -> None:
-        """All workers of a node are dead, also those whose channels look as if they were not."""
+        """Treats all workers of a node as dead, even those whose channels are still open."""
         reactor = self.core.reactor
         leases = [lease for lease in self.dispatcher.leases.values() if lease.node_id == node_id]
         for lease in leases:
@@ -653,8 +653,8 @@ class Submitter:
         self.after()
 
     def _wait_for_lost(self) -> None:
-        """Tasks whose arguments were on a dead node wait for these. Each would find out by itself, in a worker that
-        another one could use to make them again."""
+        """Makes tasks wait for arguments lost with a node. Otherwise each would discover the loss in a worker that
+        reconstruction could use."""
         for task in self.unfinished.values():
             self.core.recovery.on_arguments_needed(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self.lacks(task))
@@ -663,12 +663,12 @@ class Submitter:
                 self.dispatcher.enqueue(task)
 
     def _lease_lost(self, lease: Lease, reason: str) -> None:
-        """The worker died: what it had goes to another one, or fails with the cause of its death."""
+        """The worker died: its tasks are retried elsewhere, or fail with the cause of death."""
         self.channels.pop(lease.worker_id, None)
         if lease.lease_id not in self.dispatcher.leases:
             return
         attempts = self.dispatcher.lost(lease)
-        # If it lives (only the channel broke), it must not go on with what others are about to run.
+        # If only the channel broke, the worker must not keep running tasks that are about to be retried.
         self.core.raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}"))
         self.core.canceller.forced.pop(lease.lease_id, None)
         tasks: list[TaskRecord] = []
@@ -689,7 +689,7 @@ class Submitter:
             self._retry(lease, tasks, running, reason)
             return
 
-        # A dying node closes its workers' connections before anyone knows that it is dead: ask it which it was.
+        # A dying node closes worker connections before it is known to be dead: ask whether worker or node died.
         def answered(message: Any, payload: Any) -> None:
             left = [task for task in tasks if self.unpark(task)]
             if message is not None:

@@ -1,18 +1,18 @@
-"""A driver or worker that ends in good order, while others hold objects that it owns; and the process that goes on.
+"""Transfers ownership to a successor when a driver or worker exits gracefully while others hold its objects.
 
-Role: shell around `ownership/succession.py`, which says why this is enough. The one that ends packs what its heir must
-know, and hands it to its node (`Bequeath`). The heir is a new worker with the same id: it unpacks that, takes up the
-connections, and stays until nobody holds anything of it (`owning.py`).
+Role: shell around `ownership/succession.py`, which explains why this suffices. The exiting process packs its state and
+sends it to its node (`Bequeath`). The successor is a new worker with the same id. It unpacks the state, reconnects, and
+stays until none of its objects is held (`owning.py`).
 
-Rules
-- What is still being made when its owner ends has failed: its tasks were the owner's. Workers wait for them before, and
-  actors for those whose results others hold, unless they leave of their own. An interrupted owner waits only briefly.
-- The lineage goes along (`ownership/lineage_transfer.py`), with its functions. It follows the pickled `Will`, where a
-  successor of the previous release ignores it.
-- Who is not connected when it happens asks its node, and learns where the heir is.
-- The heir hears nobody before it knows everything: it would say that the objects are not there.
+Rules:
+- Objects still pending when their owner exits fail, since the tasks were the owner's. Workers wait for them first.
+  Actors wait for those that others hold, unless they exit voluntarily. An interrupted owner waits only briefly.
+- The lineage is transferred too (`ownership/lineage_transfer.py`), with its functions. It follows the pickled `Will`,
+  where a successor of the previous release ignores it.
+- A peer that is not connected at the time learns the successor's address from its node.
+- The successor ignores peers until it has the full state: it would report the objects missing.
 
-Rejected: the heir in a process that runs other things (it would have two ids).
+Rejected: a successor inside a process that runs other work (it would have two ids).
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ OVER = "nobody holds any more what its former process owned"
 
 
 class Will(NamedTuple):
-    """What the heir must know. Plain data."""
+    """The state that a successor needs. Plain data."""
 
     estate: Estate
     values: dict[bytes, tuple[int, Any]]
     """State and value of each object that is ready."""
     lines: dict[bytes, tuple[str, list[bytes]]]
-    """By process: its endpoint, and what it was told and may not have heard."""
+    """By process: its endpoint, and the messages it may not have received."""
     borrowers: dict[bytes, tuple[str, bytes]]
     """Endpoint and node of each."""
     actors: dict[bytes, tuple[str, bool, tuple[bytes, ...]]]
@@ -55,8 +55,8 @@ class Will(NamedTuple):
 
 
 def hand_over(core: Core) -> None:
-    """Has another process go on in place of this one, if others need that. Then this one hears nobody any more but its
-    node, and must end after `flush_before_exit`. Not under the lock."""
+    """Transfers ownership to a successor if others need that. This process then talks only to its node, and must exit
+    after `flush_before_exit`. Not under the lock."""
     with core.lock:
         link = core.raylet.link
         if link is None:
@@ -133,7 +133,7 @@ def _value(object_id: bytes, entry: Any, core: Core) -> tuple[int, Any]:
 
 
 def take_up(core: Core, payload: bytes) -> None:
-    """This new worker goes on in place of one that has ended. Under the core's lock."""
+    """Makes this new worker the successor of an exited process. Under the core's lock."""
     stream = io.BytesIO(payload)
     will: Will = pickle.load(stream)
     core.peers.absent, core.peers.is_successor = False, True
@@ -165,7 +165,7 @@ def take_up(core: Core, payload: bytes) -> None:
         endpoint, node_id = will.borrowers.get(worker_id, ("", b""))
         endpoint = endpoint or will.lines.get(worker_id, ("",))[0]
         if endpoint:
-            core.peers.link_to(worker_id, endpoint)  # a holder that takes this process for dead says so
+            core.peers.link_to(worker_id, endpoint)  # a holder that considers this process dead reports that
         core.liveness.lost(worker_id, endpoint, "its connection to the former process has ended", node_id)
     core.raylet.send(Inherited())
     core.settle()

@@ -1,9 +1,9 @@
-"""What a worker has run lately: the raw material of `ftray timeline`.
+"""A worker's recent task events, for `ftray timeline`.
 
-Role: a ring of tuples in each worker, appended to with every reply (0.1 us), rendered only when somebody asks. What a
-worker that leaves in good order has kept goes to its raylet; of one that is killed the ring is lost.
+Role: a ring buffer of tuples in each worker, appended to on every reply (0.1 us) and rendered only on request. A worker
+that exits gracefully sends it to its raylet; a killed worker's is lost.
 
-Rejected: sending events as they happen (a message for each task, for something that is hardly ever looked at).
+Rejected: sending events as they happen (a message per task, for data that is rarely read).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ TASK, WAIT = "task", "wait"
 
 
 class TaskEvents:
-    """The last `kept_max` things that ran here; 0 keeps none.
+    """The last `kept_max` events of this worker; 0 keeps none.
 
-    A reply appends `(message, work_us, failed, ended, thread)` through `append`, with `ended` by `time.perf_counter`:
-    names and wall-clock times are worked out when somebody asks.
+    A reply appends `(message, work_us, failed, ended, thread)` through `append`, with `ended` from `time.perf_counter`.
+    Names and wall-clock times are computed on request.
     """
 
     __slots__ = ("_name_of", "_ring", "append", "kept_max")
@@ -36,7 +36,7 @@ class TaskEvents:
         self._name_of = name_of
 
     def waited(self, task_id: bytes, started_s: float) -> None:
-        """The process has waited in `get` or `wait` since then, by `time.perf_counter`."""
+        """Records a wait in `get` or `wait` since `started_s`, a `time.perf_counter` value."""
         now = system.perf_counter()
         self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
 

@@ -1,6 +1,6 @@
-"""Threads that calls wait for: where none is to be had, they are started as soon as there is one.
+"""Retries starting a thread that calls depend on, until the system allows it.
 
-Role: shell. Rejected: failing the call (it has done nothing wrong, and would succeed a moment later).
+Role: shell. Rejected: failing the call (it is not at fault, and would succeed a moment later).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ AGAIN_MS = 100.0
 
 
 def until_started(core: Core, start: Callable[[], object]) -> None:
-    """Calls `start`, which starts a thread if one is still needed; and if there is none to be had (RuntimeError) again
-    and again, from the session's loop. Not under the core's lock."""
+    """Calls `start`, which starts a thread if one is still needed. On RuntimeError, keeps retrying from the session's
+    loop. Not under the core's lock."""
 
     def again() -> None:
         try:

@@ -1,8 +1,7 @@
-"""What a driver or worker tells the event log (`ftray.init(trace=True)`): the steps of each task, as its owner and its
-worker see them.
+"""Writes each task's steps, as its owner and worker see them, to the event log (`ftray.init(trace=True)`).
 
-Role: shell. Tracing puts itself around methods of the parts when it begins. So a process without it pays nothing, and
-the parts know nothing of it.
+Role: shell. Tracing wraps the components' methods when it starts. So an untraced process pays nothing, and the
+components know nothing of it.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Tracer:
-    """See the module. `write` takes lines; it is called under the core's lock or any other."""
+    """Emits this process's trace events. `write` takes lines, and may be called under any lock."""
 
     def __init__(self, core: Core, write: Callable[[bytes], object]) -> None:
         self._core = core
@@ -29,11 +28,11 @@ class Tracer:
         self._kind = "driver" if core.is_driver else "worker"
 
     def note(self, event: str, **facts: Any) -> None:
-        """Something has happened here."""
+        """Records an event."""
         self._write(event_line(event, self._core.node_id, self._kind, facts))
 
     def begin(self) -> None:
-        """From now on."""
+        """Installs the wrappers."""
         core = self._core
         submitter: Any = core.submitter
         objects: Any = core.objects
@@ -65,7 +64,7 @@ class Tracer:
                 self.note("leases_wanted", kind=name, count=message.want)
             elif type(message) is ReturnLeases:
                 self.note("leases_returned", leases=list(message.lease_ids))
-            elif type(message) is SealObject:  # its node hears of it later than who waits for the task, perhaps
+            elif type(message) is SealObject:  # the task's waiter may learn of it before the node does
                 self.note("object_stored", object=short_object(message.object_id))
             send(message)
 
@@ -140,7 +139,7 @@ def _name(task: Any) -> str:
 
 
 def trace_worker(core: Core) -> None:
-    """A worker has come to a job that is traced: its lines go to its node."""
+    """Starts tracing in a worker that joins a traced job. Events go to its node."""
     send = core.raylet.send
 
     def write(line: bytes) -> None:

@@ -1,15 +1,15 @@
-"""Why a value can't be pickled: the search for the innermost part that fails, and the error that names it.
+"""Finds the innermost part of a value that can't be pickled, and builds an error that names it.
 
-Role: called after pickling failed (`explain`), or by who wants to know (`culprits`), with a function that tries to
-pickle a part. It descends into containers,
-attributes, closures, globals and constructor arguments, always into a part that fails by itself, until it meets one
-whose own parts are all fine. Groups of parts are tried together and halved: a level costs about two pickles of it.
+Role: called after pickling fails (`explain`) or on request (`culprits`), with a function that tries to pickle a part.
+The search descends into containers, attributes, closures, globals and constructor arguments, always into a part that
+fails alone, until all of a part's children succeed. Parts are bisected, so a level costs about two pickles of it.
 
-Rules: bounded (depth, number of tries, bytes), safe against cycles, and never raises because of what user code
-does: when the search gives up, the path found so far is still right.
+Rules: bounded (depth, tries, bytes), safe against cycles, and never raises because of user code. If the search gives
+up, the path found so far is still correct.
 
-Rejected: watching the pickler (the C pickler does not say when an object ends, so the path is unknown); the pure Python
-pickler (does, but cloudpickle is not built on it); the first failing attribute by name (blames a parent's back link).
+Rejected: observing the pickler (the C pickler does not report when an object ends, so the path is unknown); the pure
+Python pickler (it does, but cloudpickle is not built on it); the first failing attribute by name (it blames a back link
+to a parent).
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from ftray.worker.pickler import registered
 Part = tuple[str, Any]
 """What to append to the path, and the value there."""
 Trail = tuple[Part, ...]
-"""The way to a part, from the outermost on; the names together are its path."""
+"""The parts from the outermost inwards. Their names form the path."""
 Attempt = Callable[[Any], tuple[Exception | None, int]]
-"""Tries to pickle: why it failed or None, and the bytes made."""
+"""Tries to pickle. Returns the error or None, and the bytes produced."""
 
 DEPTH_MAX = 40
 TRIES_MAX = 3_000
@@ -56,7 +56,7 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
             names,
         )
     search = _Search(attempt, DEPTH_MAX)
-    # (When no part fails by itself, whatever failed is gone: say what it was.)
+    # If no part fails alone, the failure did not recur: report the original error.
     trail: Trail = ((names, None),)
     try:
         trail, error = search.among(parts, (), 0) or (trail, error)
@@ -69,9 +69,9 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
 
 
 def culprits(value: Any, name: str, attempt: Attempt, depth_max: int) -> list[tuple[Trail, Exception]]:
-    """Each part of a value that keeps it from being pickled, at most `depth_max` levels inside of it, and why.
+    """Each unpicklable part of a value, at most `depth_max` levels deep, and its error.
 
-    Empty when the value can be pickled. Never raises.
+    Empty if the value can be pickled. Never raises.
     """
     error, _ = attempt(value)
     if error is None:
@@ -103,7 +103,7 @@ def text_of(error: BaseException) -> str:
 
 
 def said(error: BaseException) -> str:
-    """What an error says, with its type's name unless that adds nothing."""
+    """An error's text, with its type name unless that adds nothing."""
     text = text_of(error).rstrip(".")
     if text and isinstance(error, (TypeError, pickle.PicklingError)):
         return text
@@ -122,7 +122,7 @@ class _Search:
         self._depth_max = depth_max
         self._tries = TRIES_MAX
         self._bytes = TRIED_BYTES_MAX
-        self._seen: dict[int, Any] = {}  # keeps what it has seen alive: an id must not be used again
+        self._seen: dict[int, Any] = {}  # keeps visited objects alive, so that their ids are not reused
         self.best: tuple[Trail, Exception] | None = None
 
     def _why(self, value: Any) -> Exception | None:
@@ -134,7 +134,7 @@ class _Search:
         return error
 
     def _first_failing(self, parts: list[Part], start: int) -> int | None:
-        """The index of the first part from `start` on that fails, by halving; None when together they don't."""
+        """The index of the first failing part from `start` on, by bisection; None if they pickle together."""
         low, high = start, len(parts)
         if low == high or self._why([value for _, value in parts[low:high]]) is None:
             return None
@@ -147,7 +147,7 @@ class _Search:
         return low
 
     def among(self, parts: list[Part], trail: Trail, depth: int) -> tuple[Trail, Exception] | None:
-        """The innermost culprit in these parts; None when there is none but what was seen before."""
+        """The innermost culprit in these parts; None if there is none that was not already visited."""
         start = 0
         while (index := self._first_failing(parts, start)) is not None:
             start = index + 1
@@ -171,15 +171,15 @@ class _Search:
         parts = list(islice(parts_of(value), ITEMS_MAX))
         found = self.among(parts, trail, depth + 1)
         if found is None and self._first_failing(parts, 0) is None:
-            return trail, error  # all its parts are fine: it is the one
+            return trail, error  # all its parts pickle, so it is the culprit
         return found
 
 
 def parts_of(value: Any) -> Iterator[Part]:
-    """What pickling a value pickles in turn, as far as can be told; ends early when its own code raises."""
+    """The parts that pickling a value visits, as far as known. Ends early if the value's code raises."""
     try:
         yield from _parts(value)
-    except Exception:  # its own __reduce__ or __iter__: it is the culprit then
+    except Exception:  # its own __reduce__ or __iter__ raised, so it is the culprit
         return
 
 

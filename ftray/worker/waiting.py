@@ -1,7 +1,7 @@
-"""How a thread, a task or a peer waits for objects, and how a user thread waits by reading.
+"""Waiters for objects (threads, tasks and peers), and the blocking wait of a user thread.
 
-Role: shell. A waiter hangs on reference entries and is told when each is ready; which kind it is decides what happens
-then. `block` is the waiter-reads rule of ARCHITECTURE.md: the thread drives the reactor itself unless another one does.
+Role: shell. A waiter is registered on reference entries and notified as each becomes ready. In `block`, the thread
+drives the reactor itself unless another one does (see "Threads" in docs/internals/processes.md).
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ class Waiter:
 
 
 class GetWaiter(Waiter):
-    """The same for a thread that wants all the values: it need not wait on when one of them is an error."""
+    """A waiter that needs all the values, so it stops at the first error."""
 
     __slots__ = ("failed", "refs")
 
     def __init__(self, remaining: int, refs: Sequence[Any]) -> None:
         super().__init__(remaining)
         self.refs = refs
-        """All that is wanted, also what is there already."""
+        """All requested references, including those already ready."""
         self.failed: Entry | None = None
         """The first that failed."""
 
@@ -49,7 +49,7 @@ class GetWaiter(Waiter):
         if entry.state is FAILED and self.remaining > 0:
             self.failed = entry
             self.remaining = 1
-        self.remaining -= 1  # below 0 it tells nobody: the thread has been released
+        self.remaining -= 1  # below 0, the thread has already been released
         if self.remaining == 0:
             self.lock.release()
 
@@ -69,12 +69,12 @@ def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
 
 
 def wait_lock(lock: system.Lock, timeout_s: float) -> bool:
-    """As `wait_events`, for a thread that lets another one read."""
+    """Like `wait_events`, for a thread that is not the reader."""
     return lock.acquire(timeout=timeout_s)
 
 
 class Waits(Protocol):
-    """What `block` waits with: done when nothing remains; the lock is released then, or another thread looks again."""
+    """A waiter for `block`: done when nothing remains. The lock is released then, or another thread rechecks."""
 
     @property
     def lock(self) -> system.Lock: ...
@@ -84,7 +84,7 @@ class Waits(Protocol):
 
 
 def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
-    """Waits until the waiter has what it wants; False when `timeout_s` passes first.
+    """Waits until the waiter is done; False if `timeout_s` passes first.
 
     The caller has flushed its output and does not hold the lock.
     """
@@ -93,7 +93,7 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     while waiter.remaining > 0:
         if not reader.acquire(blocking=False):
             left = 0.05 if deadline is None else min(0.05, deadline - system.monotonic())
-            # Bounded, so that this thread takes over reading when the one that reads now leaves.
+            # Bounded, so that this thread takes over when the current reader leaves.
             if left <= 0 or (wait_lock(waiter.lock, left) and waiter.remaining <= 0):
                 break
             continue
