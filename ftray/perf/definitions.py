@@ -1,9 +1,9 @@
-"""What is measured: the table of all benchmarks, with what each should reach.
+"""The table of all benchmarks, with their limits and targets.
 
-Role: definitions. How they measure is in `measures.py`. Two kinds of bounds: a limit in the benchmark's own unit, which
-depends on the machine, and targets, which are ratios to another system that was measured in the same run.
+Role: definitions; `measures.py` has the measurements. A limit is in the benchmark's own unit, and depends on the
+machine. A target is a ratio to another system measured in the same run.
 
-Rejected: the same session for all benchmarks (what one leaves behind would be measured by the next).
+Rejected: one session for all benchmarks (each would measure the previous one's leftovers).
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ class Benchmark:
     more_is_better: bool = True
     limit_value: float | None = None
     targets: Mapping[str, float] = field(default_factory=dict)
-    """System -> how many times better than it we should be."""
+    """System -> the factor by which ftray should beat it."""
     rounds: int = 5
     session: Mapping[str, Any] | None = field(default_factory=lambda: {"num_cpus": 2})
     fresh: bool = False
     """Each measurement in a process of its own."""
     timeout_s: float = 120.0
     needs: str = ""
-    """A module without which it is left out, unless it is asked for by name."""
+    """A required module. Without it the benchmark is skipped, unless requested by name."""
     ours_alone: bool = False
     """It is not run on other systems."""
     namespaces: bool = False
-    """It is left out where network namespaces cannot be made, unless it is asked for by name."""
+    """It is skipped without network namespaces, unless requested by name."""
 
     @property
     def limit(self) -> Limit | None:
@@ -51,14 +51,14 @@ class Benchmark:
 
 
 def ray(least: float, **others: float) -> dict[str, float]:
-    """Targets: so many times better than Ray."""
+    """Targets, with `least` as the factor over Ray."""
     return {"ray": least, **others}
 
 
 def of_heads(
     name: str, title: str, unit: str, measure: m.Measure, more_is_better: bool, limit: float, rounds: int = 5
 ) -> Benchmark:
-    """Of the control service on three heads, which it starts itself; no other system has the like."""
+    """A GCS benchmark that starts its own three heads. No other system has an equivalent."""
     return Benchmark(name, title, unit, measure, more_is_better, limit, {}, rounds, None, ours_alone=True)
 
 
@@ -66,7 +66,7 @@ def of_nodes(
     name: str, title: str, unit: str, measure: m.Measure, more_is_better: bool, limit: float | None = None,
     targets: Mapping[str, float] | None = None, **more: Any,
 ) -> Benchmark:  # fmt: skip
-    """Of a cluster of several nodes, which it starts itself, as another system does."""
+    """A benchmark that starts its own multi-node cluster, on each system."""
     return Benchmark(name, title, unit, measure, more_is_better, limit, targets or {}, session=None, **more)
 
 

@@ -1,7 +1,7 @@
-"""How long it takes to drain a node that holds 1 GB of results, while tasks run on all nodes.
+"""Measures the drain of a node that holds 1 GB of results, while tasks run on all nodes.
 
-Role: as `measures.py`, for ftray alone. Each measurement has a node of its own, which is asked as `ftray drain` does.
-No task may fail, nor run twice: that is asserted, not measured.
+Role: as `measures.py`, for ftray only. Each measurement drains a new node, with the request of `ftray drain`. It
+asserts that no task fails or runs twice.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ HERE = "drained"
 
 
 def drain(system: Any) -> Samples:
-    """Milliseconds until a node with 1 GB of primary copies has handed them on, while tasks run."""
+    """Milliseconds until a node has moved its 1 GB of primary copies, while tasks run."""
     from ftray.cli.tool import ToolClient  # not above: Ray's interpreter imports this module and lacks our dependencies
 
     with Cluster(heads=1, nodes=2, num_cpus=1, object_store_bytes=STORE_BYTES, fsync=False) as cluster:

@@ -1,7 +1,7 @@
-"""An environment that has Ray, and what the figures were measured on.
+"""Installs Ray for comparisons, and describes the machine under test.
 
-Role: shell. Ray is installed once, into a virtual environment of its own in the user's cache: it does not meet our
-dependencies, and is not asked for by those who do not compare.
+Role: shell. Ray is installed once, into its own virtual environment in the user's cache. So it stays apart from ftray's
+dependencies, and only comparisons need it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"
 
 
 def interpreter_of(system: str, say: Callable[[str], None]) -> str:
-    """An interpreter that has another system; `say` gets a line about what takes long.
+    """An interpreter that has the other system; `say` gets a notice before slow steps.
 
-    Raises ValueError for a system that we do not know, BenchmarkError if it cannot be had.
+    Raises ValueError for an unknown system, BenchmarkError if it is unavailable.
     """
     if system != "ray":
         raise ValueError(f"cannot compare with {system!r}, only with ray")
@@ -59,7 +59,7 @@ def _installed(folder: Path, say: Callable[[str], None]) -> str:
         return str(python)
     say(f"installing ray {RAY_VERSION} into {folder} (once; about 80 MB are downloaded)")
     install = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", f"ray=={RAY_VERSION}"]
-    install.append("numpy")  # for what is measured with arrays
+    install.append("numpy")  # for the array benchmarks
     for command in ([sys.executable, "-m", "venv", "--clear", str(folder)], install):
         try:
             done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -127,7 +127,7 @@ def _memory_gib() -> float:
 
 
 def _commit() -> str:
-    """Of the tree that is measured: `(commit 1a2b3c4)`, with "and changes" if some are not committed; else empty."""
+    """The measured tree's `(commit 1a2b3c4)`, with "and changes" if it is dirty; empty outside git."""
     try:
         head = subprocess.run(
             ["git", "-C", str(SOURCE), "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """What a benchmark should reach: at least `value` if more is better, else at most."""
+    """A benchmark's bound: at least `value` if more is better, else at most."""
 
     value: float
     more_is_better: bool
@@ -48,7 +48,7 @@ def figures(samples: Sequence[float]) -> Figures:
 
 
 def verdict(measured: Figures, limit: Limit | None) -> str:
-    """`ok` if the median keeps the limit, `short` if not, empty without one."""
+    """`ok` if the median meets the limit, `short` if not, empty without one."""
     if limit is None:
         return ""
     return "ok" if limit.holds(measured.median) else "short"

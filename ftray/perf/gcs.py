@@ -1,9 +1,9 @@
-"""How the replicated GCS is measured: three heads as processes, with fsync, and clients in this process.
+"""Benchmarks of the replicated GCS: three head processes with fsync, and clients in this process.
 
-Role: as `measures.py`, for ours alone. The clients hang on one reactor that is driven by hand, so that no thread of
-this process has a part in what is measured.
+Role: as `measures.py`, for ftray only. The clients share one manually driven reactor, so no background thread affects
+the measurement.
 
-Rules: a kill meets a cluster that is whole and at rest: the head killed before runs again, and has caught up.
+Rules: before each kill the cluster is complete and idle: the previously killed head has restarted and caught up.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Samples = Generator[float, None, None]
 
 HEADS = 3
 WRITES = 200
-"""Of which a measurement of the latency takes the median."""
+"""The writes per latency sample, which is their median."""
 WRITERS = 64
 READS_IN_FLIGHT = 64
 SLICE_S = 0.4
@@ -58,7 +58,7 @@ class Clients:
         return GcsClient(self.reactor, self.cluster.endpoints, os.urandom(16))
 
     def until(self, condition: Callable[[], Any], limit_s: float = LIMIT_S) -> None:
-        """Drives the reactor until that holds. Raises TimeoutError."""
+        """Drives the reactor until the condition holds. Raises TimeoutError."""
         deadline = time.monotonic() + limit_s
         reactor = self.reactor
         with reactor.reader:
@@ -109,7 +109,7 @@ def write_latency(system: Any) -> Samples:
 
 
 def _rates(clients: Clients, start: Callable[[Callable[[Any], None]], None], in_flight: int) -> Samples:
-    """Operations per second with so many under way. `start(done)` begins one."""
+    """Operations per second with `in_flight` outstanding. `start(done)` begins one."""
     count = [0]
     going = [True]
 
@@ -135,7 +135,7 @@ def _slices() -> Iterator[float]:
 
 
 def writes_in_flight(system: Any) -> Samples:
-    """Writes per second of many clients, each with one under way."""
+    """Writes per second from many clients, each with one in flight."""
     with _clients() as clients:
         writers = [clients.client() for _ in range(WRITERS)]
         turn = [0]
@@ -159,7 +159,7 @@ def reads_in_flight(system: Any) -> Samples:
 
 
 def _after(kill: Callable[[Clients, int], None], mend: Callable[[Clients, int], None]) -> Samples:
-    """Milliseconds from what befalls the leader to the next write that is acknowledged."""
+    """Milliseconds from the leader's fault to the next acknowledged write."""
     with _clients() as clients:
         client = clients.client()
         while True:
@@ -174,7 +174,7 @@ def _after(kill: Callable[[Clients, int], None], mend: Callable[[Clients, int], 
 
 
 def _catch_up(clients: Clients, client: GcsClient) -> None:
-    """Until all heads run, and none is behind."""
+    """Waits until all heads run and have caught up."""
     cluster = clients.cluster
     deadline = time.monotonic() + LIMIT_S
     while True:
@@ -213,18 +213,17 @@ def _thaw(clients: Clients, leader: int) -> None:
 
 
 def leader_killed(system: Any) -> Samples:
-    """After SIGKILL."""
+    """Failover time after SIGKILL."""
     yield from _after(_kill, _restart)
 
 
 def leader_frozen(system: Any) -> Samples:
-    """After SIGSTOP."""
+    """Failover time after SIGSTOP."""
     yield from _after(_freeze, _thaw)
 
 
 def head_restarted(system: Any) -> Samples:
-    """Milliseconds from the start of a head that was killed, after `ENTRIES` entries were written, until it is a
-    member that has them all."""
+    """Milliseconds from a killed head's restart until it has applied all `ENTRIES` entries."""
     with _clients() as clients:
         writers = [clients.client() for _ in range(WRITERS)]
         cluster, left, answered = clients.cluster, [ENTRIES], [0]
@@ -250,7 +249,7 @@ def head_restarted(system: Any) -> Samples:
 
 
 def _idle(leads: bool) -> Samples:
-    """Percent of a core that a head takes while nobody asks it anything: the leader, or a follower on average."""
+    """An idle head's CPU use, in percent of a core: the leader's, or the followers' mean."""
     from ftray.cluster_utils import Cluster
     from ftray.perf.processes import cpu_ns
 
@@ -262,15 +261,15 @@ def _idle(leads: bool) -> Samples:
             begun, before = time.monotonic(), sum(map(cpu_ns, pids))
             time.sleep(IDLE_S)
             used_ns, passed_s = sum(map(cpu_ns, pids)) - before, time.monotonic() - begun
-            if cluster.leader() == leader:  # elections are no rest
+            if cluster.leader() == leader:  # skip samples with an election
                 yield 100.0 * used_ns / 1e9 / passed_s / len(pids)
 
 
 def idle_leader(system: Any) -> Samples:
-    """Of the head that leads."""
+    """The idle leader's CPU use."""
     yield from _idle(True)
 
 
 def idle_follower(system: Any) -> Samples:
-    """Of one that does not."""
+    """An idle follower's CPU use."""
     yield from _idle(False)

@@ -1,10 +1,10 @@
-"""Does the cost of one grow with how many there are? The same at 1x, 10x and 100x outstanding tasks, objects, actors.
+"""Scaling benchmarks: the cost per item at 1x, 10x and 100x outstanding tasks, objects and actors.
 
-Role: the definitions, and whether the costs hold. Standard library only, as in `measures.py`, and the same code for all
-systems.
+Role: the definitions, and the check that costs stay flat. Standard library only, as in `measures.py`, and the same code
+for all systems.
 
-Rules: all of them exist at the same time: tasks wait at a gate that opens when the last is submitted, objects are kept
-until all are read, actors until all have answered. The time is that of making, using and releasing all of them.
+Rules: all items exist at once. Tasks wait at a gate until the last is submitted, objects are kept until all are read,
+and actors until all have answered. The time covers creating, using and releasing them.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from ftray.perf import remote
 from ftray.perf.measures import resident_bytes
 
 MAY_GROW = 1.5
-"""How much more one may cost at the largest size than at the smallest: room for caches that no longer suffice."""
+"""The allowed cost ratio between the largest and smallest size; it allows for outgrown caches."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What one of `count` has cost: time, and resident memory of the driver while all were there."""
+    """The cost per item among `count`: time, and the driver's resident memory while all existed."""
 
     count: int
     each_us: float
@@ -33,7 +33,7 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Growth:
-    """One thing to have many of."""
+    """One scaling benchmark."""
 
     name: str
     title: str
@@ -44,12 +44,12 @@ class Growth:
 
 
 def holds(costs: Sequence[Cost]) -> bool:
-    """Whether one costs about as much at the largest size as at the smallest."""
+    """Whether an item costs about as much at the largest size as at the smallest."""
     return costs[-1].each_us <= MAY_GROW * costs[0].each_us
 
 
 def tasks(system: Any, count: int) -> Cost:
-    """Submits them while an actor holds what they need, ends the actor, and gets all results."""
+    """Submits tasks while an actor holds their resource, kills the actor, and gets all results."""
     gate = system.remote(num_cpus=0, resources={"gate": 2})(remote.Counter).remote()
     system.get(gate.nothing.remote())
     task = system.remote(num_cpus=0, resources={"gate": 1})(remote.nothing)

@@ -1,11 +1,10 @@
-"""How each benchmark measures: generators that set up, warm up, and then yield one measurement each time.
+"""The measurements: generators that set up, warm up, and then yield one sample at a time.
 
-Role: the same code for all systems. They get the system as an argument: a module with `init`, `remote`, `get`, `put`,
-`wait`. Only the standard library is imported, so that an interpreter without ftray's dependencies can run this.
+Role: the same code for all systems. Each takes the system as a module with `init`, `remote`, `get`, `put` and `wait`.
+Only the standard library is imported, so that an interpreter without ftray's dependencies can run this.
 
-Rules: rates are of a time slice, not of a fixed count, so that slow and fast machines give as much data. What is not
-to be measured (making arguments, letting things settle) is outside of the clock. Numbers and shapes are those of Ray's
-own microbenchmark where it has the same one.
+Rules: rates use a time slice, not a fixed count, so slow and fast machines give equal amounts of data. Building
+arguments and settling are not timed. Sizes and shapes follow Ray's microbenchmark where it has the same case.
 """
 
 from __future__ import annotations
@@ -48,18 +47,18 @@ ACTORS = 20
 LONG_TASKS, SHORT_TASKS = 6, 2_000
 LONG_S, SHORT_S = 1.0, 0.001
 SETTLE_S = 0.1
-"""Between two kills, so that each one meets a system that is at rest."""
+"""The pause between kills, so that each hits an idle system."""
 IDLE_AFTER_S, IDLE_S = 2.0, 3.0
 
 Samples = Generator[float, None, None]
 Measure = Callable[[Any], Samples]
 
 TEMP_VARIABLE = "FTRAY_PERF_TEMP"
-"""Names a folder for what another system writes."""
+"""Names a folder for another system's files."""
 
 
 def init_arguments(system_name: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Arguments of a system's `init`: those of the benchmark, and what makes it quiet."""
+    """Arguments for a system's `init`: the benchmark's, plus those that silence it."""
     made = {"log_to_driver": False, **arguments}
     if system_name == "ray":
         made |= {"include_dashboard": False, "logging_level": "ERROR"}
@@ -101,7 +100,7 @@ def resident_bytes() -> int:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-# --- start, stop and rest -------------------------------------------------------------------------------------------
+# --- start, stop and idle -------------------------------------------------------------------------------------------
 
 _IMPORT = """
 import time
@@ -160,7 +159,7 @@ def stop(system: Any) -> Samples:
 
 
 def idle(system: Any) -> Samples:
-    """Percent of a core that the driver and all it has started use while nothing happens, after some work."""
+    """Idle CPU use of the driver and its descendants after some work, in percent of a core."""
     task = system.remote(remote.nothing)
     system.get([task.remote() for _ in range(IN_FLIGHT)])
     time.sleep(IDLE_AFTER_S)
@@ -255,7 +254,7 @@ def mixed(system: Any) -> Samples:
 
 
 def ideal_s(durations: Iterable[float], workers: int) -> float:
-    """When the last of these tasks ends, if each worker takes the next one as soon as it has ended its last."""
+    """The total time of these tasks, if each worker takes the next one as soon as it is free."""
     free_at = [0.0] * workers
     for duration_s in durations:
         heapq.heapreplace(free_at, free_at[0] + duration_s)
@@ -276,7 +275,7 @@ def get_small(system: Any) -> Samples:
 
 
 def put_first(system: Any) -> Samples:
-    """Gigabytes per second into memory that nobody has used before: the first put of a session."""
+    """Gigabytes per second into untouched memory: the first put of a session."""
     block = remote.make_block(PUT_BYTES)
     started = time.perf_counter()
     ref = system.put(block)
@@ -328,7 +327,7 @@ def wait_one_by_one(system: Any) -> Samples:
 
 
 def wait_finished(system: Any) -> Samples:
-    """Milliseconds to take `FINISHED` tasks that have ended, one by one."""
+    """Milliseconds to wait for `FINISHED` finished tasks, one by one."""
     task, wait = system.remote(remote.nothing), system.wait
     refs = [task.remote() for _ in range(FINISHED)]
     system.get(refs)

@@ -1,6 +1,6 @@
-"""`ftray microbenchmark`: chooses benchmarks, has them measured, shows the figures, and writes the page.
+"""`ftray microbenchmark`: selects and runs benchmarks, shows the figures, and writes the page.
 
-Role: shell. What all systems do is measured in the same run, since only ratios of one run can be compared.
+Role: shell. All systems are measured in the same run, since only ratios within a run are comparable.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from ftray.perf.results import OURS, GrowthRow, Profile, Row, as_object
 from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
 
 QUICK_ROUNDS, QUICK_SIZES = 2, 2
-"""Of `--quick`: measurements of each benchmark, and sizes of each growth."""
+"""For `--quick`: measurements per benchmark, and sizes per growth benchmark."""
 SMALL_ROUNDS = 3
-"""So often the smaller sizes are measured, which are over soon; the median counts."""
+"""Measurements of each of the smaller, quick sizes; the median counts."""
 OTHERS_SIZES = 2
-"""Another system is measured at so many sizes: the largest would take Ray many minutes."""
+"""The number of sizes measured for another system: the largest would take Ray many minutes."""
 PROCESSES_SHOWN, FUNCTIONS_SHOWN, FEWEST_SAMPLES = 3, 6, 20
 """Limits on a printed profile."""
 
@@ -48,12 +48,11 @@ def main(
     page: Path | None = None,
     update_only: bool = False,
 ) -> int:
-    """Measures and prints; returns the exit code: 0 measured, 1 one of ours failed, 2 there is nothing of that name.
+    """Measures and prints. Returns the exit code: 0 on success, 1 if an ftray benchmark failed, 2 for an unknown name.
 
-    `names` are benchmarks or beginnings of their names (all by default), `against` another system ("ray"), `rounds`
-    how often each is measured instead of as often as its definition says, `quick` leaves the largest sizes out and
-    measures twice, `page` is a Markdown file to write, with its plot beside it. With `update_only` the page keeps the
-    benchmarks that this run does not measure.
+    `names` are benchmark names or prefixes (default: all), and `against` is another system ("ray"). `rounds` overrides
+    the number of measurements. `quick` skips the largest sizes and measures twice. `page` is a Markdown file to write,
+    with its plot beside it. With `update_only` the page keeps the benchmarks that this run does not measure.
     """
     out, err = Console(), Console(stderr=True)
 
@@ -116,7 +115,7 @@ def _fail(out: Console, err: Console, as_json: bool, text: str, code: int) -> in
 
 @contextmanager
 def _working(err: Console, as_json: bool) -> Iterator[Say]:
-    """Says what is being measured: in place on a terminal, else not at all."""
+    """Shows the current benchmark in a status line, on a terminal only."""
     if err.is_terminal and not as_json:
         with err.status("") as status:
             yield status.update
@@ -128,7 +127,7 @@ def _working(err: Console, as_json: bool) -> Iterator[Say]:
 
 
 def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
-    """Benchmarks of these names or beginnings, in our order; all without names. Raises ValueError."""
+    """The benchmarks with these names or prefixes, in definition order; all without names. Raises ValueError."""
     everything = [*(each.name for each in BENCHMARKS), *(each.name for each in GROWTH)]
     for name in names:
         if not any(each.startswith(name) for each in everything):
@@ -144,7 +143,7 @@ def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
 
 
 def systems_for(benchmark: Benchmark, others: dict[str, str]) -> dict[str, str]:
-    """System -> interpreter, for all that do what the benchmark measures, ours first."""
+    """System -> interpreter, for each system that supports the benchmark, ftray first."""
     peers = {name: sys.executable for name, offers in PEERS.items() if benchmark.name in offers}
     return {OURS: sys.executable, **peers, **({} if benchmark.ours_alone else others)}
 
@@ -153,7 +152,7 @@ def systems_for(benchmark: Benchmark, others: dict[str, str]) -> dict[str, str]:
 
 
 def measured(benchmark: Benchmark, others: dict[str, str], rounds: int, step: Say) -> Row:
-    """Measures a benchmark on all systems: ours half before and half after the others."""
+    """Measures a benchmark on all systems: ftray half before and half after the others."""
     row = Row(benchmark)
     systems = systems_for(benchmark, others)
     turns = [(system, python, rounds) for system, python in systems.items()]
@@ -173,7 +172,7 @@ def measured(benchmark: Benchmark, others: dict[str, str], rounds: int, step: Sa
 
 
 def measured_growth(growth: Growth, others: dict[str, str], sizes: int, step: Say) -> GrowthRow:
-    """Measures each size, from the smallest on, until one fails; ours several times, but for the largest."""
+    """Measures ascending sizes until one fails; ftray several times, except at the largest."""
     row = GrowthRow(growth)
     for system, python in {OURS: sys.executable, **others}.items():
         for size in growth.sizes[: sizes if system == OURS else min(sizes, OTHERS_SIZES)]:
@@ -228,7 +227,7 @@ VERDICTS = {"ok": "[green]ok[/]", "short": "[red]short[/]", "": ""}
 
 
 def tables(rows: Sequence[Row], growth: Sequence[GrowthRow], about: dict[str, str]) -> list[Table]:
-    """Our figures; if others were measured, theirs with how many times better ours are; what growth costs."""
+    """The tables of ftray's figures, other systems' figures with ratios, and growth costs."""
     made = [_ours(rows, about), _theirs(rows), _growth(growth)]
     return [table for table in made if table.row_count]
 

@@ -1,7 +1,7 @@
-"""Benchmarks of a cluster with four nodes on this machine: what goes from one to another, and what comes back.
+"""Benchmarks of four nodes on this machine: scheduling, transfers and reconstruction.
 
-Role: as `measures.py`, for all systems alike: each has a `cluster_utils.Cluster` of its own. Every node has a resource
-with its name (`node0` is the driver's), so that tasks can be put where they are wanted.
+Role: as `measures.py`, for all systems; each uses its own `cluster_utils.Cluster`. Every node has a resource with its
+name (`node0` is the driver's), to pin tasks to it.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ PLACES = 1_000.0
 BALANCED_TASKS = 10_000
 BALANCED_S = (0.001, 0.1)
 BALANCED_CPUS = 8
-"""Of each node: the tasks sleep, so that they need none of the machine's."""
+"""Per node. The tasks sleep, so they need no real CPUs."""
 SPARE = "spare"
 READY_S = 1.0
-"""So long a new node has for getting ready: its workers are to be warm, as on the others."""
+"""The time for a new node to warm up its workers, like the others."""
 
 
 class Nodes:
@@ -68,7 +68,7 @@ class Nodes:
             self.cluster.connect(**arguments)
 
     def add(self, name: str, offers: str = "", host: str = "") -> None:
-        """Starts a node, with a resource of its own name, or another one."""
+        """Starts a node with the resource `offers`, by default its own name."""
         resources = {offers or name: PLACES}
         address = {"node_ip_address" if self.is_ray else "host": host} if host else {}
         if self.is_ray:
@@ -123,11 +123,10 @@ def tasks(system: Any) -> Samples:
 
 
 def balanced(system: Any) -> Samples:
-    """Tasks of very different lengths over all nodes: the time for all, as a multiple of what they take if no CPU ever
-    waits."""
+    """Total time of tasks of very different lengths on all nodes, as a multiple of the time with no idle CPU."""
     with _nodes(system, BALANCED_CPUS):
         task, chance, cpus = system.remote(remote.sleep_for), random.Random(1), NODES * BALANCED_CPUS
-        system.get([task.remote(BALANCED_S[1]) for _ in range(8 * cpus)])  # all have their workers
+        system.get([task.remote(BALANCED_S[1]) for _ in range(8 * cpus)])  # starts all workers
         while True:
             lengths_s = [chance.uniform(*BALANCED_S) for _ in range(BALANCED_TASKS)]
             started = time.perf_counter()
@@ -136,7 +135,7 @@ def balanced(system: Any) -> Samples:
 
 
 def groups(system: Any) -> Samples:
-    """Placement groups per second, with a bundle on each of two nodes: made, waited for and removed, one by one."""
+    """Placement groups per second, with a bundle on each of two nodes: created, awaited and removed, one by one."""
     with _nodes(system):
         module = importlib.import_module(f"{system.__name__}.util.placement_group")
 
@@ -178,7 +177,7 @@ def transfers(nodes: Nodes) -> Samples:
 
 
 def shuffle(system: Any) -> Samples:
-    """Milliseconds until eight tasks have what eight others have made for each of them."""
+    """Milliseconds of a shuffle from eight tasks to eight others."""
     with _nodes(system) as nodes:
         names = [f"node{number % NODES}" for number in range(PARTS)]
         makers = {name: nodes.on(name, remote.make_parts, num_returns=PARTS) for name in set(names)}
@@ -193,7 +192,7 @@ def shuffle(system: Any) -> Samples:
 
 
 def lost(system: Any) -> Samples:
-    """Milliseconds until an object is there again whose node was killed."""
+    """Milliseconds to reconstruct an object whose node was killed."""
     with _nodes(system) as nodes:
         yield from reconstructions(nodes)
 
@@ -204,7 +203,7 @@ def reconstructions(nodes: Nodes) -> Samples:
     make = system.remote(num_cpus=0, resources={SPARE: 1})(remote.make_block)
     nodes.add("from0", SPARE)
     for number in itertools.count(1):
-        block = make.remote(LOST_BYTES)  # the newest node alone can make it
+        block = make.remote(LOST_BYTES)  # only the newest node can run it
         system.wait([block], num_returns=1, fetch_local=False)
         nodes.add(f"from{number}", SPARE)
         time.sleep(READY_S)
@@ -216,7 +215,7 @@ def reconstructions(nodes: Nodes) -> Samples:
 
 
 def bare_socket() -> Samples:
-    """Gigabytes per second over a socket, from one piece of shared memory into another."""
+    """Gigabytes per second over a socket, from one shared memory region into another."""
     source, target = (memory_file(name, PUT_BYTES) for name in ("ftray-perf-from", "ftray-perf-to"))
     for fd in (source, target):
         os.ftruncate(fd, PUT_BYTES)
@@ -232,7 +231,7 @@ def bare_socket() -> Samples:
         os._exit(0)
     receiver, _ = listener.accept()
     with receiver, mmap.mmap(target, PUT_BYTES) as mapped, memoryview(mapped) as view:
-        view[:] = bytes(PUT_BYTES)  # its pages are there, as those of an object store that is in use
+        view[:] = bytes(PUT_BYTES)  # touch its pages, as in an object store in use
         while True:
             time.sleep(SETTLE_S)
             started = time.perf_counter()

@@ -125,7 +125,7 @@ def _head(about: Mapping[str, str], against: str | None) -> list[str]:
 
 
 def _main_table(rows: Sequence[Row], against: str | None) -> list[str]:
-    """Ours and the other system's; a limit is in the row's own unit."""
+    """The results of ftray and the other system; a limit is in the row's own unit."""
     text = "Each figure is the median, with the minimum and maximum in brackets."
     if against:
         text += f' "Ratio" is how many times better ftray is than {_name(against)}.'

@@ -1,7 +1,7 @@
 """A plot with two logarithmic axes, as SVG.
 
-Role: pure. Written by hand: a plotting library would be the largest dependency that we have, for one picture. Colours
-follow the reader's light or dark preference, series differ by dash and mark too, and each is labelled at its end.
+Role: pure. It uses no plotting library, which would be the largest dependency, for one figure. Colours follow the
+reader's light or dark preference. Series also differ by dash and mark, and each is labelled at its end.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from itertools import pairwise
 WIDTH, HEIGHT = 760, 420
 LEFT, RIGHT, TOP, BOTTOM = 70, 190, 46, 52
 LABEL_GAP = 15
-"""Labels are at least so far apart."""
+"""The minimum distance between labels."""
 
 STYLE = """
   text { font: 13px system-ui, sans-serif; fill: #24292f }
@@ -44,7 +44,7 @@ class Series:
 
 
 def log_log(title: str, x_title: str, y_title: str, series: Sequence[Series]) -> str:
-    """An SVG document. Raises ValueError without a point, or with one that has no logarithm."""
+    """An SVG document. Raises ValueError if there are no points, or one is not positive."""
     points = [point for each in series for point in each.points]
     if not points or any(x <= 0 or y <= 0 for x, y in points):
         raise ValueError("a logarithmic plot needs points, all of them positive")
@@ -99,7 +99,7 @@ class _Axis:
 
 
 def _apart(heights: Sequence[float]) -> list[float]:
-    """Moves labels down so that none lies on another."""
+    """Moves labels down so that none overlap."""
     moved = list(heights)
     order = sorted(range(len(moved)), key=lambda index: moved[index])
     for above, below in pairwise(order):

@@ -1,4 +1,4 @@
-"""Peers that need no installation, measured as we are.
+"""Baselines that need no installation, measured like ftray.
 
 Role: the standard library's process pools, with two processes, the same function, one by one and 1,000 in flight; and a
 plain copy into shared memory, which no store can beat.
@@ -75,4 +75,4 @@ PEERS: Mapping[str, Mapping[str, Callable[[], Samples]]] = {
     SOCKET: {"nodes-transfer": bare_socket},
     COPIES: {"nodes-broadcast": copies},
 }
-"""Name -> name of the benchmark -> what measures the same."""
+"""Baseline -> benchmark name -> its equivalent measurement."""

@@ -1,12 +1,11 @@
-"""A process that keeps all that a benchmark starts, and ends it; and how much processor time processes use.
+"""Supervises and cleans up all of a benchmark's processes, and measures CPU time.
 
-Role: shell, standard library only. `keep` forks: the child runs the benchmark, the parent has asked the kernel to be
-given every orphan below it (PR_SET_CHILD_SUBREAPER). Whatever the child has started, however it tried to
-get away, is therefore a descendant of the keeper, and is ended by it: when the child has ended, and when the keeper's
-stdin is closed, which is how its starter stops it, and what happens when the starter dies.
+Role: shell, standard library only. `keep` forks: the child runs the benchmark, and the parent adopts all orphans below
+it (PR_SET_CHILD_SUBREAPER). So even daemonized processes stay its descendants. It ends them when the child exits or its
+own stdin closes; the launcher closes that to stop it, or by dying.
 
-Rejected: the process group, which a system's own processes leave; a mark in their environment, which those that change
-their title overwrite.
+Rejected: the process group (a system's own processes leave it); a mark in the environment (overwritten by processes
+that change their title).
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
 LOOK_MS = 50
-"""How often the child is looked after: not every system has a descriptor that tells of its end."""
+"""The poll period for the child: not every system has a descriptor that signals its exit."""
 GRACE_S = 3.0
-"""How long what is left may take to end by itself, once the program has."""
+"""How long leftover processes may take to exit after the benchmark."""
 _NS_PER_TICK = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
 
 def keep(work: Callable[[], None]) -> int:
-    """Runs `work` in a child, ends all that is left of it, and returns the child's exit code (1 if it was stopped)."""
+    """Runs `work` in a child, ends its leftover processes, and returns its exit code (1 if it was stopped)."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     child = os.fork()
     if child == 0:
@@ -46,7 +45,7 @@ def keep(work: Callable[[], None]) -> int:
 
 
 def _wait_for(child: int) -> bool:
-    """Waits until the child has ended or stdin was closed; whether it was the latter."""
+    """Waits until the child exits or stdin closes; True for the latter."""
     poller = select.poll()
     poller.register(0, select.POLLIN | select.POLLHUP)
     while os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
@@ -76,7 +75,7 @@ def end_descendants(root: int, grace_s: float) -> None:
 
 
 def descendants(root: int) -> list[int]:
-    """The processes below `root`, zombies among them."""
+    """The descendants of `root`, including zombies."""
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdecimal():
@@ -98,14 +97,14 @@ def cpu_ns(pid: int) -> int:
     try:
         for thread in os.listdir(f"/proc/{pid}/task"):
             total += int(Path(f"/proc/{pid}/task/{thread}/schedstat").read_bytes().split()[0])
-    except (FileNotFoundError, ProcessLookupError):  # gone, or a kernel that does not count so exactly
+    except (FileNotFoundError, ProcessLookupError):  # gone, or a kernel without schedstat
         stat = _stat(pid)
         return (int(stat[11]) + int(stat[12])) * _NS_PER_TICK if stat else 0
     return total
 
 
 def process_name(pid: int) -> str:
-    """What the process calls itself; empty if it is gone."""
+    """The process's name; empty if it is gone."""
     try:
         return Path(f"/proc/{pid}/comm").read_text(encoding="utf-8", errors="replace").strip()
     except (FileNotFoundError, ProcessLookupError):

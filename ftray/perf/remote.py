@@ -1,11 +1,11 @@
-"""What benchmarks run remotely.
+"""The functions and classes that benchmarks run remotely.
 
-Role: functions and classes at the top of a module, which are pickled by name on all systems alike. Only the standard
-library is imported: the workers of another system import this too. Whoever submits from a worker gets the name of the
-system, since the same code runs on all of them.
+Role: module-level definitions, which all systems pickle by name. Only the standard library is imported, since other
+systems' workers import this too. Code that submits from a worker takes the system's name, because it runs on all of
+them.
 
-A process that imports this is sampled if the run asks for it (`sampling.py`): that reaches every worker that runs a
-benchmark's code, and needs nothing of the system.
+Importing this starts the sampler if the run asks for it (`sampling.py`). That reaches every worker that runs benchmark
+code, without support from the system.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Submitter:
 
 
 class Block:
-    """Bytes that are pickled out of band, as arrays are: stored by one copy, and read without."""
+    """Bytes that are pickled out of band, like arrays: one copy to store, none to read."""
 
     def __init__(self, data: Any) -> None:
         self.data = data
@@ -74,7 +74,7 @@ class Block:
 
 
 def make_block(size_bytes: int) -> Block:
-    # Not zeros: pages of zeros that were never written are one page in the processor's cache.
+    # Not zeros: unwritten zero pages are a single page in the CPU's cache.
     data = bytearray(os.urandom(1_000_000) * (size_bytes // 1_000_000 + 1))
     del data[size_bytes:]
     return Block(data)
@@ -102,7 +102,7 @@ def many_returns(count: int) -> list[int]:
 
 
 def sleep_for(duration_s: float) -> float:
-    """Seconds that it really took."""
+    """Sleeps, and returns the actual seconds."""
     started = time.perf_counter()
     time.sleep(duration_s)
     return time.perf_counter() - started

@@ -1,4 +1,4 @@
-"""The results of a run: what was measured of each benchmark, what fell short, and the same as JSON has it.
+"""The results of a run: each benchmark's measurements, missed targets, and their JSON form.
 
 Role: data.
 """
@@ -31,13 +31,13 @@ class Profile:
     """Where the time of a benchmark went."""
 
     used: tuple[Used, ...]
-    """Busiest first, without those that did next to nothing."""
+    """Busiest first, without nearly idle processes."""
     sampled: tuple[Sampled, ...]
 
 
 @dataclass(slots=True)
 class Row:
-    """What was measured of one benchmark."""
+    """The results of one benchmark."""
 
     benchmark: Benchmark
     figures: dict[str, Figures] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Row:
         return "" if ours is None else verdict(ours, self.benchmark.limit)
 
     def shortfalls(self) -> list[str]:
-        """What ours should have reached and did not, in words."""
+        """The missed limits and targets, in words."""
         ours, limit = self.figures.get(OURS), self.benchmark.limit
         if ours is None:
             return ["not measured"]
@@ -82,7 +82,7 @@ class Row:
 
 @dataclass(slots=True)
 class GrowthRow:
-    """What was measured of one kind of growth, by system and size."""
+    """The results of one growth benchmark, by system and size."""
 
     growth: Growth
     costs: dict[str, list[Cost]] = field(default_factory=dict)
@@ -101,7 +101,7 @@ class GrowthRow:
 def as_object(
     rows: Sequence[Row], growth: Sequence[GrowthRow], facts: Mapping[str, str], ok: bool
 ) -> dict[str, Any]:
-    """The results as JSON has them."""
+    """The results as a JSON object."""
     return {
         "ok": ok,
         **facts,

@@ -1,7 +1,7 @@
-"""Measures in child processes, one at a time, and reads what they print.
+"""Runs measurements in child processes, one at a time, and parses their output.
 
-Role: shell. Nothing but one benchmark on one system and what it starts runs at a time; a benchmark that fails or hangs
-costs only itself, and memory is measured in a process that has done nothing else.
+Role: shell. Only one benchmark on one system runs at a time. A failure or hang affects only that benchmark, and memory
+is measured in a fresh process.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from ftray.perf.results import OURS, Profile, Used
 from ftray.raylet import scratch
 
 OTHERS_BUDGET_S = 60.0
-"""What another system gets for one benchmark; what it has measured by then counts."""
+"""Another system's time budget per benchmark; the samples taken by then count."""
 OTHERS_ROUNDS = 3
-"""Another system is measured so often at most: enough for a median with its noise, and Ray needs seconds to start."""
+"""The most measurements of another system: enough for a median and its noise, and Ray takes seconds to start."""
 START_AND_STOP_S = 20.0
 SOURCE = Path(__file__).resolve().parents[2]
 TOP = 10
-"""So many functions of a profile are shown."""
+"""The number of functions in a profile."""
 
 ADDRESSES = ("FTRAY_ADDRESS", "RAY_ADDRESS")
 """With these, `init` would join a cluster instead of starting a node."""
@@ -62,7 +62,7 @@ def measure_growth(growth: Growth, system: str, python: str, size: int) -> Cost:
 
 
 def profiled(benchmark: Benchmark) -> Profile:
-    """Measures ours once more, and watches where the time goes. Raises BenchmarkError."""
+    """Runs the benchmark once more on ftray, with the profiler. Raises BenchmarkError."""
     with scratch.folder() as folder:
         more = {sampling.VARIABLE: folder}
         _, rest = child(OURS, sys.executable, benchmark.name, benchmark.rounds, benchmark.timeout_s, more)
@@ -76,7 +76,7 @@ def profiled(benchmark: Benchmark) -> Profile:
 def child(
     system: str, python: str, name: str, count: int, budget_s: float, more: Mapping[str, str] | None = None
 ) -> tuple[list[Any], dict[str, Any]]:
-    """What a child prints: its measurements, and processor time by process. Raises BenchmarkError without any."""
+    """Runs a child; returns its samples, and CPU time by process. Raises BenchmarkError without a sample."""
     paths = [str(SOURCE), *filter(None, [os.environ.get("PYTHONPATH")])]
     with scratch.folder() as folder:
         environ = {
@@ -105,7 +105,7 @@ def child(
         except subprocess.TimeoutExpired:
             stopped = True
         finally:
-            # The child ends, with all that it has started, when the other end of its stdin is closed: also when we die.
+            # Closing its stdin ends the child and its descendants. That also happens if this process dies.
             os.close(lifeline)
             if process.returncode is None:
                 out, err = process.communicate()

@@ -1,11 +1,11 @@
-"""Where a process spends its processor time: a sampling profiler for the page of benchmarks.
+"""A sampling CPU profiler for the benchmarks.
 
-Role: shell, standard library only. The kernel's profiling timer sends SIGPROF for every `INTERVAL_S` of processor
-time that the process uses; the handler notes what the main thread is doing. Counts are written to `<folder>/<pid>.json`
-as they come in, because a worker ends without notice. Timers do not survive a fork: each process starts its own.
+Role: shell, standard library only. The kernel's profiling timer sends SIGPROF for every `INTERVAL_S` of CPU time, and
+the handler records the main thread's frame. Counts are written to `<folder>/<pid>.json` continuously, because a worker
+exits without notice. Timers do not survive a fork: each process starts its own.
 
-Rejected: cProfile, which makes short functions look several times as expensive as they are; and a thread that looks at
-`sys._current_frames()`, which sees only where the interpreter lock is given up.
+Rejected: cProfile (it makes short functions look several times as expensive as they are); a thread that polls
+`sys._current_frames()` (it sees only the places that release the GIL).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _counts: Counter[str] = Counter()
 
 @dataclass(frozen=True, slots=True)
 class Hot:
-    """A function, and its share of the samples of its process, without what it calls."""
+    """A function and its share of its process's samples, excluding callees."""
 
     where: str
     share: float
@@ -61,7 +61,7 @@ def start_if_asked() -> None:
                 path.write_text(json.dumps(_counts), encoding="utf-8")
 
     def stop() -> None:
-        # An interpreter that ends gives signals their default meaning, and that of SIGPROF is death.
+        # An exiting interpreter restores default signal handlers, and SIGPROF would then kill it.
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, signal.SIG_IGN)
 
@@ -71,7 +71,7 @@ def start_if_asked() -> None:
 
 
 def collected(folder: Path, top: int) -> list[Sampled]:
-    """What the processes of a run have written, the busiest first; of each the `top` hottest functions."""
+    """The samples of a run's processes, busiest first, each with its `top` hottest functions."""
     found = []
     for path in folder.glob("*.json"):
         try:
