@@ -23,7 +23,7 @@ from ftray.cli.options import json_option
     "page",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Also write a Markdown page, a plot, and profiles of benchmarks that missed their target.",
+    help="Also write a Markdown page and a plot. Profiles of benchmarks that missed their target go to stderr.",
 )
 @click.option("--update", is_flag=True, help="With --write: replace only the named benchmarks in an existing page.")
 @click.option("--list", "list_only", is_flag=True, help="List the benchmarks, and run none.")

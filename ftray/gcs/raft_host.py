@@ -81,7 +81,8 @@ class RaftHost:
         replica_id: bytes | None = None,
         replica_kind: Callable[..., RaftReplica] = RaftReplica,
     ) -> None:
-        """Opens the head in `directory`, listens at `endpoint` (its advertised address), and starts dialling.
+        """Opens the head in `directory` and starts dialling. `endpoint` is its advertised address; the caller listens,
+        and passes connections to `accept`.
 
         With empty `heads`, the membership comes from the directory. `on_failed` gets the error if the replica stops by
         itself; the replica is then closed.

@@ -8,8 +8,9 @@ are always somewhat stale, so if no other node fits, an actor goes to one that i
 A silent node keeps its work, but gets no more until it reports again. A draining node gets no new work at all.
 
 Order of preference, among nodes that fit beside their holds: for an actor that needs no CPU, nodes that have CPUs (a
-head without any is not meant to run work); nodes that fit by their last report; the lowest utilization of the scarcest
-requested resource; the fewest actors; the owner's node; the lowest id.
+head without any is not meant to run work); nodes that are not avoided; nodes that fit by their last report; any node
+but that of the actor's last crash; the lowest utilization of the scarcest requested resource; the fewest actors; the
+owner's node; the lowest id.
 
 Amounts are counted in ten-thousandths, because sums of floats drift: 0.1 + 0.2 - 0.1 - 0.2 is not 0.
 
