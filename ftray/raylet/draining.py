@@ -3,7 +3,7 @@
 Role: shell, under the reactor's lock. The drain starts once the GCS has recorded it, so no new work arrives. It polls
 the node's contents every `LOOK_MS` and runs the planner's effects, until the planner stops the node.
 
-    draining node ──TakeObjects──► another one ──fetches, keeps──► ObjectsTaken
+    draining node ──TakeObjects──► another node ──fetches, keeps──► ObjectsTaken
     draining node ──ObjectsMoved──► their owner ──► MoveSeen: the copy here may go
 
 Rules

@@ -2,7 +2,7 @@
 
 Role: logic over the lease scheduler, under the reactor's lock. Their demand is set aside, and the CPUs of their leases
 are lent to others, as for a worker that waits in `get`. Their tasks keep running, and both steps are undone when the
-node is heard again. Other resources, such as GPUs, cannot be shared and stay with the lease.
+node responds again. Other resources, such as GPUs, cannot be shared and stay with the lease.
 """
 
 from __future__ import annotations
