@@ -6,7 +6,9 @@ A shell starts its background jobs with SIGINT ignored, which they hand on to wh
 from __future__ import annotations
 
 import gc
+import logging
 import signal
+from collections.abc import Iterator
 
 import hypothesis_profiles
 import pytest
@@ -38,3 +40,13 @@ def _freeze_what_stays() -> None:
     """The same for what earlier modules have imported and cached: many tests collect garbage several times."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_levels() -> Iterator[None]:
+    """Commands that run in the test's process raise these levels, which would hide warnings from later tests."""
+    levels = {logger: logger.level for logger in map(logging.getLogger, ("ftray", "ftray.worker"))}
+    yield
+    for logger, level in levels.items():
+        if logger.level != level:
+            logger.setLevel(level)

@@ -420,7 +420,7 @@ def _log_to(sim: Simulation) -> Iterator[None]:
     """Redirects the production log into the event log."""
     logger = logging.getLogger("ftray")
     lines = _Lines(sim)
-    before = logger.level, logger.propagate
+    level, propagate = logger.level, logger.propagate
     logger.addHandler(lines)
     logger.setLevel(logging.WARNING)
     logger.propagate = False
@@ -428,4 +428,5 @@ def _log_to(sim: Simulation) -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(lines)
-        logger.level, logger.propagate = before
+        logger.setLevel(level)
+        logger.propagate = propagate
