@@ -18,7 +18,7 @@ different times); load reports through the leader (an extra hop, and none withou
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -85,6 +85,8 @@ NOTHING: Mapping[bytes, Whereabouts] = {}
 WORKERS_KNOWN = 100_000
 """How many remote workers' nodes are remembered, since a former lease holder may ask how one died."""
 DEAD_KNOWN = 10_000
+EARLY_MAX = 10_000
+"""How many messages wait for nodes that the GCS has not listed here yet."""
 ANSWER_MS = 200.0
 """The timeout for requested load reports."""
 LAST_OUTPUT_MS = 2_000.0
@@ -131,6 +133,8 @@ class Cluster:
         self._checking = False
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
         """Remote worker that a local client has or had leased -> its node."""
+        self._early: deque[tuple[bytes, Message]] = deque(maxlen=EARLY_MAX)
+        """Messages for unknown nodes. A new node may fetch objects before this one hears that it has joined."""
         self._listed = False
         """The GCS has sent this node's record, and so all others."""
         self._searches = CopySearches(raylet.reactor)
@@ -177,6 +181,7 @@ class Cluster:
                 self.dividing.lost(node_id, dead=False)  # until its link is open
                 self.dividing.report_own()
                 self._dial(other)
+                self._tell_early(node_id)
                 self.suspicion.on_heartbeat(node_id, self.raylet.reactor.now_ms())
                 if not self._checking:
                     self._publish_states()
@@ -237,6 +242,16 @@ class Cluster:
             other.recent.add(numbered, self.raylet.reactor.now_ms())
             if other.link is not None:
                 other.link.send(numbered)
+        elif node_id not in self.dead and node_id != self.node_id:
+            self._early.append((node_id, message))
+
+    def _tell_early(self, node_id: bytes) -> None:
+        for _ in range(len(self._early)):
+            receiver, message = self._early.popleft()
+            if receiver == node_id:
+                self.tell(node_id, message)
+            else:
+                self._early.append((receiver, message))
 
     def _dial(self, other: Other) -> None:
         if self.others.get(other.node_id) is other and not self.raylet.stopping:

@@ -65,3 +65,19 @@ def test_a_result_that_is_stored_after_its_call_has_failed_is_freed(cluster):
         ftray.get(ref)
     time.sleep(1)
     fork_server.thaw()
+
+
+@simulated(nodes=0, heads=1, driver_on_head=False)
+def test_a_free_reaches_a_copy_on_a_node_that_the_origin_has_not_heard_of(cluster):
+    origin = cluster.add_node(resources={"origin": 1})
+    ref = ftray.remote(lambda: bytes(LARGE)).options(resources={"origin": 1}).remote()
+    ftray.wait([ref], fetch_local=False)
+
+    network = cluster.world.cluster.network
+    from_the_gcs = [(head.machine, origin.machine) for head in cluster.world.cluster.heads]
+    network.cut(from_the_gcs)
+    cluster.add_node(resources={"reader": 1})
+    assert ftray.get(ftray.remote(lambda x: len(x)).options(resources={"reader": 1}).remote(ref)) == LARGE
+    del ref
+    time.sleep(0.1)
+    network.heal(from_the_gcs)
