@@ -81,7 +81,7 @@ def test_a_recorder_refuses_what_cannot_be() -> None:
     ticket = recorder.invoke("a", 1, "read")
     with pytest.raises(OverlappingOperationsError, match=r"invokes write\(1\) while its read\(\) is open: lose\(\)"):
         recorder.invoke("a", 2, "write", 1)
-    with pytest.raises(UnsupportedValueError, match=r"no bytes \(b'x'\): record value.hex\(\)"):
+    with pytest.raises(UnsupportedValueError, match=r"cannot hold bytes \(b'x'\): record value.hex\(\)"):
         recorder.complete(ticket, 2, b"x")
     with pytest.raises(MalformedOperationError, match="now_ms is nan"):
         recorder.complete(ticket, float("nan"))
