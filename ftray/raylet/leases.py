@@ -90,6 +90,8 @@ class Leases:
         self.pool = pool
         self.given: dict[int, GivenLease] = {}
         """Task leases; actor leases are in `actors.py`."""
+        self._gone_owners: dict[bytes, set[bytes]] = {}
+        """Worker -> the owners whose tasks it drops since `OwnerGone`. A successor has its predecessor's id."""
         self.infeasible: dict[tuple[bytes, int], str] = {}
         """For status: the demand last reported as infeasible."""
         self.failing: list[str] = []
@@ -209,6 +211,7 @@ class Leases:
                 self.end(lease, OWNER_GONE)
             else:
                 worker.link.send(OwnerGone(client.worker_id))
+                self._gone_owners.setdefault(lease.worker_id, set()).add(client.worker_id)
                 self.raylet.reactor.call_later(FREE_WAIT_MS, partial(self._not_free, lease))
         for key in [key for key in self.infeasible if key[0] == client.worker_id]:
             del self.infeasible[key]
@@ -266,6 +269,10 @@ class Leases:
         lease = self.given.get(worker.lease_id)
         return lease.client_id if lease is not None else b""
 
+    def _excluded(self, client_id: bytes) -> tuple[bytes, ...]:
+        """The workers that this client must not lease."""
+        return (*self._above(client_id), *(x for x, owners in self._gone_owners.items() if client_id in owners))
+
     def _above(self, client_id: bytes) -> tuple[bytes, ...]:
         """The workers that must not run this client's tasks: itself and its chain of lease holders. Otherwise a task's
         crash would kill its owner."""
@@ -298,6 +305,7 @@ class Leases:
     def worker_gone(self, worker_id: bytes, client: Client | None) -> bool:
         """Frees a dead worker's lease at once. True if repeated start failures should now be reported."""
         failing = self.pool.gone(worker_id, self._now())
+        self._gone_owners.pop(worker_id, None)
         if client is not None and client.lease_id:
             lease = self.given.pop(client.lease_id, None)
             if lease is not None:
@@ -403,7 +411,7 @@ class Leases:
                 lease.gpus = grant.gpus
                 lease.environment = raylet.setups.of_class(grant.client, grant.class_id)
                 key = key_of(lease.environment, grant.gpus)
-                pool.request(grant.lease_id, grant.job_id, environment=key, but=self._above(grant.client))
+                pool.request(grant.lease_id, grant.job_id, environment=key, but=self._excluded(grant.client))
             elif type(grant.token) is BundleToken:
                 raylet.groups.granted(grant.token, grant.lease_id)
             else:

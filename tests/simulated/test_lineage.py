@@ -248,3 +248,27 @@ def test_lineage_survives_a_rerun_whose_only_lost_result_is_dropped(cluster):
     cluster.kill_node(other)
     cluster.add_node(1, resources={"other": 1})
     assert get(last)[:1] == b"A"
+
+
+@simulated(latency_ms=5.0, seeds=range(3))
+def test_a_successor_gets_no_worker_that_drops_its_predecessors_tasks(cluster):
+    @ftray.remote
+    class Owner:
+        def submit(self):
+            return [finished(make.remote(b"x"))]
+
+        def leave(self):
+            make.remote(b"y")  # its lease is granted while this process exits
+            time.sleep(0.0005)
+            ftray.actor.exit_actor()
+
+    home = cluster.add_node(1)
+    node = add_spot(cluster)
+    owner = Owner.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(home), soft=False)).remote()
+    (ref,) = get(owner.submit.remote())
+    replace(cluster, node)
+    finished(make.remote(b"z"))  # leaves an idle worker
+    time.sleep(1)
+    finished(owner.leave.remote())
+    wait_until(home.node.raylet.heirs.here, LIMIT_S, "the successor starts")
+    assert get(ref)[:1] == b"x"
