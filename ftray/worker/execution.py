@@ -404,6 +404,9 @@ class Executor:
             result = None
         except ArgumentsPendingError as pending:
             pending.__traceback__ = pending.__context__ = None  # its frames hold references of the arguments
+            if message.max_calls:  # it has not run, and the next reply may be another function's or an actor's
+                self.calls[message.function_id] -= 1
+                self.replies.exits = False
             self.replies.reply(link, message, TasksReturned((task_id,), lost=pending.object_ids), b"", held)
         except BaseException as error:
             args = kwargs = result = None

@@ -272,3 +272,28 @@ def test_a_successor_gets_no_worker_that_drops_its_predecessors_tasks(cluster):
     finished(owner.leave.remote())
     wait_until(home.node.raylet.heirs.here, LIMIT_S, "the successor starts")
     assert get(ref)[:1] == b"x"
+
+
+@simulated(nodes=0)
+def test_a_task_returned_for_a_lost_argument_does_not_count_towards_max_calls(cluster):
+    reader = {"resources": {"reader": 1}}
+
+    @ftray.remote(**reader)
+    class Counter:
+        def ping(self):
+            return True
+
+    node, other = add_spot(cluster), cluster.add_node(1, **reader)
+    ref = finished(make.remote())
+    both_ways = [(node.machine, other.machine), (other.machine, node.machine)]
+    both_ways += [(node.machine, head.machine) for head in cluster.world.cluster.heads]
+    cluster.world.cluster.network.cut(both_ways)
+    size = ftray.remote(lambda data: len(data)).options(max_calls=1, **reader).remote(ref)
+    time.sleep(4)
+
+    counter = Counter.remote()
+    assert get(counter.ping.remote())
+    assert get(counter.ping.remote())
+    ftray.kill(counter)
+    cluster.world.cluster.network.heal(both_ways)
+    assert get(size) == SIZE
