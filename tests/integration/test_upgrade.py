@@ -1,4 +1,4 @@
-"""A rolling upgrade from the previous release, which is extracted from the git history."""
+"""Upgrades from earlier releases, which are extracted from the git history."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from integration.harness import ROOT, wait_until
 
 from ftray.cluster_utils import free_ports
 
-PREVIOUS_RELEASE = "790a4a6"
-"""Set this to the commit of the latest release after each release."""
+RELEASES = ("c9b2a70", "790a4a6")
+"""The commits of all releases, oldest first."""
 
 DRIVER = """
 import select, sys
@@ -64,17 +64,79 @@ while True:
 """
 
 
+CREATE_DETACHED_ACTORS = """
+import dataclasses, enum, functools, sys
+import numpy as np
+import ftray
+from ftray import DynamicObjectRefGenerator, ObjectRef
+
+ftray.init(address=sys.argv[1], namespace="stored")
+get_gpu_ids = getattr(ftray, "get_gpu_ids", list)
+
+class Unit(enum.Enum):
+    METRE = "m"
+
+@dataclasses.dataclass
+class Length:
+    value: int
+    unit: Unit
+
+class Refusal(Exception):
+    def __init__(self, code, *, why):
+        super().__init__(code)
+        self.why = why
+
+def square(x):
+    return x * x
+
+if sys.argv[2] != "c9b2a70":
+    square = functools.lru_cache(square)
+
+@ftray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+class Adder:
+    def add(self, x):
+        return x + 1
+
+@ftray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+class Holder:
+    def __init__(self, adder, array, length, error, view):
+        self.held = adder, array, length, error, view
+
+    def describe(self):
+        adder, array, length, error, view = self.held
+        ref = adder.add.remote(length.value)
+        assert isinstance(ref, ObjectRef) and not isinstance(ref, DynamicObjectRefGenerator) and get_gpu_ids() == []
+        return [square(ftray.get(ref)), int(array.sum()), length.unit.value, error.why, bytes(view).decode()]
+
+adder = Adder.options(name="adder", lifetime="detached").remote()
+holder = Holder.options(name="holder", lifetime="detached").remote(
+    adder, np.arange(10), Length(2, Unit.METRE), Refusal(7, why="full"), memoryview(b"text")
+)
+print(ftray.get(holder.describe.remote()), flush=True)
+"""
+
+CALL_DETACHED_ACTOR = """
+import sys
+import ftray
+
+ftray.init(address=sys.argv[1], namespace="stored")
+print(ftray.get(ftray.get_actor("holder").describe.remote(), timeout=40), flush=True)
+"""
+
+
+def extract(commit: str, folder: Path) -> Path:
+    """Writes a release's package into a directory, and returns the directory."""
+    try:
+        archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "ftray"], capture_output=True, check=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and a clone whose history has the release at commit {commit}")
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    return folder
+
+
 @pytest.fixture
 def previous(tmp_path: Path) -> Path:
-    """A directory with the previous release's package."""
-    try:
-        archive = subprocess.run(
-            ["git", "-C", str(ROOT), "archive", PREVIOUS_RELEASE, "ftray"], capture_output=True, check=True
-        )
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and a clone whose history has the previous release, commit {PREVIOUS_RELEASE}")
-    subprocess.run(["tar", "-x", "-C", str(tmp_path)], input=archive.stdout, check=True)
-    return tmp_path
+    return extract(RELEASES[-1], tmp_path)
 
 
 class MixedCluster:
@@ -110,6 +172,12 @@ class MixedCluster:
             "--port", self.heads[index].rpartition(":")[2], "--gcs-dir", f"{self._root}/gcs{index}",
         )  # fmt: skip
 
+    def start_only_head(self, release: Path) -> subprocess.Popen[str]:
+        return self.start_node(
+            release, "head", "--head", "--num-cpus", "1", "--port", self.heads[0].rpartition(":")[2],
+            "--gcs-dir", f"{self._root}/gcs",
+        )  # fmt: skip
+
     def ask_heads(self, *arguments: str) -> dict[str, Any]:
         tool = self.python(ROOT, "tool", "-m", "ftray.cli", "heads", *arguments, "--address", self.address, "--json")
         answer: dict[str, Any] = json.loads(tool.communicate()[0])
@@ -140,6 +208,25 @@ def wait_ready(node: subprocess.Popen[str]) -> int:
     answer = json.loads(read_line(node))
     assert answer["ok"], answer
     return int(answer["pid"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES)
+def test_detached_actors_restart_from_the_journal_of_an_earlier_release(
+    commit: str, tmp_path: Path, cluster: MixedCluster
+) -> None:
+    release, address = extract(commit, tmp_path), cluster.heads[0]
+    expected = str([9, 45, "m", "full", "text"])
+    head = cluster.start_only_head(release)
+    pid = wait_ready(head)
+    assert cluster.python(release, "head", "-c", CREATE_DETACHED_ACTORS, address, commit).communicate()[0] == (
+        expected + "\n"
+    )
+    os.kill(pid, signal.SIGKILL)
+    head.wait()
+
+    wait_ready(cluster.start_only_head(ROOT))
+    assert cluster.python(ROOT, "head", "-c", CALL_DETACHED_ACTOR, address).communicate()[0] == expected + "\n"
 
 
 @pytest.mark.slow
