@@ -37,7 +37,7 @@ _WHERE = {
     "wait": "ftray.api.objects",
     "cancel": "ftray.api.cancel",
     "cancel_all": "ftray.api.cancel",
-    "ObjectRef": "ftray.worker.refs",
+    "ObjectRef": "ftray.worker.objects.refs",
     "ObjectRefGenerator": "ftray.api.generators",
     "DynamicObjectRefGenerator": "ftray.api.generators",
     "method": "ftray.api.actor",
@@ -136,4 +136,4 @@ if TYPE_CHECKING:
     from ftray.api.objects import wait as wait
     from ftray.api.remote_function import remote as remote
     from ftray.api.timeline import timeline as timeline
-    from ftray.worker.refs import ObjectRef as ObjectRef
+    from ftray.worker.objects.refs import ObjectRef as ObjectRef

@@ -15,7 +15,7 @@ from typing import IO, Any
 import cloudpickle as _cloudpickle
 from cloudpickle import register_pickle_by_value, unregister_pickle_by_value
 
-from ftray.worker.pickler import Pickler
+from ftray.serialization.pickler import Pickler
 
 CloudPickler = Pickler
 

@@ -162,7 +162,7 @@ _PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
 
 
 def set_signal_handler(signum: int, handler: Any) -> Any:
-    """`signal.signal`, looked up on each call because a session wraps it (`worker/interrupts.py`)."""
+    """`signal.signal`, looked up on each call because a session wraps it (`worker/runtime/interrupts.py`)."""
     return signal.signal(signum, handler)
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.exceptions import SerializationError
-from ftray.worker.serialization import (
+from ftray.serialization.codec import (
     deserialize,
     deserialize_args,
     load_ref,

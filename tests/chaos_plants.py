@@ -118,7 +118,7 @@ def a_handler_raises(_: str) -> None:
 
 def deaths_are_acted_on_late(_: str) -> None:
     """An owner takes a second until it repeats the task of a dead worker."""
-    from ftray.worker.submit import Submitter
+    from ftray.worker.submission.task_submitter import Submitter
 
     closed = Submitter.on_closed
     _patch(Submitter, "on_closed", lambda own, *more: own.core.reactor.call_later(1000, lambda: closed(own, *more)))

@@ -18,7 +18,7 @@ from ftray.config import Config
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_TASK
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.worker.ending import PROCESS_NAME
+from ftray.worker.execution.shutdown import PROCESS_NAME
 
 
 class Start(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ import coverage
 ROOT = Path(__file__).resolve().parents[1]
 AREAS = {
     "recovery": (
-        "worker/recovery.py", "worker/resubmission.py", "ownership/reconstruction.py", "ownership/rebuilds.py",
+        "worker/submission/recovery.py", "worker/submission/resubmission.py", "ownership/reconstruction.py", "ownership/rebuilds.py",
         "ownership/lineage*.py", "ownership/objects.py",
     ),
     "ownership": ("ownership/*.py",),

@@ -38,15 +38,15 @@ from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.tasks import FunctionInfo
+from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import ActorCreation
-from ftray.worker.actor_creation import NONE_PICKLED
 from ftray.worker.core import Core, core_or_none
-from ftray.worker.exports import export
-from ftray.worker.gcs_access import HANDLES, wait_for_gcs
-from ftray.worker.objects import Answer
-from ftray.worker.refs import ObjectRef, check_current
-from ftray.worker.serialization import serialize_function
-from ftray.worker.submit import INDEX0
+from ftray.worker.objects.access import Answer
+from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.rpc.function_table import export
+from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.submission.actor_creation import NONE_PICKLED
+from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.typed import F

@@ -27,8 +27,8 @@ from ftray.ids import return_ids
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, current_task
-from ftray.worker.refs import ObjectRef, check_current
-from ftray.worker.submit import INDEX0
+from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.typed import References, Several

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from ftray.serialization.codec import EMPTY_ARGS, serialize_args
 from ftray.worker.core import Core
-from ftray.worker.refs import ObjectRef, check_current
-from ftray.worker.serialization import EMPTY_ARGS, serialize_args
+from ftray.worker.objects.refs import ObjectRef, check_current
 
 Packed = tuple[bytes, tuple[tuple[int | str, bytes], ...], tuple[bytes, ...], list[Any]]
 NOTHING: Packed = (b"", (), (), [])

@@ -21,10 +21,10 @@ from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.places import place_of
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
-from ftray.worker.gcs_access import HANDLES, wait_for_gcs
-from ftray.worker.gpus import get_gpu_ids as get_gpu_ids
-from ftray.worker.objects import Answer
-from ftray.worker.waiting import block
+from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
+from ftray.worker.objects.access import Answer
+from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.runtime.waiting import block
 
 ENDS_TOLD_S = 1.0
 

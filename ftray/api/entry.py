@@ -16,8 +16,8 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import NotInitializedError
 from ftray.worker import core as core_module
-from ftray.worker import inheritance
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.runtime import fork_guard as inheritance
 
 OWN_THREADS = "ftray-"
 """Name prefix of the runtime's own threads."""

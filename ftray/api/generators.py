@@ -1,6 +1,6 @@
 """`ObjectRefGenerator`: the iterator that a generator task returns to its caller.
 
-Role: shell around `worker/streams.py`. Each step waits for the next item, as `get` does for an object, and returns a
+Role: shell around `worker/submission/streams.py`. Each step waits for the next item, as `get` does for an object, and returns a
 reference to it. Values are not fetched until they are requested.
 """
 
@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from ftray.ids import return_id
 from ftray.wire.messages import DYNAMIC
 from ftray.worker.core import Core
-from ftray.worker.refs import ObjectRef, check_current
-from ftray.worker.streams import COMPLETION_INDEX, HANDLE_INDEX
-from ftray.worker.streams import DynamicObjectRefGenerator as DynamicObjectRefGenerator
-from ftray.worker.waiting import Waiter
+from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.runtime.waiting import Waiter
+from ftray.worker.submission.streams import COMPLETION_INDEX, HANDLE_INDEX
+from ftray.worker.submission.streams import DynamicObjectRefGenerator as DynamicObjectRefGenerator
 
 if TYPE_CHECKING:
     import asyncio
 
-    from ftray.worker.streams import StreamRecord
+    from ftray.worker.submission.streams import StreamRecord
 
 log = logging.getLogger("ftray.worker")
 

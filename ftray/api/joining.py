@@ -17,6 +17,7 @@ from ftray.config import Config
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError
 from ftray.ids import driver_prefix
 from ftray.runtime_env import THREAD_VARIABLES, decode
+from ftray.serialization.codec import set_default_ref_loader
 from ftray.store.arena import Arena
 from ftray.wire.descriptors import fetch_memory
 from ftray.wire.handover import Arrivals
@@ -28,13 +29,14 @@ from ftray.wire.places import place_of
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
-from ftray.worker import import_paths, inheritance, interrupts
 from ftray.worker.assembly import assemble
-from ftray.worker.class_environments import prepare
 from ftray.worker.core import Core, TaskContext
-from ftray.worker.flushing import flush_before_exit
-from ftray.worker.serialization import set_default_ref_loader
-from ftray.worker.waiting import block
+from ftray.worker.rpc import import_paths
+from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime import interrupts
+from ftray.worker.runtime.flushing import flush_before_exit
+from ftray.worker.runtime.waiting import block
+from ftray.worker.submission.runtime_envs import prepare
 
 LAST_OUTPUT_TIMEOUT_S = 3.0
 """How long `shutdown` waits for remaining worker output. The node spends part of this time waiting for other nodes."""
@@ -115,7 +117,7 @@ def join(
         core.objects.arena = _arena(core, registered.arena_bytes, timeout_s)
         core_module.set_core(core)
         if trace is not None:
-            from ftray.worker.tracing import Tracer
+            from ftray.worker.diagnostics.tracing import Tracer
 
             core.trace_sink = trace.write
             Tracer(core, trace.write).begin()
@@ -170,7 +172,7 @@ def leave(core: Core, node_ends: bool = True) -> None:
     that others hold stay available."""
     core_module.set_core(None)
     if not (node_ends or core.closed) and (core.table.holders() or core.actors.creation.may_repeat()):
-        from ftray.worker.succession import hand_over
+        from ftray.worker.submission.ownership_transfer import hand_over
 
         hand_over(core)
     with core.lock:

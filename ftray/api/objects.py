@@ -1,6 +1,6 @@
 """`put`, `get`, `wait`.
 
-Role: argument checks around `worker/objects.py`.
+Role: argument checks around `worker/objects/access.py`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
+from ftray.serialization.codec import serialize
 from ftray.worker.core import process
-from ftray.worker.refs import ObjectRef, check_current
-from ftray.worker.serialization import serialize
+from ftray.worker.objects.refs import ObjectRef, check_current
 
 if TYPE_CHECKING:
     from ftray.api.typed import Exactly, Untyped

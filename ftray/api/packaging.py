@@ -38,11 +38,11 @@ from ftray.ids import content_hash
 from ftray.ownership.tasks import FunctionInfo
 from ftray.raylet.packages import CHUNK_BYTES, DEPTH_MAX, Manifest, PackageError, check_members, chunk_key, package_uri
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
+from ftray.serialization.codec import serialize_function
 from ftray.worker.core import Core
-from ftray.worker.exports import export
-from ftray.worker.gcs_access import wait_for_gcs
-from ftray.worker.objects import Answer
-from ftray.worker.serialization import serialize_function
+from ftray.worker.objects.access import Answer
+from ftray.worker.rpc.function_table import export
+from ftray.worker.rpc.gcs_access import wait_for_gcs
 
 log = logging.getLogger("ftray")
 

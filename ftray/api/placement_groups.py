@@ -1,7 +1,7 @@
 """Placement groups: resources on several nodes, reserved atomically. Names and arguments match Ray's.
 
 Role: the API; the GCS and the nodes do the rest. `ready` and `wait` use the group's record, which this process watches
-(`worker/groups.py`).
+(`worker/submission/placement_groups.py`).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from ftray.gcs.state.tables import GroupRecord, GroupState, Result
 from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, actor_group_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
+from ftray.serialization.codec import serialize
 from ftray.wire.where import LabelRule
 from ftray.worker.core import Core
-from ftray.worker.gcs_access import wait_for_gcs
-from ftray.worker.objects import Answer
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import serialize
+from ftray.worker.objects.access import Answer
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.gcs_access import wait_for_gcs
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 

@@ -30,12 +30,12 @@ from ftray.api.typed import F, Runs, remote_attribute
 from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import STREAMING
 from ftray.worker.core import Core, core_or_none, current_task
-from ftray.worker.exports import export
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import serialize_function
-from ftray.worker.submit import INDEX0
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.function_table import export
+from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass

@@ -109,7 +109,7 @@ def _patch_reactor(layer: Layer) -> None:
 
 def _patch_ways(layer: Layer) -> None:
     """Processes of other nodes are reached as on other machines."""
-    from ftray.worker.liveness import Liveness
+    from ftray.worker.rpc.liveness import Liveness
 
     route = Liveness._route
 

@@ -30,7 +30,7 @@ def _name(task_id: bytes) -> str:
 
 def install(trace: str) -> None:
     """Patches the executor to record the id of each task that it runs."""
-    from ftray.worker.execution import Executor
+    from ftray.worker.execution.executor import Executor
 
     run = Executor.run
 

@@ -1,6 +1,6 @@
 """`ftray debug`: a terminal for tasks and actors that wait at a breakpoint.
 
-Role: shell. `worker/debugging.py` is the server and defines the protocol. If stdin is a terminal, the command keeps
+Role: shell. `worker/diagnostics/debugging.py` is the server and defines the protocol. If stdin is a terminal, the command keeps
 running and attaches to each new breakpoint.
 """
 
@@ -22,7 +22,7 @@ from ftray.wire.text import visible
 
 ASK, ATTACH = b"\x05", b"attach\n"
 SOCKETS = "b-*.sock"
-"""As in `worker/debugging.py`, which would be slow to import."""
+"""As in `worker/diagnostics/debugging.py`, which would be slow to import."""
 LOOK_S = 0.2
 ANSWER_S = 5.0
 

@@ -25,7 +25,7 @@ from ftray.wire.reactor import Reactor
 log = logging.getLogger("ftray.raylet")
 
 WORKER_ENTRY = "ftray.worker.main:worker_main"
-WORKER_START = "ftray.worker.start:WorkerStart"
+WORKER_START = "ftray.worker.runtime.start:WorkerStart"
 RESEND_MS = 2.0
 RESTART_FIRST_MS = 100.0
 RESTART_MAX_MS = 10_000.0

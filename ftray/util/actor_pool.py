@@ -24,7 +24,7 @@ from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get
 from ftray.exceptions import ActorDiedError, GetTimeoutError
 from ftray.util.arrivals import Arrivals
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

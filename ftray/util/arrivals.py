@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from ftray.ownership.objects import PENDING
-from ftray.worker.waiting import Waiter
+from ftray.worker.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core

@@ -21,7 +21,7 @@ from ftray.exceptions import GetTimeoutError
 from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
 from ftray.worker.core import Core
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from ftray.api.typed import Calls, Exactly, Runs

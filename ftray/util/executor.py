@@ -27,7 +27,7 @@ from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
 from ftray.util.executor_calls import call
 from ftray.util.executor_engine import BrokenFtrayExecutor, Call, CallCrashedError, Engine
-from ftray.worker.futures import PromptFuture
+from ftray.worker.objects.futures import PromptFuture
 
 P = ParamSpec("P")
 T = TypeVar("T")

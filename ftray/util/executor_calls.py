@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable
 from types import FunctionType, MethodType
 from typing import Any
 
+from ftray.serialization.codec import deserialize
 from ftray.worker.core import current_task
-from ftray.worker.serialization import deserialize
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""

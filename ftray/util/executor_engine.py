@@ -41,6 +41,7 @@ from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
 from ftray.exceptions import TaskError, WorkerCrashedError
 from ftray.ownership.dispatch import ClassQueue
+from ftray.serialization.codec import serialize, serialize_function
 from ftray.util.arrivals import Arrivals
 from ftray.util.errors import as_raised, remote_traceback
 from ftray.util.executor_calls import (
@@ -53,8 +54,7 @@ from ftray.util.executor_calls import (
 )
 from ftray.wire.threads import start_thread
 from ftray.worker.core import Core, core_or_none
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import serialize, serialize_function
+from ftray.worker.objects.refs import ObjectRef
 
 log = logging.getLogger("concurrent.futures")
 """The standard executors' logger, which reports initializer failures."""

@@ -1,6 +1,6 @@
 """`prefetch`: copies objects to nodes before they are needed there.
 
-Role: shell on the public API; `worker/prefetching.py` does the work.
+Role: shell on the public API; `worker/objects/prefetching.py` does the work.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Any
 from ftray.api.context import nodes as all_nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs
-from ftray.worker.prefetching import Prefetch
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.prefetching import Prefetch
+from ftray.worker.objects.refs import ObjectRef
 
 
 def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[str] | None = None) -> Future[None]:

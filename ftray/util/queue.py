@@ -25,7 +25,7 @@ from ftray.api.actor import ActorClass, exit_actor, kill
 from ftray.api.context import get_runtime_context
 from ftray.api.objects import check_timeout, get, wait
 from ftray.exceptions import ActorDiedError
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 GRACE_PERIOD_S = 5.0
 WAITERS_MAX = 1 << 30

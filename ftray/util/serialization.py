@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TextIO
 
-from ftray.worker.pickler import registered
-from ftray.worker.serialization import attempt
-from ftray.worker.values import culprits, said
+from ftray.serialization.codec import attempt
+from ftray.serialization.diagnostics import culprits, said
+from ftray.serialization.pickler import registered
 
 _FIXED = (type(None), bool, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, type)
 """Types that pickle handles before it consults any hook."""

@@ -83,7 +83,7 @@ class EndInOrder(Message, tag=128):
 
 class Bequeath(Message, tag=122):
     """The sending driver or worker is about to exit while others hold its objects, so the node starts a successor.
-    Payload: the successor's state (`worker/succession.py`).
+    Payload: the successor's state (`worker/submission/ownership_transfer.py`).
     """
 
     holders: tuple[bytes, ...] = ()

@@ -21,7 +21,7 @@ INLINE = ValueKind(0)
 IN_STORE = ValueKind(1)
 """The value is in the arena of the node `node_id`."""
 ERROR = ValueKind(2)
-"""The payload is a packed exception (`worker/failures.py`)."""
+"""The payload is a packed exception (`serialization/errors.py`)."""
 MISSING = ValueKind(3)
 """The owner does not know the object (freed)."""
 

@@ -1,1 +1,6 @@
-"""Core of a driver or worker process: submission, get and wait, execution, serialisation."""
+"""The runtime inside a driver or worker process: objects, task submission and task execution."""
+from __future__ import annotations
+
+from ftray.serialization.pickled_names import install_aliases
+
+install_aliases()

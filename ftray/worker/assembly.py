@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from ftray.gcs.client import GcsClient
 from ftray.ownership.reconstruction import Reconstruction
-from ftray.worker.actors import ActorClient
-from ftray.worker.cancelling import Canceller
+from ftray.serialization.codec import set_default_ref_loader
 from ftray.worker.core import Core
-from ftray.worker.gcs_access import GcsAccess
-from ftray.worker.groups import Groups
-from ftray.worker.liveness import Liveness
-from ftray.worker.objects import ObjectPlane
-from ftray.worker.outcomes import Outcomes
-from ftray.worker.peers import Peers
-from ftray.worker.raylet_client import RayletClient
-from ftray.worker.recovery import Recovery
-from ftray.worker.refs import ObjectRef
-from ftray.worker.resubmission import Resubmitter
-from ftray.worker.serialization import set_default_ref_loader
-from ftray.worker.streams import Streams
-from ftray.worker.submit import Submitter
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import Peers
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.recovery import Recovery
+from ftray.worker.submission.resubmission import Resubmitter
+from ftray.worker.submission.streams import Streams
+from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_submitter import Submitter
 
 
 def assemble(core: Core, session_dir: str) -> None:

@@ -44,25 +44,25 @@ from ftray.ownership.references import (
 )
 from ftray.wire.loop import Background
 from ftray.wire.reactor import Reactor
-from ftray.worker.callbacks import Callbacks
-from ftray.worker.questions import Questions
-from ftray.worker.recent_exports import RecentExports
+from ftray.worker.rpc.peer_queries import Questions
+from ftray.worker.rpc.recent_exports import RecentExports
+from ftray.worker.runtime.callbacks import Callbacks
 
 if TYPE_CHECKING:
     from ftray.ownership.reconstruction import Reconstruction
-    from ftray.worker.actors import ActorClient
-    from ftray.worker.cancelling import Canceller
-    from ftray.worker.execution import Executor
-    from ftray.worker.gcs_access import GcsAccess
-    from ftray.worker.groups import Groups
-    from ftray.worker.liveness import Liveness
-    from ftray.worker.objects import ObjectPlane
-    from ftray.worker.outcomes import Outcomes
-    from ftray.worker.peers import Peers
-    from ftray.worker.raylet_client import RayletClient
-    from ftray.worker.recovery import Recovery
-    from ftray.worker.streams import Streams
-    from ftray.worker.submit import Submitter
+    from ftray.worker.execution.executor import Executor
+    from ftray.worker.objects.access import ObjectPlane
+    from ftray.worker.objects.borrowing import Peers
+    from ftray.worker.rpc.gcs_access import GcsAccess
+    from ftray.worker.rpc.liveness import Liveness
+    from ftray.worker.rpc.raylet_client import RayletClient
+    from ftray.worker.submission.actor_submitter import ActorClient
+    from ftray.worker.submission.cancellation import Canceller
+    from ftray.worker.submission.placement_groups import Groups
+    from ftray.worker.submission.recovery import Recovery
+    from ftray.worker.submission.streams import Streams
+    from ftray.worker.submission.task_manager import Outcomes
+    from ftray.worker.submission.task_submitter import Submitter
 
 log = logging.getLogger("ftray.worker")
 

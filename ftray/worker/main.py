@@ -18,15 +18,17 @@ from ftray.wire.messages import RegisterClient
 from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link
 from ftray.worker import core as core_module
-from ftray.worker import debugging, import_paths, inheritance
-from ftray.worker.actor_modes import leaves
+from ftray.worker.actor_host.modes import leaves
 from ftray.worker.assembly import assemble
 from ftray.worker.core import Core
-from ftray.worker.execution import Executor
-from ftray.worker.printing import TaskStream, wrap_streams
-from ftray.worker.stacks import install_stack_signal
-from ftray.worker.start import WorkerStart
-from ftray.worker.waiting import block
+from ftray.worker.diagnostics import debugging
+from ftray.worker.diagnostics.stacks import install_stack_signal
+from ftray.worker.execution.executor import Executor
+from ftray.worker.execution.printing import TaskStream, wrap_streams
+from ftray.worker.rpc import import_paths
+from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime.start import WorkerStart
+from ftray.worker.runtime.waiting import block
 
 OOM_SCORE = "500"
 """Added to a worker's kernel OOM score, where 1,000 stands for all memory."""

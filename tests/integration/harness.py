@@ -78,7 +78,7 @@ def wait_for_text(path: str | Path, timeout_s: float = 20.0) -> str:
 
 def once_blocked(act: Callable[[], Any]) -> threading.Thread:
     """Starts a thread that acts when the calling one waits in `get` or `wait`."""
-    from ftray.worker.waiting import wait_events
+    from ftray.worker.runtime.waiting import wait_events
 
     caller = threading.get_ident()
 

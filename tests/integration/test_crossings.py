@@ -27,7 +27,7 @@ from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
 from ftray.wire.messages import RecallTasks
 from ftray.worker.core import get_core
-from ftray.worker.introspection import answer
+from ftray.worker.diagnostics.introspection import answer
 
 MB = 1 << 20
 SESSION = {

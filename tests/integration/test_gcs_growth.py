@@ -9,7 +9,7 @@ from ftray.cluster_utils import Cluster
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.tables import JOB_KEYS, KvRecord, Table
 from ftray.worker.core import get_core
-from ftray.worker.exports import FUNCTIONS
+from ftray.worker.rpc.function_table import FUNCTIONS
 
 
 def keys() -> set[str]:

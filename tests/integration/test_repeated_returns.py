@@ -27,7 +27,7 @@ def begin_run(folder: Path) -> int:
 
 def die_before_the_reply() -> None:
     """The worker writes its large returns, and is gone before it can tell of them."""
-    from ftray.worker.replies import Replies
+    from ftray.worker.execution.replies import Replies
 
     Replies.reply = lambda *_: os._exit(1)  # type: ignore[method-assign, assignment]
 
@@ -85,7 +85,7 @@ def test_values_are_of_the_last_run(where: str, sizes: list[list[int]], tmp_path
     assert len(os.listdir(tmp_path)) == len(sizes)
 
     # What an earlier run writes late is of no interest to anybody.
-    from ftray.worker.serialization import serialize
+    from ftray.serialization.codec import serialize
 
     core = refs[0]._core
     if sizes[-1][0] == LARGE:

@@ -180,8 +180,8 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
     def large_then_small() -> Any:
         if not (tmp_path / "again").exists():
             (tmp_path / "again").touch()
+            from ftray.serialization.codec import serialize
             from ftray.worker.core import current_task, get_core
-            from ftray.worker.serialization import serialize
 
             # The first return is sealed, and the worker dies before it replies.
             core, context = get_core(), current_task.get()

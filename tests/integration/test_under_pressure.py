@@ -13,8 +13,10 @@ from integration.harness import wait_until
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.exceptions import GetTimeoutError, OwnerDiedError
-from ftray.worker import introspection, raylet_client, waiting
 from ftray.worker.core import get_core
+from ftray.worker.diagnostics import introspection
+from ftray.worker.rpc import raylet_client
+from ftray.worker.runtime import waiting
 
 SESSION = {"num_cpus": 2, "object_store_memory": 32 << 20}
 

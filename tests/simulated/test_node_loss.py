@@ -16,7 +16,7 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.context import ask_raylet
 from ftray.worker.core import get_core
-from ftray.worker.submit import Submitter
+from ftray.worker.submission.task_submitter import Submitter
 
 LIMIT_S = 20.0
 LARGE = 20_000

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ftray.worker import arrays
-from ftray.worker.arrays import load_array, note_array
-from ftray.worker.serialization import PACKED, deserialize, serialize
+from ftray.serialization import arrays
+from ftray.serialization.arrays import load_array, note_array
+from ftray.serialization.codec import PACKED, deserialize, serialize
 
 
 def loaded(value: Any) -> tuple[Any, bytes]:

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from ftray.exceptions import ActorDiedError, DeathCause, SerializationError, TaskError, UnserializableException
-from ftray.worker.failures import error_payload, load_task_error, remote_traceback, task_error_payload
-from ftray.worker.serialization import (
+from ftray.serialization.codec import (
     deserialize,
     load_ref,
     loading_refs,
@@ -20,6 +19,7 @@ from ftray.worker.serialization import (
     serialize,
     set_default_ref_loader,
 )
+from ftray.serialization.errors import error_payload, load_task_error, remote_traceback, task_error_payload
 
 
 class Ref:
@@ -128,7 +128,7 @@ def test_frames_of_ours_are_left_out_unless_there_are_no_others() -> None:
         serialize(threading.Lock())
     assert caught.value.__traceback__ is not None
     only_ours = caught.value.with_traceback(caught.value.__traceback__.tb_next)
-    assert "ftray/worker/serialization.py" in remote_traceback(only_ours)
+    assert "ftray/serialization/codec.py" in remote_traceback(only_ours)
 
 
 def test_a_failure_passed_on_shows_both_tracebacks() -> None:

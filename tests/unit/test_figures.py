@@ -103,13 +103,13 @@ def test_growth_holds_if_one_of_many_costs_about_what_one_of_few_does() -> None:
 
 def test_samples_are_summed_by_function_and_named_within_their_package() -> None:
     lines = {
-        "/home/me/tree/ftray/worker/submit.py:Submitter.submit:10": 2,
-        "/home/me/tree/ftray/worker/submit.py:Submitter.submit:12": 4,
+        "/home/me/tree/ftray/worker/submission/task_submitter.py:Submitter.submit:10": 2,
+        "/home/me/tree/ftray/worker/submission/task_submitter.py:Submitter.submit:12": 4,
         "/env/lib/python3.11/site-packages/trio/_core.py:run:1": 1,
         "/usr/lib/python3.11/socket.py:send:5": 1,
     }
     assert hottest(lines.items(), 3) == (
-        Hot("ftray/worker/submit.py Submitter.submit", 0.75),
+        Hot("ftray/worker/submission/task_submitter.py Submitter.submit", 0.75),
         Hot("trio/_core.py run", 0.125),
         Hot("socket.py send", 0.125),
     )

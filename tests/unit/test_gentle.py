@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from ftray.exceptions import SerializationError
-from ftray.worker import gentle
-from ftray.worker.gentle import loads_gently
-from ftray.worker.serialization import deserialize, serialize
+from ftray.serialization import chunked_load as gentle
+from ftray.serialization.chunked_load import loads_gently
+from ftray.serialization.codec import deserialize, serialize
 
 MB = 1 << 20
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR
-from ftray.worker.import_paths import LENGTH_BYTES, STAMP, merged, unstamped
+from ftray.worker.rpc.import_paths import LENGTH_BYTES, STAMP, merged, unstamped
 
 BASE = ["/zip", "/lib", "/site"]
 

@@ -17,8 +17,8 @@ import pytest
 import trio
 
 from ftray import system
-from ftray.worker import interrupts
-from ftray.worker.interrupts import CANCEL_SIGNAL, TaskInterrupts, interruptible
+from ftray.worker.runtime import interrupts
+from ftray.worker.runtime.interrupts import CANCEL_SIGNAL, TaskInterrupts, interruptible
 
 
 class MainThread:

@@ -15,8 +15,8 @@ from cloudpickle import cloudpickle
 from ftray.api.actor_facts import ClassFacts
 from ftray.api.signatures import Arity, signature_of
 from ftray.runtime_env import RuntimeEnv
-from ftray.worker import late_names
-from ftray.worker.serialization import deserialize, serialize
+from ftray.serialization import deferred_names as late_names
+from ftray.serialization.codec import deserialize, serialize
 
 PROGRAM = """
 import dataclasses, functools, threading

@@ -15,9 +15,9 @@ import pytest
 from ftray import system
 from ftray.api.output import OutputPrinter
 from ftray.wire.messages import LogLines
-from ftray.worker.callbacks import Callbacks
-from ftray.worker.ending import Ending
-from ftray.worker.threads import until_started
+from ftray.worker.execution.shutdown import Ending
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.threads import until_started
 
 
 @pytest.fixture

@@ -16,11 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.exceptions import SerializationError, TaskError, UnserializableException
-from ftray.worker import package_versions
-from ftray.worker.failures import load_task_error, task_error_payload
-from ftray.worker.gentle import loads_gently
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import deserialize, serialize, serialize_args, serialize_function
+from ftray.serialization import package_versions
+from ftray.serialization.chunked_load import loads_gently
+from ftray.serialization.codec import deserialize, serialize, serialize_args, serialize_function
+from ftray.serialization.errors import load_task_error, task_error_payload
+from ftray.worker.objects.refs import ObjectRef
 
 Install = Callable[[dict[str, str]], None]
 CODE = "class Gear: pass\nclass Jammed(Exception): pass\n"

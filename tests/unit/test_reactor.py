@@ -19,7 +19,7 @@ from ftray.wire.frames import PREFIX, encode_frame
 from ftray.wire.handshake import CHALLENGE, HELLO, MAGIC, ROLE_CLIENT, ROLE_GCS, ROLE_PEER, ROLE_TASK
 from ftray.wire.messages import JobEnded, Message, WorkerBlocked, encode
 from ftray.wire.reactor import ACCEPT_PAUSE_MS, Link, Reactor, parse_endpoint
-from ftray.worker.flushing import flush_links
+from ftray.worker.runtime.flushing import flush_links
 
 
 class World:

@@ -21,8 +21,8 @@ import numpy as np
 import pytest
 
 from ftray.exceptions import ForeignRefError, NotInitializedError, SerializationError
-from ftray.worker import values
-from ftray.worker.serialization import (
+from ftray.serialization import diagnostics as values
+from ftray.serialization.codec import (
     EMPTY_ARGS,
     LARGE_BYTES,
     Serialized,
@@ -201,7 +201,7 @@ def test_by_value_where_there_is_nothing_to_import() -> None:
 def test_numpy_is_not_imported_by_us() -> None:
     code = """
     import sys
-    from ftray.worker.serialization import serialize, deserialize
+    from ftray.serialization.codec import serialize, deserialize
     class C: pass
     assert deserialize(serialize({"a": [1, C()], "b": b"x" * 100000}).to_bytes())["a"][0] == 1
     assert "numpy" not in sys.modules
@@ -558,7 +558,7 @@ def test_a_name_of_another_main_program_is_told_so() -> None:
 def test_main_is_pickled_by_value() -> None:
     code = """
     import sys
-    from ftray.worker.serialization import serialize, serialize_function
+    from ftray.serialization.codec import serialize, serialize_function
     K = 20
     def f(): return K + 1
     class C:

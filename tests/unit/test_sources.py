@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from ftray.worker import sources
-from ftray.worker.serialization import deserialize, serialize
+from ftray.serialization import sources
+from ftray.serialization.codec import deserialize, serialize
 
 CELL = "/tmp/ipykernel_7/123.py"
 TEXT = "def outer():\n    def inner(x):\n        return 1 / x  # here\n    return inner\n"
@@ -65,7 +65,7 @@ def test_a_file_stays_where_it_is_and_so_does_a_huge_text() -> None:
 def test_python_c_is_told_from_other_code_without_a_file() -> None:
     program = """
 import sys
-from ftray.worker.sources import file_of, source_of
+from ftray.serialization.sources import file_of, source_of
 def f():
     return [x for x in ()]
 exec("def g():\\n    return 1")

@@ -11,7 +11,7 @@ from ftray.cli.stack import _show as show
 
 LIB = "/usr/lib/python3.11"
 START = ["/site/ftray/worker/main.py:88 worker_main", "/site/ftray/raylet/main.py:1 main", "<string>:1 <module>"]
-CALLED = ["/site/ftray/worker/execution.py:352 execute", *START]
+CALLED = ["/site/ftray/worker/execution/executor.py:352 execute", *START]
 IDLE = ["/site/ftray/wire/reactor.py:276 poll", *CALLED]
 THREAD = [f"{LIB}/threading.py:982 run", f"{LIB}/threading.py:1002 _bootstrap"]
 DUMP = (
@@ -19,7 +19,7 @@ DUMP = (
     'Thread 0x3 (most recent call first):\n  File "/site/ftray/wire/loop.py", line 71 in _run\n'
     f'  File "{LIB}/threading.py", line 982 in run\n\n'
     'Current thread 0x2 (most recent call first):\n  File "/home/me/job.py", line 3 in stuck\n'
-    '  File "/site/ftray/worker/execution.py", line 352 in execute\n  File "<string>", line 1 in <module>\n'
+    '  File "/site/ftray/worker/execution/executor.py", line 352 in execute\n  File "<string>", line 1 in <module>\n'
 )
 
 
@@ -28,7 +28,7 @@ DUMP = (
     [
         (["/usr/lib/python3/json/decoder.py:10 decode", "/home/me/ftray/job.py:3 load"], CALLED),
         (["/home/me/job.py:3 f"], ["/site/ftray/util/multiprocessing/worker.py:9 run", *CALLED]),
-        (["/home/me/job.py:3 go"], ["/site/ftray/worker/actor_modes.py:158 call", *THREAD]),
+        (["/home/me/job.py:3 go"], ["/site/ftray/worker/actor_host/modes.py:158 call", *THREAD]),
         (["/home/me/job.py:3 own_thread", *THREAD], []),
         (["<string>:2 made_by_exec"], CALLED),
     ],

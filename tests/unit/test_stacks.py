@@ -12,7 +12,7 @@ import pytest
 import trio
 from integration.harness import wait_until
 
-from ftray.worker.stacks import look
+from ftray.worker.diagnostics.stacks import look
 
 
 class Waiting:

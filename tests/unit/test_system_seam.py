@@ -27,12 +27,12 @@ PURE = {
 
 NOT_SIMULATED = {
     "starting real processes and sessions": (
-        "api/lifecycle.py", "raylet/starting.py", "raylet/terminal.py", "worker/inheritance.py",
+        "api/lifecycle.py", "raylet/starting.py", "raylet/terminal.py", "worker/runtime/fork_guard.py",
     ),
     "session directories": ("raylet/claims.py", "raylet/scratch.py", "raylet/session.py", "raylet/unclaimed.py"),
     "measuring the machine": ("raylet/machine.py", "raylet/memory_usage.py"),
     "runtime environments": ("api/packaging.py", "raylet/environments.py", "raylet/packages.py"),
-    "debugging tools": ("api/trace_files.py", "raylet/stacks.py", "worker/debugging.py", "worker/stacks.py"),
+    "debugging tools": ("api/trace_files.py", "raylet/stacks.py", "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py"),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""
 
@@ -43,15 +43,15 @@ ALLOWED = {
     "raylet/logs.py": {"open", "os.scandir"},  # `ftray logs`
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "wire/names.py": {"open", "socket.getaddrinfo"},  # DNS
-    "worker/call_sites.py": {"os.path.abspath"},  # of our own source, at import
-    "worker/ending.py": {"threading.local"},  # made for each executor, after the simulator has replaced the class
-    "worker/environment.py": {"time.tzset"},  # runtime environments
-    "worker/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # wraps them if it owns the interpreter
+    "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
+    "worker/execution/shutdown.py": {"threading.local"},  # made for each executor, after the simulator has replaced the class
+    "worker/execution/environment.py": {"time.tzset"},  # runtime environments
+    "worker/runtime/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # wraps them if it owns the interpreter
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
-    "worker/package_versions.py": {"open", "os.listdir"},  # installed packages, which all simulated processes share
-    "worker/pickler.py": {"threading.local"},  # declared with `system.thread_local`
-    "worker/serialization.py": {"global"},  # facts about numpy, which are the same for all
-    "worker/sources.py": {"os.path.exists"},  # source files, which are real
+    "serialization/package_versions.py": {"open", "os.listdir"},  # installed packages, which all simulated processes share
+    "serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
+    "serialization/codec.py": {"global"},  # facts about numpy, which are the same for all
+    "serialization/sources.py": {"os.path.exists"},  # source files, which are real
 }
 
 

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from ftray.exceptions import SerializationError
+from ftray.serialization.codec import deserialize, serialize
+from ftray.serialization.pickler import registered
 from ftray.util import deregister_serializer, inspect_serializability, register_serializer
-from ftray.worker.pickler import registered
-from ftray.worker.serialization import deserialize, serialize
 
 LOCK = threading.Lock()
 

@@ -7,7 +7,7 @@ import errno
 import pytest
 from wire_hosts import make_reactor
 
-from ftray.worker.waiting import Waiter, block
+from ftray.worker.runtime.waiting import Waiter, block
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EBADF, "Bad file descriptor"), ValueError("closed epoll object")])

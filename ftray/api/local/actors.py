@@ -1,6 +1,6 @@
 """Local-mode actors: each is an object constructed at `.remote()`, whose methods run when called.
 
-Role: shell around `worker/actors.py`. An actor's record passes through the same states as on a cluster, because the
+Role: shell around `worker/submission/actor_submitter.py`. An actor's record passes through the same states as on a cluster, because the
 same state machine holds it (`control.py`). This module does the node's part: it starts the actor and reports its death.
 
 Rules: an actor's methods run one at a time, from any thread; an actor may call itself. A `core.callbacks` thread
@@ -26,14 +26,14 @@ from ftray.ids import WORKER_ID_BYTES
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation
-from ftray.worker.actor_creation import ActorCreator
-from ftray.worker.actor_modes import BaseMode
-from ftray.worker.actors import ActorClient
-from ftray.worker.cancelling import Canceller
-from ftray.worker.coroutines import must_await
-from ftray.worker.failures import remote_traceback
-from ftray.worker.generators import iterate
+from ftray.worker.actor_host.modes import BaseMode
+from ftray.worker.execution.generators import iterate
+from ftray.worker.runtime.coroutines import must_await
+from ftray.worker.submission.actor_creation import ActorCreator
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.cancellation import Canceller
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore

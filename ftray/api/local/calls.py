@@ -23,13 +23,13 @@ from ftray.exceptions import ActorExit, FtrayError, SerializationError
 from ftray.ids import return_id
 from ftray.ownership.objects import PENDING
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
+from ftray.serialization.errors import task_error_payload
 from ftray.worker.core import TaskContext, current_task, task_context
-from ftray.worker.failures import task_error_payload
-from ftray.worker.generators import iterate
-from ftray.worker.replies import Replies
-from ftray.worker.serialization import Serialized, deserialize_args, loading_refs, serialize
-from ftray.worker.streams import HANDLE_INDEX
-from ftray.worker.submit import Submitter
+from ftray.worker.execution.generators import iterate
+from ftray.worker.execution.replies import Replies
+from ftray.worker.submission.streams import HANDLE_INDEX
+from ftray.worker.submission.task_submitter import Submitter
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.gcs.state.commands import AnyCommand, BundlesCommitted, BundlesPrepared, CreateGroup, GroupPlacing
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, ActorState, GroupRecord, Table
-from ftray.worker.gcs_access import GcsAccess
+from ftray.worker.rpc.gcs_access import GcsAccess
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore

@@ -20,20 +20,20 @@ from ftray.ids import JOB_ID_BYTES, NODE_ID_BYTES, WORKER_ID_BYTES, driver_prefi
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.raylet.spec import NodeSpec, resources_of
+from ftray.serialization.codec import set_default_ref_loader
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
-from ftray.worker import inheritance
 from ftray.worker.assembly import assemble_recovery
 from ftray.worker.core import Core, TaskContext
-from ftray.worker.exports import fetch
-from ftray.worker.groups import Groups
-from ftray.worker.objects import ObjectPlane
-from ftray.worker.outcomes import Outcomes
-from ftray.worker.peers import Peers
-from ftray.worker.raylet_client import RayletClient
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import set_default_ref_loader
-from ftray.worker.waiting import Waiter, wait_lock
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import Peers
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.function_table import fetch
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime.waiting import Waiter, wait_lock
+from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.task_manager import Outcomes
 
 if TYPE_CHECKING:
     from ftray.api.local.actors import Life, LocalActors

@@ -1,6 +1,6 @@
 """Local-mode generators: they run to their first item when called, and then advance as they are read.
 
-Role: shell around `worker/streams.py`, supplying the items in place of a worker. An infinite generator is therefore
+Role: shell around `worker/submission/streams.py`, supplying the items in place of a worker. An infinite generator is therefore
 harmless, and its code runs between the steps of the consuming loop. Generators of async actors run in the actor's loop
 and may suspend; the consumer then waits for the item as for any object.
 """
@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ftray.ownership.streams import DROPPED, FREE
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
-from ftray.worker.generators import close_quietly
-from ftray.worker.serialization import serialize
-from ftray.worker.streams import StreamRecord, Streams
+from ftray.worker.execution.generators import close_quietly
+from ftray.worker.submission.streams import StreamRecord, Streams
 
 if TYPE_CHECKING:
     from ftray.api.local.calls import Call

@@ -33,7 +33,7 @@ from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, Scheduler, running
 from ftray.sim.kernel.syscalls import install
-from ftray.worker.printing import MARKER
+from ftray.worker.execution.printing import MARKER
 
 SAFETY, LIVENESS, CRASH = "safety", "liveness", "crash"
 START_MS = 30_000.0

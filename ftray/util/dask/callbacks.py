@@ -16,7 +16,7 @@ from dask.callbacks import Callback
 
 from ftray.api.objects import put
 from ftray.util.dask.graph import Key, Node
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 NAMES = ("ray_presubmit", "ray_postsubmit", "ray_pretask", "ray_posttask", "ray_postsubmit_all", "ray_finish")
 

@@ -17,7 +17,7 @@ from dask.core import flatten, get_dependencies, istask
 
 from ftray.api.objects import get
 from ftray.util.dask.shards import ShuffleStep
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 try:
     from dask._task_spec import Alias, DataNode, GraphNode, Task, TaskRef, convert_legacy_graph

@@ -37,7 +37,7 @@ from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, node
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 WATCH_MAX = 256
 """Number of tasks submitted between two polls for results."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from ftray.worker.serialization import deserialize, dump_inband
+from ftray.serialization.codec import deserialize, dump_inband
 
 Chunks = dict[int, list[bytes]]
 """The value of a shard: pickled lists or frames, by output partition."""

@@ -31,9 +31,9 @@ from joblib.parallel import (
 from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.objects import put
+from ftray.serialization.pickler import is_ndarray
 from ftray.util.executor import FtrayExecutor
-from ftray.worker.pickler import is_ndarray
-from ftray.worker.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef
 
 SHARED_BYTES_MIN = 1 << 20
 """Arrays of at least this size are stored once for all batches."""

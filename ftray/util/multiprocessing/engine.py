@@ -29,14 +29,14 @@ from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, FtrayError, GetTimeoutError, SerializationError
 from ftray.ownership.objects import FAILED
+from ftray.serialization.codec import serialize
 from ftray.util.arrivals import Arrivals
 from ftray.util.multiprocessing.crew import Batch, Crew, Effect, Function, Hire, Kill, Leave, Run
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
 from ftray.wire.bell import Bell
 from ftray.wire.threads import start_thread
 from ftray.worker.core import Core
-from ftray.worker.refs import ObjectRef
-from ftray.worker.serialization import serialize
+from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult

@@ -24,13 +24,13 @@ from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.lifecycle import init, is_initialized
 from ftray.exceptions import FtrayError, TaskCancelledError
+from ftray.serialization.codec import dump_inband
 from ftray.util.multiprocessing.crew import Batch, Function
 from ftray.util.multiprocessing.engine import Engine
 from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUnorderedIterator
 from ftray.util.multiprocessing.worker import CALL, MAP, STAR
 from ftray.wire.threads import start_thread
 from ftray.worker.core import core_or_none
-from ftray.worker.serialization import dump_inband
 
 log = logging.getLogger("ftray.util")
 

@@ -25,10 +25,10 @@ from typing import Any
 
 from ftray.api.actor import exit_actor
 from ftray.exceptions import ActorExit
+from ftray.serialization.by_value import share_globals
+from ftray.serialization.codec import deserialize, serialize
 from ftray.wire.messages import PushActorTask
-from ftray.worker.by_value import share_globals
 from ftray.worker.core import get_core
-from ftray.worker.serialization import deserialize, serialize
 
 CALL, MAP, STAR = 0, 1, 2
 """The form of a batch's `items`: `(args, kwargs)` of one call, a list of arguments, or a list of argument tuples."""

@@ -1,0 +1,53 @@
+"""Fast path that loads many small numpy arrays without unpickling each.
+
+Role: a cache of pickles. An array's data is a buffer outside its pickle, so arrays of the same type and shape have
+identical pickles. The first array's layout is cached. Later ones are built from their buffers, in a tenth of the time.
+
+Rules: only numpy's own pickles of numeric arrays are cached, and only if the result was a plain view of its buffer.
+Arrays are read-only, like all values.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Any
+
+from ftray.serialization.pickler import is_ndarray
+
+KNOWN_MAX = 4_096
+"""Maximum cached layouts. A full cache is cleared."""
+_ALIGNED = 64
+_HEAD_BYTES = 24
+"""Header of a packed value with one buffer (`serialization.py`): pickle length, then buffer length."""
+_pickle_bytes = Struct("<8xQ").unpack_from
+
+_known: dict[bytes, tuple[Any, ...]] = {}
+"""The bytes before the buffer -> the type, and its arguments other than the data and offset."""
+
+
+def load_array(data: bytes) -> Any:
+    """The array in a packed value if its layout is cached, else None."""
+    start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
+    known = _known.get(data[:start])
+    if known is None:
+        return None
+    make, shape, dtype, order = known
+    return make(shape, dtype, data, start, None, order)
+
+
+def note_array(data: bytes, value: Any) -> None:
+    """Caches the layout of `value`, loaded from `data`, if it is an array."""
+    kind = type(value)
+    if not is_ndarray(kind) or value.dtype.kind not in "biufc" or not value.nbytes:
+        return
+    start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
+    flags = value.flags
+    if len(data) != start + value.nbytes or not (flags.c_contiguous or flags.f_contiguous):
+        return
+    known = kind, value.shape, value.dtype, "C" if flags.c_contiguous else "F"
+    head = data[:start]
+    again = kind(value.shape, value.dtype, data, start, None, known[3])
+    if b"_frombuffer" in head and again.__array_interface__ == value.__array_interface__:
+        if len(_known) >= KNOWN_MAX:
+            _known.clear()
+        _known[head] = known

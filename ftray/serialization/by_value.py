@@ -1,0 +1,301 @@
+"""Pickles and restores functions and classes that are sent by value.
+
+Role: shell, called by the pickler and by its pickles. cloudpickle does the basic work. This module adds:
+
+- A class defined in this process is unchanged when it comes back in a value, and its instances belong to that same
+  class. (cloudpickle would overwrite its methods and attributes with the copies.)
+- Nested and local classes keep their qualified names, which `retry_exceptions` matches.
+- Enums keep their aliases and member attributes. Cached functions and properties are sent without their caches. Other
+  objects that Python would pickle by a name known only to the main program are sent by value too (`TABLE`).
+- Submodules named only in an inner function, lambda, comprehension or class body are imported too, and the body of an
+  inner class finds its globals.
+- Functions with no source file carry their source (`sources.py`).
+- `share_globals()`: functions of one module share their globals for the life of this process. Pool processes need this,
+  because an initializer sets what the tasks read.
+
+Rejected: patching functions inside cloudpickle (the replacement would itself be pickled by value).
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import typing
+import weakref
+from collections.abc import Callable
+from enum import Enum
+from inspect import CO_OPTIMIZED
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from cloudpickle import cloudpickle
+
+from ftray import system
+from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.sources import learn, source_of
+
+_arrived: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
+"""Classes that were not defined in this process, and whether their attributes have been set."""
+_making = system.RLock()
+"""Held while a class is created."""
+
+
+class _State:
+    modules: dict[str, dict[str, Any]] | None = None
+    """The global variables of each module, once `share_globals` was called."""
+
+
+_state = system.process_local(_State)
+
+_ID_AT = {cloudpickle._make_skeleton_class: 4, cloudpickle._make_skeleton_enum: 5}
+"""Argument index of the id by which cloudpickle tracks a class across processes."""
+SOURCE = "_ftray_source"
+"""The key of the source in a function's state."""
+_KINDS_OF_CODE = (FunctionType, type, ModuleType, staticmethod, classmethod, property)
+
+
+def reduced(parts: Any, thing: Any) -> Any:
+    """Adapts cloudpickle's reduction of a function or class to use our restore functions."""
+    if type(parts) is not tuple or len(parts) < 3:
+        return parts  # pickled by name
+    make, arguments, state = parts[:3]
+    if make is cloudpickle._make_function:
+        _add_for_inner_code(thing, state[1])
+        source = source_of(thing.__code__)
+        if source is not None:
+            state[1][SOURCE] = source
+        return make_function, arguments, state, None, None, set_function_state
+    if make in _ID_AT:
+        if issubclass(thing, Enum):
+            _add_members(thing, arguments[3], *state)
+        elif thing.__qualname__ != thing.__name__:
+            state[0]["__qualname__"] = thing.__qualname__
+        return make_class, (make, arguments), state, None, None, set_class_state
+    return parts
+
+
+# --- what inner code uses ---------------------------------------------------------------------------------------------
+
+
+def _add_for_inner_code(function: FunctionType, slots: dict[str, Any]) -> None:
+    """Adds what nested code names: cloudpickle looks for `package.submodule` only in a function's own code, and ignores
+    globals in class bodies."""
+    code = function.__code__
+    if not any(type(constant) is CodeType for constant in code.co_consts):
+        return
+    inner = _inner.get(code)
+    if inner is None:
+        inner = _inner[code] = _InnerCode(code)
+    variables = slots["__globals__"]
+    for name in inner.read:
+        if name in function.__globals__ and name not in variables:
+            variables[name] = function.__globals__[name]
+    used = [*variables.values(), *map(cloudpickle._get_cell_contents, function.__closure__ or ())]
+    packages = [each for each in used if isinstance(each, ModuleType)]
+    if packages:
+        slots["_cloudpickle_submodules"] = cloudpickle._find_imported_submodules(inner, packages)
+
+
+class _InnerCode:
+    """The names used by a function and its nested code. Passed to cloudpickle as a code object."""
+
+    def __init__(self, code: CodeType) -> None:
+        names: dict[str, None] = {}
+        read: dict[str, None] = {}
+        ahead = [code]
+        while ahead:
+            each = ahead.pop()
+            names.update(dict.fromkeys(each.co_names))
+            if not each.co_flags & CO_OPTIMIZED:  # the body of a class
+                steps = dis.get_instructions(each)
+                read.update({step.argval: None for step in steps if step.opname in _READS and step.argval[:2] != "__"})
+            ahead += [constant for constant in each.co_consts if type(constant) is CodeType]
+        self.co_names = tuple(names)
+        self.read = tuple(read)
+        """Names that class bodies read, local or global."""
+
+
+_inner: weakref.WeakKeyDictionary[CodeType, _InnerCode] = weakref.WeakKeyDictionary()
+_READS = frozenset(("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"))
+
+
+# --- classes ----------------------------------------------------------------------------------------------------------
+
+
+def _add_members(kind: type[Enum], values: dict[str, Any], attributes: dict[str, Any], slots: dict[str, Any]) -> None:
+    """Adds what cloudpickle omits from an enum: aliases, and attributes set by `__init__` or `__new__`."""
+    for name, member in kind.__members__.items():
+        if name not in values:
+            values[name] = member.value
+            attributes.pop(name, None)
+        own = {key: value for key, value in vars(member).items() if key not in _OF_MEMBERS}
+        if own and member.name == name:
+            slots[name] = own
+
+
+_OF_MEMBERS = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))
+
+
+@stable_name
+def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
+    """The matching class of this process, or a new one whose attributes are set afterwards.
+
+    Skips `__init_subclass__` of bases sent by value. It ran where the class was defined, its arguments are lost, and
+    its effects are among the attributes.
+    """
+    known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[_ID_AT[make]])
+    if known is not None:
+        found: type = known
+        return found
+    with _making:
+        hooks = [
+            (base, vars(base)["__init_subclass__"])
+            for base in dict.fromkeys(base for each in _classes_in(arguments) for base in each.__mro__)
+            if "__init_subclass__" in vars(base) and not cloudpickle._should_pickle_by_reference(base)
+        ]
+        try:
+            for base, _ in hooks:
+                delattr(base, "__init_subclass__")
+            made = make(*arguments)
+        finally:
+            for base, hook in hooks:
+                setattr(base, "__init_subclass__", hook)  # noqa: B010
+    _arrived.setdefault(made, False)
+    return made
+
+
+def _classes_in(arguments: tuple[Any, ...]) -> list[type]:
+    """The bases among the arguments of a cloudpickle class factory. Generic aliases map to their classes."""
+    bases = next(each for each in arguments if type(each) is tuple)
+    plain = [getattr(each, "__origin__", each) for each in bases]
+    return [each for each in plain if isinstance(each, type)]
+
+
+@stable_name
+def set_class_state(made: type, state: Any) -> None:
+    """Sets a class's attributes to the sender's, unless it was defined here.
+
+    With shared globals, an existing class's variables keep their values in this process.
+    """
+    complete = _arrived.get(made)
+    if complete is None:
+        return
+    attributes, slots = state
+    if complete and _state.modules is not None:
+        there = vars(made)
+        attributes = {
+            name: value
+            for name, value in attributes.items()
+            if name not in there or name == "_abc_impl" or isinstance(value, _KINDS_OF_CODE)
+        }
+    cloudpickle._class_setstate(made, (attributes, {}))
+    for name, own in slots.items():
+        member: Any = made[name]  # type: ignore[index]
+        member.__dict__.update(own)
+    _arrived[made] = True
+
+
+# --- functions --------------------------------------------------------------------------------------------------------
+
+
+def share_globals() -> None:
+    """Makes received functions of one module share their globals until the process exits."""
+    if _state.modules is None:
+        _state.modules = {}
+
+
+@stable_name
+def make_function(code: CodeType, variables: dict[str, Any], name: Any, defaults: Any, closure: Any) -> Any:
+    """A function whose attributes and global variables are set afterwards."""
+    if _state.modules is not None:
+        module = variables.get("__name__")
+        if module is not None:
+            variables = _state.modules.setdefault(module, variables)
+    return cloudpickle._make_function(code, variables, name, defaults, closure)
+
+
+@stable_name
+def set_function_state(function: Any, state: Any) -> None:
+    """Sets a function's attributes and the globals that it uses.
+
+    With shared globals, an existing variable keeps its value. Functions, classes and modules are always overwritten, so
+    a redefined function replaces the old one.
+    """
+    learn(state[1].pop(SOURCE, None))
+    if _state.modules is not None:
+        slots = state[1]
+        there = function.__globals__
+        slots["__globals__"] = {
+            name: value
+            for name, value in slots["__globals__"].items()
+            if name not in there or isinstance(value, _KINDS_OF_CODE)
+        }
+    cloudpickle._function_setstate(function, state)
+
+
+# --- other objects named in the main program --------------------------------------------------------------------------
+
+
+def _has_a_name(thing: Any) -> bool:
+    """Whether every process can find the object by name."""
+    found = cloudpickle._lookup_module_and_qualname(thing, getattr(thing, "__qualname__", None) or thing.__name__)
+    return found is not None and not cloudpickle._is_registered_pickle_by_value(found[0])
+
+
+def _reduce_cached_function(function: Any) -> Any:
+    if _has_a_name(function):
+        return function.__reduce__()
+    kept = function.cache_parameters()
+    return make_cached_function, (function.__wrapped__, kept["maxsize"], kept["typed"]), vars(function).copy()
+
+
+@stable_name
+def make_cached_function(function: Any, size_max: int | None, typed: bool) -> Any:
+    """Wraps a function in an empty cache."""
+    return functools.lru_cache(size_max, typed)(function)
+
+
+def _reduce_cached_property(cached: Any) -> Any:
+    """Omits the lock that it has before Python 3.12."""
+    return functools.cached_property, (cached.func,), {k: v for k, v in vars(cached).items() if k != "lock"}
+
+
+def _reduce_new_type(kind: Any) -> Any:
+    if _has_a_name(kind):
+        return kind.__reduce__()
+    return typing.NewType, (kind.__name__, kind.__supertype__), {"__module__": kind.__module__}
+
+
+def _reduce_type_parameter(parameter: Any) -> Any:
+    return parameter.__name__ if _has_a_name(parameter) else (type(parameter), (parameter.__name__,))
+
+
+def _reduce_type_alias(alias: Any) -> Any:
+    if _has_a_name(alias):
+        return alias.__name__
+    return make_type_alias, (alias.__name__, alias.__value__, alias.__type_params__)
+
+
+@stable_name
+def make_type_alias(name: str, value: Any, parameters: tuple[Any, ...]) -> Any:
+    """The equivalent of `type name[parameters] = value` (Python 3.12+)."""
+    kind: Any = getattr(typing, "TypeAliasType")  # noqa: B009
+    return kind(name, value, type_params=parameters)
+
+
+def _reduce_weak_dict(weak: Any) -> Any:
+    return type(weak), (dict(weak),)
+
+
+TABLE: dict[type, Callable[[Any], Any]] = {
+    type(functools.lru_cache(_reduce_weak_dict)): _reduce_cached_function,
+    functools.cached_property: _reduce_cached_property,
+    typing.NewType: _reduce_new_type,
+    typing.ParamSpec: _reduce_type_parameter,
+    typing.TypeVarTuple: _reduce_type_parameter,
+    weakref.WeakKeyDictionary: _reduce_weak_dict,
+    weakref.WeakValueDictionary: _reduce_weak_dict,
+}
+"""Reducers for types whose own reducers fail, or give a name that no other process knows."""
+if hasattr(typing, "TypeAliasType"):
+    TABLE[typing.TypeAliasType] = _reduce_type_alias

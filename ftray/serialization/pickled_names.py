@@ -1,0 +1,51 @@
+"""The module names under which ftray's own functions and classes appear in pickles.
+
+Role: shell. Pickles are stored in journals and read by other releases in the same cluster, so these names are part of
+the format. They stay fixed when the code moves.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+PICKLED_AS = {
+    "ftray.serialization.pickler": "ftray.worker.pickler",
+    "ftray.serialization.by_value": "ftray.worker.by_value",
+    "ftray.serialization.deferred_names": "ftray.worker.late_names",
+    "ftray.worker.objects.refs": "ftray.worker.refs",
+    "ftray.worker.submission.streams": "ftray.worker.streams",
+    "ftray.worker.execution.gpus": "ftray.worker.gpus",
+}
+"""The name in pickles, by the module that has the code."""
+
+
+def stable_name(definition: T) -> T:
+    """Decorates a function or class that pickles name. Do not rename it."""
+    name = PICKLED_AS[definition.__module__]
+    sys.modules[name] = sys.modules[definition.__module__]
+    definition.__module__ = name
+    return definition
+
+
+class _Alias(ModuleType):
+    """Stands in for a module under its pickled name until a pickle needs the module."""
+
+    def __init__(self, name: str, target: str) -> None:
+        super().__init__(name)
+        self._target = target
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Tools that scan `sys.modules` must not trigger the import.
+            raise AttributeError(name)
+        return getattr(import_module(self._target), name)
+
+
+def install_aliases() -> None:
+    """Makes every pickled name importable."""
+    for target, name in PICKLED_AS.items():
+        sys.modules.setdefault(name, _Alias(name, target))

@@ -1,0 +1,213 @@
+"""A faster cloudpickle pickler that round-trips exceptions and memoryviews, and tracks references.
+
+Role: the inside of one pickle or unpickle operation. `serialization.py` decides what to pickle and how to pack it.
+
+Values are not scanned for references. An `ObjectRef` calls `note_ref` when pickled and `load_ref` when unpickled, and
+both use thread-local fields that are set for the duration.
+
+Rejected: persistent ids (the C pickler then calls Python for each object, and only our unpickler can read the pickle);
+a context variable (each thread starts with an empty one anyway, and reading it costs twice as much).
+"""
+
+from __future__ import annotations
+
+import copyreg
+import sys
+import threading
+from collections.abc import Callable
+from pickle import PickleBuffer
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from ftray import system
+from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
+from ftray.serialization import by_value
+from ftray.serialization import deferred_names as late_names
+from ftray.serialization.package_versions import module_name_of
+from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.sources import file_of
+
+PROTOCOL = 5
+
+# --- references inside values ----------------------------------------------------------------------------------------
+
+
+class _Context(threading.local):
+    refs: dict[Any, None] | None = None
+    """References found by this thread's current serialisation; None outside one."""
+    loader: Callable[..., Any] | None = None
+    """Creates the references of the value this thread is deserialising."""
+
+
+context = _Context()
+system.thread_local(context)
+
+
+def _no_loader(*_: Any) -> Any:
+    raise NotInitializedError("a reference can be unpickled only after ftray.init()")
+
+
+class _State:
+    def __init__(self) -> None:
+        self.default_loader: Callable[..., Any] = _no_loader
+
+
+_state = system.process_local(_State)
+
+
+def note_ref(ref: Any) -> bool:
+    """Called by a reference being pickled. True: it is inside an ftray value, and in its `Serialized.refs`.
+
+    False: it is pickled out of band, so its owner cannot track holders. References are distinguished by `==`.
+    """
+    refs = context.refs
+    if refs is None:
+        return False
+    refs[ref] = None
+    return True
+
+
+@stable_name
+def load_ref(*args: Any) -> Any:
+    """Unpickles a reference with the current value's loader, or the default one.
+
+    Raises NotInitializedError if there is neither.
+    """
+    return (context.loader or _state.default_loader)(*args)
+
+
+class loading_refs:
+    """`with loading_refs(loader):` makes `loader` create the references this thread unpickles. None: the default."""
+
+    __slots__ = ("_loader", "_outer")
+
+    def __init__(self, loader: Callable[..., Any] | None) -> None:
+        self._loader = loader
+
+    def __enter__(self) -> None:
+        self._outer, context.loader = context.loader, self._loader
+
+    def __exit__(self, *exc_info: object) -> None:
+        context.loader = self._outer
+
+
+def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
+    """Sets the loader for references pickled out of band, or in a value read without `on_ref`. None unsets it."""
+    _state.default_loader = loader or _no_loader
+
+
+# --- the pickler ----------------------------------------------------------------------------------------------------
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """cloudpickle's pickler at protocol 5, with exceptions and memoryviews that round-trip."""
+
+    def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
+        # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
+        self.dispatch_table = {**copyreg.dispatch_table, **_CLOUDPICKLE_TABLE, **registered}
+        self.modules: dict[str, None] = {}
+        """The modules that a reader has to import, in the order they were met."""
+        super().__init__(file, protocol=PROTOCOL, buffer_callback=buffer_callback)
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind in registered:
+            return NotImplemented  # so that the pickler uses its dispatch table
+        if callable(obj) and (kind is FunctionType or issubclass(kind, type)):
+            try:
+                parts = super().reducer_override(obj)
+            except Exception:
+                readable = late_names.with_text(obj)
+                if readable is None:
+                    raise
+                parts = self._dynamic_function_reduce(readable)
+            if parts is NotImplemented:  # pickled by name
+                self.modules[module_name_of(obj)] = None
+                return parts
+            return by_value.reduced(parts, obj)
+        if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
+            self.modules[module_name_of(obj)] = None
+        if kind is memoryview:
+            return _reduce_memoryview(obj) if obj.format in _VIEW_FORMATS else NotImplemented
+        if issubclass(kind, BaseException):
+            return _reduce_exception(obj, kind)
+        if kind.__name__ == "ndarray" and is_ndarray(kind) and not obj.flags.forc:
+            # numpy would put a copy into the pickle itself, which would load as writable.
+            return obj.copy().__reduce_ex__(PROTOCOL)
+        return NotImplemented
+
+
+registered: dict[type, Callable[[Any], Any]] = {}
+"""Reducers that the user registered in this process. They take precedence."""
+
+
+def is_ndarray(kind: type) -> bool:
+    """Whether a type is numpy's array, without importing numpy."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and kind is numpy.ndarray
+
+
+_VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
+"""Formats that `cast` can restore. Other memoryviews load as bytes."""
+
+_CLOUDPICKLE_TABLE: dict[type, Any] = {
+    **cloudpickle.Pickler.dispatch_table.maps[0], **by_value.TABLE, **late_names.TABLE,
+}  # fmt: skip
+_reduce_code_nameless = _CLOUDPICKLE_TABLE[CodeType]
+
+
+def _reduce_code(code: CodeType) -> Any:
+    """Keeps the file name, which cloudpickle drops, so that task tracebacks show it and its lines."""
+    rebuild, args = _reduce_code_nameless(code)
+    return rebuild, tuple(file_of(code) if arg == "<dynamic-code>" else arg for arg in args)
+
+
+_CLOUDPICKLE_TABLE[CodeType] = _reduce_code
+
+
+def _reduce_memoryview(view: memoryview) -> Any:
+    # A non-contiguous or Fortran-ordered multidimensional view must be copied.
+    buffer = PickleBuffer(view if view.c_contiguous else view.tobytes())
+    return _load_memoryview, (buffer, view.format, view.shape)
+
+
+@stable_name
+def _load_memoryview(buffer: Any, format: str, shape: tuple[int, ...]) -> memoryview:
+    view: Any = memoryview(buffer).toreadonly().cast("B")
+    if format != "B" or len(shape) != 1:
+        # (An empty view can't be cast to several dimensions.)
+        view = view.cast(format) if 0 in shape else view.cast(format, shape)
+    loaded: memoryview = view
+    return loaded
+
+
+def _reduce_exception(error: BaseException, kind: type[BaseException]) -> Any:
+    """Rebuilds an exception without calling an `__init__` whose parameters may differ from its `args`.
+
+    Pickle's default calls `type(*args)`, which fails in the reader for such a class. A class with its own `__reduce__`,
+    or a registered reducer, is left alone.
+    """
+    base: Any = solid_base(kind)
+    if (kind.__init__ is base.__init__ and kind.__new__ is base.__new__) or kind in copyreg.dispatch_table:
+        return NotImplemented
+    untouched: Any = kind
+    for name in ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"):
+        if getattr(untouched, name, None) is not getattr(base, name, None):
+            return NotImplemented
+    return _load_exception, (kind, base, solid_args(error)), fields_of(error), None, None, _set_exception_state
+
+
+@stable_name
+def _load_exception(kind: type[BaseException], base: Any, args: tuple[Any, ...]) -> BaseException:
+    error: BaseException = base.__new__(kind, *args)
+    base.__init__(error, *args)
+    return error
+
+
+@stable_name
+def _set_exception_state(error: BaseException, state: dict[str, Any] | None) -> None:
+    if state:
+        for name, value in state.items():
+            BaseException.__setattr__(error, name, value)  # bypasses a frozen dataclass's `__setattr__`

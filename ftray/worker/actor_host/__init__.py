@@ -1,0 +1,1 @@
+"""Runs an actor's calls: in the main thread, on threads, or in asyncio or trio event loops."""

@@ -1,0 +1,359 @@
+"""Runs an actor's calls serially or in threads (for coroutines, see `actor_loops.py`).
+
+Role: shell, in the actor's worker.
+- `SerialMode`: in the main thread, in arrival order.
+- `ThreadMode`: a concurrency group's threads, up to its limit, share one queue; the main thread receives.
+
+Rules: a call waits only for its own group. A waiting call is in `_queued` until the mode or `cancel` claims it by
+removing it. An actor exits at once: queued and concurrent calls get no reply, so their callers see the actor's death.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+from ftray import system
+from ftray.exceptions import ActorExit
+from ftray.serialization.codec import deserialize_args
+from ftray.wire.messages import ActorCreation, PushActorTask
+from ftray.wire.reactor import Link
+from ftray.wire.threads import start_thread
+from ftray.worker.core import TaskContext, current_task
+from ftray.worker.runtime.fork_guard import end_child
+from ftray.worker.runtime.threads import until_started
+
+if TYPE_CHECKING:
+    from ftray.worker.execution.executor import Executor
+
+TERMINATE = "__ftray_terminate__"
+READ_AHEAD_MAX = 64
+"""Maximum task channel reads when searching for a call to cancel."""
+
+
+class ActorMode(Protocol):
+    """The interface that the executor calls."""
+
+    instance: Any
+    takes_over: bool
+    """`serve` is called instead of waiting for arrivals."""
+
+    def dispatch(self, executor: Executor, link: Link, message: Any, payload: Any) -> None:
+        """Runs or schedules a call."""
+
+    def serve(self, executor: Executor) -> None:
+        """Receives and runs calls until the executor exits or has other work."""
+
+    def finish(self, executor: Executor) -> None:
+        """Waits for all dispatched calls."""
+
+    def running(self) -> Iterable[bytes]:
+        """Calls that have started and have no reply yet. From any thread."""
+
+    def drop_queued(self) -> None:
+        """Drops the calls that have not started. From any thread."""
+
+    def cancel(self, executor: Executor, task_id: bytes) -> bool:
+        """Cancels a call, under the core's lock, in the loop's thread. False if it has not arrived or has ended.
+
+        A queued call is answered as cancelled. A coroutine is cancelled. A synchronous call only gets a flag
+        (`TaskContext.cancelled`).
+        """
+
+
+class BaseMode:
+    """Shared by the modes: method and group lookup, and running a call from push to reply."""
+
+    takes_over = False
+
+    def __init__(self, spec: ActorCreation, instance: Any) -> None:
+        self.spec = spec
+        self.instance = instance
+        self._names: dict[str, str] = {}
+        self._methods: dict[str, Callable[..., Any]] = {
+            "__ftray_ready__": _ready, "__ftray_call__": self._with_instance, TERMINATE: _terminate,
+        }  # fmt: skip
+        """Cache of the class's plain functions that have been called, plus the built-in methods."""
+        self._groups: dict[str, str] = {}
+        self._queued: dict[bytes, tuple[Link, PushActorTask]] = {}
+
+    def name(self, method: str) -> str:
+        name = self._names.get(method)
+        if name is None:
+            name = self._names[method] = f"{self.spec.class_name}.{method}"
+        return name
+
+    def method(self, message: PushActorTask) -> Callable[..., Any]:
+        """The method that a call invokes."""
+        return self._methods.get(message.method) or self._find(message.method)
+
+    def _find(self, name: str) -> Callable[..., Any]:
+        """Prefers the class's method to an instance attribute of the same name."""
+        cls = type(self.instance)
+        found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+        bind = getattr(type(found), "__get__", None)
+        method: Any = found if bind is None else bind(found, self.instance, cls)
+        if not callable(method):
+            method = getattr(self.instance, name)  # set on the instance, or provided by `__getattr__`
+        elif isinstance(found, FunctionType):
+            self._methods[name] = method
+        return cast(Callable[..., Any], method)
+
+    def _with_instance(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Calls the caller's function as if it were a method."""
+        return function(self.instance, *args, **kwargs)
+
+    def group(self, message: PushActorTask) -> str:
+        """The concurrency group in which to run the call: its own, its method's, or the default one (empty)."""
+        groups = self.spec.concurrency_groups
+        if not groups:
+            return ""
+        if message.group in groups:
+            return message.group
+        name = message.method
+        group = self._groups.get(name)
+        if group is None:
+            options = getattr(getattr(type(self.instance), name, None), "__ftray_method_options__", {})
+            group = options.get("concurrency_group") or ""
+            group = self._groups[name] = group if group in groups else ""
+        return group
+
+    def limits(self) -> dict[str, int]:
+        """How many calls of each group may run at once."""
+        return {"": self.spec.max_concurrency, **self.spec.concurrency_groups}
+
+    def prepare(
+        self, executor: Executor, message: PushActorTask, payload: Any
+    ) -> tuple[list[Any], dict[str, Any], bool]:
+        """Loads the arguments; the last item says whether the call holds references."""
+        if message.deps or (message.args_bytes and b"ftray" in payload):
+            with executor.core.lock:
+                executor.core.table.begin_task((message.task_id, message.attempt))
+            try:
+                args, kwargs = executor.arguments(message, payload)
+            except BaseException:
+                self.unprepare(executor, message)
+                raise
+            return args, kwargs, True
+        if message.args_bytes:
+            args, kwargs = deserialize_args(payload)
+            return args, kwargs, False
+        return [], {}, False
+
+    def unprepare(self, executor: Executor, message: PushActorTask) -> None:
+        """Releases the arguments of a call that will not run."""
+        with executor.core.lock:
+            executor.core.table.end_task((message.task_id, message.attempt))
+            executor.core.settle()
+
+    def call(
+        self, executor: Executor, link: Link, message: PushActorTask, payload: Any, context: TaskContext
+    ) -> None:
+        """One synchronous call."""
+        started = system.perf_counter()
+        variable = current_task.set(context)
+        held = False
+        try:
+            args, kwargs, held = self.prepare(executor, message, payload)
+            result = self.method(message)(*args, **kwargs)
+            if executor.forked:
+                end_child()
+            args = kwargs = None  # type: ignore[assignment]
+            executor.replies.succeed(link, message, result, started, held)
+            result = None
+        except BaseException as error:
+            args = kwargs = result = None  # type: ignore[assignment]
+            if not leaves(executor, error):
+                executor.replies.fail(link, message, error, started, held, context.function_name)
+        finally:
+            current_task.reset(variable)
+
+    def serve(self, executor: Executor) -> None:
+        raise AssertionError("only modes that take over serve")
+
+    def finish(self, executor: Executor) -> None:
+        pass
+
+    def running(self) -> Iterable[bytes]:
+        raise NotImplementedError
+
+    def drop_queued(self) -> None:
+        self._queued.clear()
+
+    def _cancel_queued(self, executor: Executor, task_id: bytes) -> bool:
+        """Cancels a call that has not started: it is queued in the mode, pending, or still unread."""
+        found = self._queued.pop(task_id, None)
+        if found is None:
+            reactor = executor.reactor
+            with reactor.lock:
+                for _ in range(READ_AHEAD_MAX):
+                    events = reactor.poll_events(0, 64)
+                    if not events:
+                        break
+                    reactor.handle(events)
+                for index, (link, message, _) in enumerate(executor.pending):
+                    if link is not None and message.task_id == task_id:
+                        found = link, message
+                        del executor.pending[index]
+                        break
+            executor.wake()  # this read consumed the receiver's readiness event
+        if found is None:
+            return False
+        executor.replies.cancelled(*found)
+        return True
+
+
+def _ready() -> None:
+    """Returns once the actor is alive."""
+
+
+def _terminate() -> None:
+    """Ends the actor. A worker treats it as a control message (`execution.py`)."""
+    raise ActorExit
+
+
+def leaves(executor: Executor, error: BaseException) -> bool:
+    """Whether the exception ends the process like a crash: `sys.exit` with a non-zero code. No reply is sent, so the
+    call is retried if allowed, and the actor restarts."""
+    if not isinstance(error, SystemExit) or error.code is None or error.code == 0:
+        return False
+    if executor.forked:
+        end_child(error)
+    if not isinstance(error.code, int):
+        print(error.code, file=sys.stderr)  # as the interpreter does
+    executor.exit_code = error.code & 0xFF or 1 if isinstance(error.code, int) else 1
+    executor.exiting = f"a method called sys.exit({error.code!r})"
+    return True
+
+
+class SerialMode(BaseMode):
+    def __init__(self, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(spec, instance)
+        self._context: TaskContext | None = None
+
+    def dispatch(self, executor: Executor, link: Link, message: PushActorTask, payload: Any) -> None:
+        if executor.reactor.dirty and not executor.ticking:
+            executor.arm_tick()
+        executor.ran += 1
+        context = TaskContext(b"", message.task_id, message.attempt, self.name(message.method), message.actor_id)
+        if message.name:
+            context.rename(message.name)
+        self._context = context
+        self.call(executor, link, message, payload, context)
+        self._context = None
+
+    def running(self) -> Iterable[bytes]:
+        context = self._context
+        return () if context is None else (context.task_id,)
+
+    def cancel(self, executor: Executor, task_id: bytes) -> bool:
+        context = self._context
+        if context is not None and context.task_id == task_id:
+            context.cancelled = True
+            return True
+        return self._cancel_queued(executor, task_id)
+
+
+class _Pool:
+    """The threads of one concurrency group."""
+
+    __slots__ = ("dispatched", "done", "growing", "limit", "name", "queue", "threads")
+
+    def __init__(self, name: str, limit: int) -> None:
+        self.name = name
+        self.limit = limit
+        self.queue: system.SimpleQueue[tuple[Any, ...] | None] = system.SimpleQueue()
+        self.threads: list[system.Thread] = []
+        self.growing = system.Lock()
+        self.dispatched = 0
+        self.done: list[int] = []
+        """Finished calls per thread. Separate counters need no lock."""
+
+    @property
+    def short(self) -> bool:
+        """Whether to add a thread: unfinished calls outnumber the threads."""
+        count = len(self.threads)
+        return count < self.limit and self.dispatched - sum(self.done) > count
+
+
+class ThreadMode(BaseMode):
+    def __init__(self, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(spec, instance)
+        self._pools = {
+            group: _Pool(f"{spec.class_name}.{group}" if group else spec.class_name, limit)
+            for group, limit in self.limits().items()
+        }
+        self._running: dict[bytes, TaskContext] = {}
+
+    def dispatch(self, executor: Executor, link: Link, message: PushActorTask, payload: Any) -> None:
+        pool = self._pools[self.group(message)]
+        self._queued[message.task_id] = link, message
+        pool.queue.put((executor, link, message, payload))
+        pool.dispatched += 1
+        if pool.short:
+            until_started(executor.core, partial(self._grow, pool))
+
+    def _grow(self, pool: _Pool) -> None:
+        """Adds a thread if needed. Raises RuntimeError."""
+        with pool.growing:
+            if pool.short:
+                number = len(pool.threads)
+                pool.done.append(0)
+                try:
+                    pool.threads.append(start_thread(f"{pool.name}-{number}", self._work, pool, number))
+                except RuntimeError:
+                    pool.done.pop()
+                    raise
+
+    def _work(self, pool: _Pool, number: int) -> None:
+        while True:
+            item = pool.queue.get()
+            if item is None:
+                return
+            executor, link, message, payload = item
+            del item
+            task_id = message.task_id
+            context = TaskContext(b"", task_id, message.attempt, self.name(message.method), message.actor_id)
+            if message.name:
+                context.rename(message.name)
+            self._running[task_id] = context
+            if self._queued.pop(task_id, None) is not None:
+                self.call(executor, link, message, payload, context)
+            self._running.pop(task_id, None)
+            pool.done[number] += 1
+            if executor.exiting:
+                executor.wake()
+            executor.flush_prints()
+            with executor.reactor.lock:
+                executor.reactor.flush_dirty()
+            del link, message, payload, context
+
+    def running(self) -> Iterable[bytes]:
+        return tuple(self._running)
+
+    def finish(self, executor: Executor) -> None:
+        pools = list(self._pools.values())
+        for pool in pools:
+            with pool.growing:
+                pool.limit = 0  # no more threads
+            for _ in pool.threads:
+                pool.queue.put(None)
+            if not pool.threads and pool.dispatched:  # no thread could be started
+                pool.queue.put(None)
+                pool.done.append(0)
+                self._work(pool, 0)
+        for pool in pools:
+            for thread in pool.threads:
+                thread.join()
+
+    def cancel(self, executor: Executor, task_id: bytes) -> bool:
+        if self._cancel_queued(executor, task_id):
+            return True
+        context = self._running.get(task_id)
+        if context is None:
+            return False
+        context.cancelled = True
+        return True

@@ -1,0 +1,1 @@
+"""Answers the inspection commands, and provides tracing and the remote debugger."""

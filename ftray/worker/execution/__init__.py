@@ -1,0 +1,1 @@
+"""Runs tasks in a worker and sends their replies."""

@@ -1,0 +1,597 @@
+"""Object values: `put`, `get`, `wait`.
+
+Role: shell. A small value is stored as bytes in its reference entry. A large one is in the node's store, which
+`store_client` accesses.
+
+Rejected: small values in the store as well (a raylet request for each).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Any
+
+from ftray import system
+from ftray.exceptions import (
+    ForeignRefError,
+    FtrayError,
+    GetTimeoutError,
+    ObjectFreedError,
+    ObjectLostError,
+    OwnerDiedError,
+    TaskError,
+)
+from ftray.ids import PUT_INDEX, return_id, short_object
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
+from ftray.ownership.references import Entry
+from ftray.serialization.arrays import load_array, note_array
+from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
+from ftray.serialization.errors import load_task_error
+from ftray.wire import values as kinds
+from ftray.wire.messages import (
+    ObjectsLost,
+    ResolveObjects,
+    Value,
+)
+from ftray.worker.execution.cpu_release import Lending
+from ftray.worker.objects.call_sites import note_site
+from ftray.worker.objects.store_client import ARGUMENT_PATIENCE_S, ArgumentsPendingError, StoreClient
+from ftray.worker.objects.wait_reasons import describe
+from ftray.worker.runtime.waiting import Callback, GetWaiter, Waiter, block
+
+log = logging.getLogger("ftray.worker")
+
+READ_PATIENCE_S = 1.0
+"""Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
+perhaps a restore from disk. With less, `get(..., timeout=0)` would fail for an object that `wait` reports ready."""
+PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
+
+if TYPE_CHECKING:
+    from ftray.worker.core import Core
+
+
+class ObjectPlane(StoreClient):
+    """Implements `put`, `get` and `wait` over the reference table and the store."""
+
+    def __init__(self, core: Core) -> None:
+        super().__init__(core)
+        self.resolving: dict[bytes, set[bytes]] = {}
+        """Owner -> objects requested from it and not yet answered."""
+        self.waits: dict[Waiter, tuple[str, list[bytes]]] = {}
+        """Threads that wait in a call (`get`, `wait`) for objects, for `ftray list pending`."""
+        self.lending = Lending(core)
+        self._rest = (0, 0, 0)
+        """How `is_rest` recognises a list: its identity, length and last reference."""
+
+    # --- values arrive -----------------------------------------------------------------------------------------------
+
+    def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
+        """Records a received `Value`. If the object is unknown here, frees it in the store."""
+        entry = self.core.entries.get(object_id)
+        if entry is None:
+            if value.kind == kinds.IN_STORE:
+                self.free_in_store(object_id, value.node_id)
+            return
+        if entry.state is not PENDING:
+            if entry.owner is None:
+                self.unwanted(object_id, value)
+            return
+        states = self.core.states
+        if value.kind == kinds.INLINE:
+            states.resolve(object_id, entry, payload)
+        elif value.kind == kinds.IN_STORE:
+            if value.node_id != self.core.node_id and entry.owner is None:
+                self.core.recovery.enable()
+            states.resolve(object_id, entry, Location(value.node_id, value.size))
+        elif value.kind == kinds.ERROR:
+            states.fail(object_id, entry, bytes(payload))
+        else:
+            states.fail(object_id, entry, ObjectFreedError(object_id.hex(), "its owner has freed it"))
+
+    def unwanted(self, object_id: bytes, value: Value) -> None:
+        """Frees an unneeded value on its node, unless it is the recorded copy."""
+        if value.kind == kinds.IN_STORE:
+            location = self.core.states.location(object_id)
+            if location is not None and location.node_id == self.core.node_id != value.node_id:
+                self.core.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
+            elif location is None or location.node_id != value.node_id:
+                self.free_in_store(object_id, value.node_id)
+
+    def freed(self, object_id: bytes, entry: Entry) -> None:
+        """An object owned here has no references left."""
+        if entry.state is IN_STORE:
+            self.unhold(object_id)
+            self.core.recovery.on_freed(object_id, entry.value.node_id)
+        elif entry.task is not None:
+            self.core.streams.let_go(object_id, entry.task)
+        elif (moved := self.core.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
+            self.core.recovery.on_freed(object_id, None)
+        if self.core.sites:
+            self.core.sites.pop(object_id, None)
+        if object_id[16:] == b"\0\0\0\0":
+            self.core.actors.handle_freed(object_id)
+
+    def forgot(self, object_id: bytes, entry: Entry) -> None:
+        """A borrowed object is not held here any more."""
+        self.unhold(object_id)
+        if entry.owner is not None:
+            asked = self.resolving.get(entry.owner)
+            if asked is not None:
+                asked.discard(object_id)
+        if object_id[16:] == b"\0\0\0\0":
+            self.core.actors.handle_freed(object_id)
+
+    def borrow_lost(self, object_id: bytes, entry: Entry) -> None:
+        if entry.state is PENDING:
+            error = ObjectLostError(object_id.hex(), "its owner freed it before this process could register")
+            self.core.states.fail(object_id, entry, error)
+
+    def owner_died(self, owner: bytes, endpoint: str, why: str) -> None:
+        """The link to an owner broke: its objects are lost here, under the lock.
+
+        Small values are here, and large ones stay for as long as they are pinned; the others go from the store with it.
+        """
+        stored: set[bytes] = set()
+        for object_id in self.core.table.owner_died(owner):
+            entry = self.core.entries[object_id]
+            if entry.state is IN_STORE and object_id not in self.pins:
+                self.core.states.mark_lost(object_id, entry)
+                stored.add(object_id)
+            if entry.state is PENDING:
+                error = OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex())
+                self.core.states.fail(object_id, entry, error)
+        self.resolving.pop(owner, None)
+        if stored:  # a waiter that saw them ready may still wait for others
+            for waiter in list(self.waits):
+                for ref in waiter.refs if isinstance(waiter, GetWaiter) else ():
+                    if ref._id in stored:
+                        waiter.ready(ref._id, self.core.entries[ref._id])
+
+    def free_leftovers(self, task_id: bytes, num_returns: int) -> None:
+        """Frees what earlier attempts of a finished task stored for returns now inline or failed. Under the lock."""
+        for index in range(num_returns):
+            object_id = return_id(task_id, index)
+            entry = self.core.entries.get(object_id)
+            if entry is None or not (entry.state is IN_STORE or self.core.reconstruction.is_lost(object_id)):
+                self.free_in_store(object_id)
+
+    # --- lost objects ------------------------------------------------------------------------------------------------
+
+    def may_recover(self, object_ids: Iterable[bytes]) -> bool:
+        """Whether reporting these objects as unreadable may help. Not under the lock."""
+        entries = self.core.entries
+        borrowed = ((entry := entries.get(x)) is not None and entry.owner is not None for x in object_ids)
+        return self.core.reconstruction.enabled or any(borrowed)
+
+    def report_unreadable(self, object_id: bytes, entry: Entry, why: str) -> None:
+        """Tells a stored object's owner that it cannot be read. It is pending until it is recovered. Under the lock."""
+        core = self.core
+        if entry.owner is None:
+            core.recovery.on_unreadable(object_id, entry.value.node_id, why)
+            return
+        location = core.states.mark_lost(object_id, entry)
+        line = core.peers.link_to(entry.owner, entry.owner_endpoint)
+        if line is not None:
+            line.send(ObjectsLost((object_id,), location.node_id, why))
+
+    def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int, patient: bool) -> None:
+        """Waits until these objects are readable again, or have failed. Not under the lock.
+
+        `lost` gives the reason for each, and `tries` the number of consecutive failures. Raises GetTimeoutError, or
+        ArgumentsPendingError unless the caller is `patient`.
+        """
+        core = self.core
+        if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
+            pause_s = min(PAUSE_S * 2.0 ** min(tries, 10), PAUSE_MAX_S)
+            self.block(Waiter(1), pause_s if timeout_s is None else min(pause_s, timeout_s))
+        with core.lock:
+            core.drain()
+            hung: list[bytes] = []
+            waiter = Waiter(0)
+            for object_id, why in lost.items():
+                entry = core.entries.get(object_id)
+                if entry is None:
+                    raise ObjectFreedError(object_id.hex())
+                if entry.state is IN_STORE:
+                    self.report_unreadable(object_id, entry, why)
+                if entry.state is PENDING:
+                    hung.append(object_id)
+                    self.hang(object_id, entry, waiter)
+            waiter.remaining += len(hung)
+            core.settle()
+        if hung and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, hung):
+            self._unhang(hung, waiter)
+            if not patient:
+                raise ArgumentsPendingError(hung) from None
+            raise GetTimeoutError(self.describe_pending(hung, timeout_s)) from None
+
+    def wait_while_pending(self, object_ids: Sequence[bytes]) -> None:
+        """Waits until all of these objects are ready, or one had failed already. Not under the lock."""
+        waiter = Waiter(0)
+        with self.core.lock:
+            waiter.remaining, _ = self.hang_all(object_ids, waiter)
+            self.core.settle()
+        self.block(waiter, None)
+
+    # --- put ---------------------------------------------------------------------------------------------------------
+
+    def put(self, serialized: Serialized) -> bytes:
+        """Stores a value owned here; returns its id, with one local reference counted.
+
+        Raises ObjectStoreFullError if it does not fit, OutOfDiskError if that is because the disk is full.
+        """
+        core = self.core
+        if core.inside():
+            core.check_entry()
+        context = core.context()
+        object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
+        inner = [ref.binary() for ref in serialized.refs] if serialized.refs else None
+        if core.sites is not None:
+            note_site(core, object_id)
+        if serialized.size <= core.config.inline_bytes_max:
+            data = serialized.to_bytes()
+            with core.lock:
+                core.drain()
+                core.states.resolve(object_id, core.table.add_owned(object_id), data)
+                if inner:
+                    core.table.set_contains(object_id, inner)
+                if not core._ticking:
+                    core.tick_soon()
+            return object_id
+        self.write(object_id, serialized, core.worker_id, keep=True)
+        with core.lock:
+            core.drain()
+            core.states.resolve(object_id, core.table.add_owned(object_id), Location(core.node_id, serialized.size))
+            if inner:
+                core.table.set_contains(object_id, inner)
+            core.tick_soon()
+        return object_id
+
+    # --- get ---------------------------------------------------------------------------------------------------------
+
+    def wait_ready(self, refs: Sequence[Any], timeout_s: float | None) -> Entry | None:
+        """Blocks until all are ready, or returns a failed entry as soon as there is one.
+
+        If several have already failed, returns the first in the list. Raises GetTimeoutError naming the missing ones.
+        """
+        core = self.core
+        if core.inside():
+            core.check_entry()
+        entries = core.entries
+        hung: list[bytes] = []
+        with core.lock:
+            core.drain()
+            for ref in refs:
+                entry = entries.get(ref._id)
+                if entry is None:
+                    raise ObjectFreedError(ref._id.hex())
+                state = entry.state
+                if state is INLINE:
+                    continue  # nearly always
+                if state is PENDING:
+                    hung.append(ref._id)
+                elif state is FAILED:
+                    return entry
+            if not hung:
+                return None
+            waiter = GetWaiter(len(hung), refs)
+            borrowed: list[bytes] = []
+            for object_id in hung:
+                entry = entries[object_id]
+                waiters: Any = entry.waiters
+                if waiters is None:
+                    entry.waiters = [waiter]
+                else:
+                    waiters.append(waiter)
+                if entry.owner is not None:
+                    borrowed.append(object_id)
+            if borrowed:  # last: a request to an owner known to be dead fails at once
+                self.request_all(borrowed)
+            core.settle()
+            waits = self.waits
+            waits[waiter] = ("get", hung)
+        done = False
+        try:
+            warning_s = core.config.wait_warning_ms / 1000.0
+            if timeout_s is not None and timeout_s <= warning_s:
+                done = self.block(waiter, timeout_s, hung)
+            else:
+                done = self.block(waiter, warning_s, hung)
+                if not done:
+                    log.warning("still waiting: %s", self.describe_pending(hung, warning_s))
+                    done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, hung)
+        finally:
+            waits.pop(waiter, None)
+            if not done or waiter.failed is not None:
+                self._unhang(hung, waiter)
+        if not done:
+            raise GetTimeoutError(self.describe_pending(hung, timeout_s))
+        return waiter.failed
+
+    def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
+        """Waits. A worker releases its CPU after a moment if the objects are still being computed.
+
+        `object_ids` names them, or is None if they are known to be unfinished.
+        """
+        core = self.core
+        executor = core.executor
+        if executor is None:
+            return block(core.reactor, waiter, timeout_s)
+        return self.lending.block(executor, waiter, timeout_s, object_ids)
+
+    def _unhang(self, object_ids: list[bytes], waiter: Waiter) -> None:
+        with self.core.lock:
+            for object_id in object_ids:
+                entry = self.core.entries.get(object_id)
+                waiters: Any = entry.waiters if entry is not None else None
+                if waiters is not None and waiter in waiters:
+                    waiters.remove(waiter)
+
+    def describe_pending(self, object_ids: list[bytes], timeout_s: float | None) -> str:
+        """Describes what a timed-out `get` was waiting for."""
+        core = self.core
+        with core.lock:
+            left = [x for x in object_ids if (e := core.entries.get(x)) is not None and e.state is PENDING]
+            lines = [f"  {short_object(x)}: {describe(core, x)}" for x in left[:5]]
+            trouble = core.gcs.trouble()
+        more = f"\n  and {len(left) - 5} more" if len(left) > 5 else ""
+        more += f"\n{trouble}" if trouble else ""
+        head = f"{len(left)} of the objects were not ready within {timeout_s} s; waiting for:\n"
+        return head + "\n".join(lines) + more
+
+    def hang(self, object_id: bytes, entry: Entry, waiter: Any) -> None:
+        """Calls `waiter.ready` when a pending object is ready, requesting it if borrowed. Under the lock."""
+        if entry.waiters is None:
+            entry.waiters = [waiter]
+        else:
+            entry.waiters.append(waiter)
+        if entry.owner is not None:
+            self.request(object_id, entry)
+
+    def hang_all(self, object_ids: Iterable[bytes], waiter: Any) -> tuple[int, Entry | None]:
+        """Registers `waiter` on each pending object and returns their count. Under the lock.
+
+        If one has failed, returns it instead and registers nothing: the dependent work fails with it.
+        """
+        entries = self.core.entries
+        pending: list[Entry] = []
+        for object_id in object_ids:
+            entry = entries[object_id]
+            if entry.state is PENDING and entry.owner is not None:
+                self.request(object_id, entry)  # first: a request to an owner known to be dead fails at once
+            if entry.state is PENDING:
+                pending.append(entry)
+            elif entry.state is FAILED:
+                return 0, entry
+        for entry in pending:
+            waiters: Any = entry.waiters
+            if waiters is None:
+                entry.waiters = [waiter]
+            else:
+                waiters.append(waiter)
+        return len(pending), None
+
+    def request_all(self, object_ids: list[bytes]) -> None:
+        """Like `request` for many objects, with one message per owner."""
+        entries, peers = self.core.entries, self.core.peers
+        by_owner: dict[bytes, dict[bytes, None]] = {}
+        for object_id in object_ids:
+            owner = entries[object_id].owner
+            assert owner is not None
+            asked = self.resolving.setdefault(owner, set())
+            if object_id not in asked:
+                by_owner.setdefault(owner, {})[object_id] = None
+        for owner, wanted in by_owner.items():
+            ids = tuple(wanted)
+            link = peers.link_to(owner, entries[ids[0]].owner_endpoint)
+            if link is not None:
+                self.resolving[owner].update(ids)
+                link.send(ResolveObjects(ids))
+                continue
+            for object_id in ids:  # its owner is dead
+                self.request(object_id, entries[object_id])
+
+    def request(self, object_id: bytes, entry: Entry) -> None:
+        """Asks the owner for a borrowed object's value, once, under the lock."""
+        owner = entry.owner
+        assert owner is not None
+        asked = self.resolving.setdefault(owner, set())
+        if object_id not in asked:
+            asked.add(object_id)
+            self.core.peers.resolve(owner, entry.owner_endpoint, object_id)
+
+    def get_one(self, ref: Any, timeout_s: float | None) -> Any:
+        """The value of one reference; raises its error."""
+        core = self.core
+        entry = core.entries.get(ref._id)
+        if entry is not None and not core.released and not core.inside():
+            if entry.state is INLINE:
+                return self.load(ref._id, entry.value)
+            if entry.state is IN_STORE:
+                left = None if timeout_s is None else max(READ_PATIENCE_S, timeout_s)
+                return self.load_stored([ref._id], left)[0]
+        return self.get((ref,), timeout_s)[0]
+
+    def get(self, refs: Sequence[Any], timeout_s: float | None) -> list[Any]:
+        """The values, in order; raises the first error as soon as it is known."""
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
+        failed = self.wait_ready(refs, timeout_s)
+        if failed is not None:
+            raise self.error_of(failed)
+        entries = self.core.entries
+        values: list[Any] = []
+        stored: list[int] = []
+        for index, ref in enumerate(refs):
+            entry = entries.get(ref._id)
+            if entry is None:
+                raise ObjectFreedError(ref.hex())
+            state = entry.state
+            if state is INLINE:
+                data: Any = entry.value
+                values.append(self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data))
+            elif state is not FAILED:  # stored, or lost since it was ready: the read then waits
+                stored.append(index)
+                values.append(None)
+            else:
+                raise self.error_of(entry)
+        if stored:
+            ids = [refs[index]._id for index in stored]
+            left = None if deadline is None else max(READ_PATIENCE_S, deadline - system.monotonic())
+            for index, value in zip(stored, self.load_stored(ids, left), strict=True):
+                values[index] = value
+        return values
+
+    def load(self, object_id: bytes, data: Any) -> Any:
+        """Deserialises an inline value. Not under the lock."""
+        if data[0] == PACKED and type(data) is bytes:
+            value = load_array(data)
+            if value is None:
+                value = self._load(object_id, data)
+                note_array(data, value)
+            return value
+        return self._load(object_id, data)
+
+    def _load(self, object_id: bytes, data: Any) -> Any:
+        if b"ftray" not in data:  # no reference can be inside: each names its loader
+            return deserialize(data)
+        with loading_refs(self.core.peers.ref_loader(object_id)):
+            return deserialize(data)
+
+    def load_ready(self, object_id: bytes, timeout_s: float | None, patient: bool = True) -> Any:
+        """The value of an object that was ready, in its current state. Not under the lock. Raises its error."""
+        entry = self.core.entries.get(object_id)
+        if entry is None:
+            raise ObjectFreedError(object_id.hex())
+        if entry.state is INLINE:
+            return self.load(object_id, entry.value)
+        if entry.state is FAILED:
+            raise self.error_of(entry)
+        return self.load_stored([object_id], timeout_s, patient=patient)[0]
+
+    def error_of(self, entry: Entry) -> BaseException:
+        """A failed object's exception; a new one each time, since raising adds a traceback."""
+        value = entry.value
+        if isinstance(value, bytes | bytearray | memoryview):
+            error = load_task_error(value)
+            if isinstance(error, TaskError):
+                return error.as_instance_of_cause()
+            return error
+        assert isinstance(value, FtrayError)
+        return copy(value)  # a shared traceback would keep the caller's references alive
+
+    # --- wait --------------------------------------------------------------------------------------------------------
+
+    def wait(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> tuple[list[Any], list[Any]]:
+        """Splits into (ready, not ready) once `num_returns` are ready or time is up.
+
+        Raises ForeignRefError if it meets a reference of another session. Not every reference is checked.
+        """
+        core = self.core
+        if core.inside():
+            core.check_entry()
+        if num_returns == 1 and (entry := core.entries.get(refs[0]._id)) is not None and entry.state is not PENDING:
+            rest = refs[1:]
+            if rest:
+                self._rest = id(rest), len(rest), id(rest[-1])
+            return [refs[0]], rest
+        with core.lock:
+            core.drain()
+            ready = self._ready(refs, num_returns)
+            if len(ready) < num_returns:
+                refs = refs.copy()  # other threads of the program may change the list meanwhile
+                entries = core.entries
+                waiter = Waiter(num_returns - len(ready))
+                hung = [object_id for ref in refs if (object_id := ref._id) in entries]
+                for object_id in hung:
+                    entry = entries[object_id]
+                    if entry.state is PENDING:
+                        self.hang(object_id, entry, waiter)
+            core.settle()
+        if len(ready) < num_returns:
+            self.waits[waiter] = ("wait", hung)
+            try:
+                self.block(waiter, timeout_s, hung)
+            finally:
+                self.waits.pop(waiter, None)
+                self._unhang(hung, waiter)
+            ready = self._ready(refs, num_returns)
+        rest = []
+        start = 0
+        for index in ready:
+            rest += refs[start:index]
+            start = index + 1
+        rest += refs[start:]
+        if rest:
+            self._rest = id(rest), len(rest), id(rest[-1])
+        return [refs[index] for index in ready], rest
+
+    def _ready(self, refs: list[Any], most: int) -> list[int]:
+        """The indexes of at most `most` ready references."""
+        core = self.core
+        entries = core.entries
+        ready: list[int] = []
+        for index, ref in enumerate(refs):
+            entry = entries.get(ref._id)
+            if entry is None or entry.state is not PENDING:
+                if entry is None and ref._core is not core:
+                    raise ForeignRefError(f"{ref!r} belongs to a session that is over or to another cluster")
+                ready.append(index)
+                if len(ready) == most:
+                    break
+        return ready
+
+    def is_rest(self, refs: list[Any]) -> bool:
+        """Whether this is the same not-ready list that `wait` last returned.
+
+        Programs call `wait` in a loop on the remainder. Scanning all of it each time would dominate the cost. The list
+        itself is not kept, since that would keep its objects alive.
+        """
+        return bool(refs) and self._rest == (id(refs), len(refs), id(refs[-1]))
+
+    def next_of_rest(self, refs: Any) -> tuple[list[Any], list[Any]] | None:
+        """Fast path of `wait` for the list it last returned, if the first item is ready; else None."""
+        known = self._rest
+        if known[0] != id(refs) or type(refs) is not list or known[1] != len(refs) or known[2] != id(refs[-1]):
+            return None
+        first = refs[0]
+        entry = self.core.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
+        if entry is None or entry.state is PENDING:
+            return None
+        rest = refs[1:]
+        self._rest = (id(rest), known[1] - 1, known[2]) if rest else (0, 0, 0)
+        return [first], rest
+
+    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
+        """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
+        core = self.core
+        core.check_entry()
+        with core.lock:
+            core.drain()
+            entry = core.entries.get(object_id)
+            if entry is None or entry.state is not PENDING:
+                fn()
+            else:
+                self.hang(object_id, entry, Callback(lambda _object_id, _entry: fn()))
+            core.settle()
+
+
+class Answer:
+    """A slot in which a thread waits for the reply to one request."""
+
+    __slots__ = ("error", "message", "payload", "waiter")
+
+    def __init__(self) -> None:
+        self.waiter = Waiter(1)
+        self.message: Any = None
+        self.payload: Any = None
+        self.error: BaseException | None = None
+
+    def give(self, message: Any, payload: Any = b"") -> None:
+        self.message, self.payload = message, payload
+        self.waiter.ready(b"", None)  # type: ignore[arg-type]
+
+    def fail(self, error: BaseException) -> None:
+        self.error = error
+        self.waiter.ready(b"", None)  # type: ignore[arg-type]

@@ -1,0 +1,79 @@
+"""`concurrent.futures` futures for object references.
+
+Role: the result of `ObjectRef.future`, and the base of an executor's futures.
+
+Rejected: a plain `Future` whose state is checked before it is set (it may be cancelled in between).
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import Future, InvalidStateError
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from ftray.worker.objects.refs import ObjectRef
+
+T = TypeVar("T")
+
+_TOLD = "CANCELLED_AND_NOTIFIED"
+
+
+class PromptFuture(Future[T]):
+    """A future whose cancellation wakes `wait` and `as_completed` at once, not when it would have run."""
+
+    def cancel(self) -> bool:
+        """Cancels it if it has not started; returns whether it is cancelled."""
+        try:
+            cancelled = super().cancel()
+        finally:
+            if self.cancelled():  # even if a callback raised
+                self.set_running_or_notify_cancel()
+        return cancelled
+
+    def set_running_or_notify_cancel(self) -> bool:
+        """False if it was cancelled. May be called again."""
+        with self._condition:
+            return self._state != _TOLD and super().set_running_or_notify_cancel()
+
+
+class ObjectFuture(PromptFuture[T]):
+    """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
+
+    def __init__(self, ref: ObjectRef[T]) -> None:
+        super().__init__()
+        self._ref: ObjectRef[T] | None = ref
+
+    def cancel(self) -> bool:
+        cancelled = super().cancel()
+        if cancelled:
+            self._ref = None  # stop keeping the object alive
+        return cancelled
+
+    def arrived(self) -> None:
+        """The object is ready, under the core's lock."""
+        ref = self._ref
+        if ref is not None:
+            ref._core.callbacks.submit(self.deliver)
+
+    def deliver(self) -> None:
+        """Loads the value and completes the future, which runs its callbacks. Not under the lock."""
+        ref, self._ref = self._ref, None
+        if ref is None or not self.set_running_or_notify_cancel():
+            return
+        value: Any = None
+        failure: BaseException | None = None
+        try:
+            value = ref._core.objects.get((ref,), None)[0]
+        except BaseException as error:
+            failure = error
+        ref = None
+        try:
+            if failure is None:
+                self.set_result(value)
+            else:
+                self.set_exception(failure)
+        except InvalidStateError:
+            pass  # already set elsewhere
+        finally:
+            # The traceback holds this frame, and would keep its locals alive.
+            del self, value, failure

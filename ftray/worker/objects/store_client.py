@@ -1,0 +1,455 @@
+"""The client of this node's object store.
+
+Role: shell. An object is created and sealed through the raylet, written straight into shared memory, and read through a
+read-only map for each reader.
+
+Pins: this process holds one pin at the raylet for each object that it created or mapped. The pin is released when both
+the entry and the last zero-copy view are gone (`arena.read_view` reports that), or when the raylet needs space and
+there is no view (`let_go`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object that does
+not fit in memory is written to a file, and read from there into private memory.
+
+Rejected: a pin per view (two messages per `get`); copying on `get` (20 ms for an 80 MB array); no pin without a view (a
+message per `put`, and a request per `get` of an object put here).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
+from pickle import loads
+from typing import TYPE_CHECKING, Any
+
+from ftray import system
+from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
+from ftray.ownership.objects import IN_STORE, Location, location_of
+from ftray.serialization.codec import Serialized, deserialize, loading_refs
+from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
+from ftray.wire.messages import (
+    AbortObject,
+    CreateObject,
+    FileDamaged,
+    FreeObjects,
+    ObjectCreated,
+    ObjectsPinned,
+    PinObjects,
+    ReleaseObjects,
+    SealObject,
+)
+from ftray.wire.places import place_of
+from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, UNREACHABLE, Whereabouts
+
+if TYPE_CHECKING:
+    from ftray.ownership.references import Entry
+    from ftray.store.arena import Arena
+    from ftray.worker.core import Core
+
+
+ARGUMENT_PATIENCE_S = 0.25
+"""How long a task or a constructor keeps its resources while it waits for lost arguments."""
+TRIES_MAX = 12
+"""How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
+
+
+class UnreadableError(Exception):
+    """Stored objects can't be read. `error` is raised if they can't be recovered."""
+
+    def __init__(self, error: ObjectLostError) -> None:
+        super().__init__(str(error))
+        self.error = error
+        self.damaged = False
+        """The file is unusable for every reader."""
+        self.why: dict[bytes, str] = {}
+        """Unreadable object -> the reason, as far as known."""
+        self.codes: dict[bytes, int] = {}
+        """Why their pulls failed; see `wire.store_messages.NO_COPY`."""
+
+
+class ArgumentsPendingError(Exception):
+    """Lost arguments were not recovered within the caller's patience. It should give up its resources while it waits,
+    because their reconstruction may need them."""
+
+    def __init__(self, object_ids: list[bytes]) -> None:
+        super().__init__("arguments are being reconstructed")
+        self.object_ids = tuple(object_ids)
+
+
+class Pin:
+    """An object of the arena that this process may read."""
+
+    __slots__ = ("held", "offset", "size", "views")
+
+    def __init__(self, offset: int, size: int) -> None:
+        self.offset = offset
+        self.size = size
+        self.views = 0
+        self.held = True
+        """The entry holds the pin, even without views."""
+
+
+class StoreClient:
+    """Writes, pins, reads and frees objects in the node's store."""
+
+    def __init__(self, core: Core) -> None:
+        self.core = core
+        self.arena: Arena | None = None
+        self.pins: dict[bytes, Pin] = {}
+        self.freeing: list[bytes] = []
+        self._freeing_at: dict[int, bytes] = {}
+        """Position in `freeing` -> the object's node, if remote."""
+        self.asked: dict[int, tuple[bytes, ...]] = {}
+        """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
+
+    def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
+        """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
+        if not self.freeing:
+            self.core.reactor.call_later(0, self._send_frees)
+        if node_id != self.core.node_id:
+            self._freeing_at[len(self.freeing)] = node_id
+        self.freeing.append(object_id)
+
+    def free_run(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
+        """Frees the values that one attempt stored on a node. Other attempts' values stay."""
+        nodes = {} if node_id == self.core.node_id else dict.fromkeys(range(len(object_ids)), node_id)
+        self.core.raylet.send(FreeObjects(object_ids, nodes, attempt))
+
+    def _send_frees(self) -> None:
+        if self.freeing:
+            self.core.raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
+            self.freeing.clear()
+            self._freeing_at = {}
+
+    # --- pins --------------------------------------------------------------------------------------------------------
+
+    def unhold(self, object_id: bytes) -> None:
+        pin = self.pins.get(object_id)
+        if pin is not None:
+            pin.held = False
+            if pin.views == 0:
+                self._release(object_id)
+
+    def _release(self, object_id: bytes) -> None:
+        del self.pins[object_id]
+        self.core.raylet.send(ReleaseObjects((object_id,)))
+
+    def drop_views(self) -> None:
+        """Processes the dead views that finalisers have queued, under the lock."""
+        unviewed = self.core.unviewed
+        while unviewed:
+            try:
+                object_id = unviewed.popleft()
+            except IndexError:
+                break
+            pin = self.pins.get(object_id)
+            if pin is not None:
+                pin.views -= 1
+                if pin.views == 0 and not pin.held:
+                    self._release(object_id)
+
+    def let_go(self, request: int) -> None:
+        """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
+        self.core.drain()
+        idle = [object_id for object_id, pin in self.pins.items() if not pin.views]
+        for object_id in idle:
+            del self.pins[object_id]
+        self.core.raylet.send(ReleaseObjects(tuple(idle), request))
+
+    def open_view(self, object_id: bytes, pin: Pin) -> memoryview:
+        """A read-only view that keeps an object pinned while any part of it lives. Not under the lock."""
+        arena = self.arena
+        assert arena is not None
+        unviewed = self.core.unviewed
+        view: memoryview = arena.read_view(pin.offset, pin.size, lambda: unviewed.append(object_id))
+        return view
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def write(
+        self, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, attempt: int = 0,
+        owner_node: bytes = b"",
+    ) -> None:  # fmt: skip
+        """Creates, writes and seals an object in this node's store.
+
+        `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
+        remote. Raises ObjectStoreFullError or OutOfDiskError if there is no space.
+        """
+        core = self.core
+        size = serialized.size
+        with core.lock:
+            core.drain()
+            self._send_frees()  # first: just-freed space is warm, and may be all there is
+        created = self._ask_for_room(object_id, size, owner, attempt, owner_node)
+        if created.offset == IN_FILE:
+            asked_s = system.monotonic()
+            while created.offset == IN_FILE:
+                if self._write_file(object_id, serialized, created.path):
+                    return
+                waited_ms = (system.monotonic() - asked_s) * 1000.0
+                created = self._ask_for_room(object_id, size, owner, attempt, owner_node, waited_ms)
+        if created.offset == EXISTS:
+            return  # this or a later attempt already creates it; its owner's pin keeps it
+        arena = self.arena
+        assert arena is not None
+        try:
+            if created.fresh:
+                # A page that is written whole by the kernel need not be cleared first, and costs no page fault.
+                serialized.write_into(
+                    arena.write_view(created.offset, size, fresh=True),
+                    lambda position, data: arena.write_at(created.offset + position, data),
+                )
+            else:
+                serialized.write_into(arena.write_view(created.offset, size))
+        except BaseException:
+            self._abort(AbortObject(object_id))
+            raise
+        with core.lock:
+            core.raylet.send(SealObject(object_id))
+            if keep:
+                self.pins[object_id] = Pin(created.offset, size)
+            else:
+                core.raylet.send(ReleaseObjects((object_id,)))
+            core.reactor.flush_dirty()
+
+    def _ask_for_room(
+        self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0
+    ) -> ObjectCreated:
+        created: ObjectCreated = self.core.raylet.ask(
+            lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node)
+        )
+        if created.offset < 0:
+            _raise_if_full(created.offset, created.error)
+        return created
+
+    def _write_file(self, object_id: bytes, serialized: Serialized, path: str) -> bool:
+        """Writes an object that does not fit in memory to a file. False if the write fails."""
+        core = self.core
+        try:
+            checksum = write_file(path, serialized.pieces(), lambda: core.closed)
+        except OSError as error:
+            self._abort(AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
+            return False
+        except BaseException:
+            core.check_open()
+            self._abort(AbortObject(object_id))
+            raise
+        with core.lock:
+            core.raylet.send(SealObject(object_id, checksum))
+            core.raylet.send(ReleaseObjects((object_id,)))
+            core.reactor.flush_dirty()
+        return True
+
+    def _abort(self, message: AbortObject) -> None:
+        with self.core.lock:
+            self.core.raylet.send(message)
+            self.core.settle()
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    def load_stored(
+        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
+    ) -> list[Any]:
+        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
+        task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
+        tries = failures = 0
+        while True:
+            try:
+                # Open all views first: each pin counts one, and an error in the first value must not leak the others.
+                views = self.views_of(object_ids, timeout_s, arguments)
+                break
+            except UnreadableError as error:
+                for object_id, code in error.codes.items():
+                    _raise_if_full(code, error.why[object_id])
+                tries += 1
+                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
+                if failures > TRIES_MAX or not self.core.objects.may_recover(error.why):
+                    raise error.error from None
+                self.core.objects.wait_for_recovery(error.why, timeout_s, tries, patient)
+                if deadline is not None:
+                    timeout_s = deadline - system.monotonic()
+                    if timeout_s <= 0:
+                        raise _late(error) from None
+                entries = self.core.entries
+                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
+                    return [self.core.objects.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
+        views.reverse()
+        load: Callable[..., Any] = loads
+        if system.get_ident() in self.core.callbacks.threads:  # an event loop may be waiting for this one
+            from ftray.serialization.chunked_load import loads_gently
+
+            load = loads_gently
+        values = []
+        for object_id in object_ids:
+            with loading_refs(self.core.peers.ref_loader(object_id)):
+                values.append(deserialize(views.pop(), load=load))
+        return values
+
+    def views_of(
+        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
+    ) -> list[memoryview]:
+        """Read-only views of stored objects. Not under the lock. Raises UnreadableError."""
+        pins, files = self.pin_now(object_ids, timeout_s, arguments)
+        copies: dict[bytes, memoryview] = {}
+        if files:
+            core = self.core
+            try:
+                for object_id, (path, checksum, size) in files.items():
+                    copies[object_id] = _read_copy(object_id, path, checksum, size, core.node_id)
+            except BaseException as error:
+                with core.lock:
+                    self._unview(object_ids, pins)
+                    if isinstance(error, UnreadableError) and error.damaged:
+                        for object_id, why in error.why.items():
+                            core.raylet.send(FileDamaged(object_id, why))
+                    core.reactor.flush_dirty()
+                raise
+            finally:
+                with core.lock:
+                    core.raylet.send(ReleaseObjects(tuple(files)))
+                    core.reactor.flush_dirty()
+        return [
+            self.open_view(object_id, pin) if pin is not None else copies[object_id]
+            for object_id, pin in zip(object_ids, pins, strict=True)
+        ]
+
+    def pin_now(
+        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
+    ) -> tuple[list[Pin | None], dict[bytes, tuple[str, int, int]]]:
+        """Pins objects for reading; each pin has one view counted that the caller must open.
+
+        An object without a pin is in a file: path, checksum and size. These are pinned as well, until the caller
+        releases them. Raises UnreadableError.
+        """
+        core = self.core
+        files: dict[bytes, tuple[str, int, int]] = {}
+        with core.lock:
+            found = [self._view(object_id) for object_id in object_ids]
+        wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
+        if not wanted:
+            return found, files
+        elsewhere = self._elsewhere(wanted)
+        self.asked[id(wanted)] = wanted
+        try:
+            answer: ObjectsPinned = core.raylet.ask(
+                lambda request: PinObjects(request, wanted, elsewhere, arguments), timeout_s
+            )
+        except BaseException as error:
+            with core.lock:
+                self._unview(object_ids, found)
+            if isinstance(error, GetTimeoutError):
+                raise GetTimeoutError(
+                    f"{len(wanted)} of the objects are ready, but could not be read within {timeout_s:.3g} s: they "
+                    "have to come back from disk or from another node, or this node is overloaded. `ftray memory` "
+                    "shows what its store does"
+                ) from None
+            raise
+        finally:
+            del self.asked[id(wanted)]
+        with core.lock:
+            lost: UnreadableError | None = None
+            for index, (object_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
+                if offset >= 0 and object_id not in self.pins:
+                    self.pins[object_id] = Pin(offset, size)
+                elif offset >= 0:
+                    core.raylet.send(ReleaseObjects((object_id,)))  # another thread was faster
+                elif offset == -2:
+                    files[object_id] = *answer.files[index], size
+                else:
+                    why = answer.lost.get(index, "")
+                    lost = lost or UnreadableError(self._lost(object_id, why))
+                    lost.why[object_id] = why or "it is not there any more"
+                    if index in answer.codes:
+                        lost.codes[object_id] = answer.codes[index]
+            for index, pin in enumerate(found):
+                found[index] = pin or self._view(object_ids[index])
+            if lost is not None:
+                self._unview(object_ids, found)
+                if files:
+                    core.raylet.send(ReleaseObjects(tuple(files)))
+            core.reactor.flush_dirty()
+        if lost is not None:
+            try:
+                raise lost
+            finally:
+                del lost  # a cycle would keep this frame, and the retrying caller's views, until a GC
+        return found, files
+
+    def _elsewhere(self, wanted: tuple[bytes, ...]) -> dict[int, Whereabouts]:
+        """The locations of the objects on other nodes, by position."""
+        core = self.core
+        found = {}
+        for position, object_id in enumerate(wanted):
+            entry = core.entries.get(object_id)
+            location = location_of(entry)
+            if entry is not None and location is not None and location.node_id != core.node_id:
+                found[position] = self.whereabouts(entry, location)
+        return found
+
+    def whereabouts(self, entry: Entry, location: Location | None = None) -> Whereabouts:
+        """A stored object's location and owner. A caller without the lock passes the `location` it has read."""
+        core = self.core
+        node_id, size = location or entry.value
+        if entry.owner is None:
+            return Whereabouts(node_id, size, core.worker_id, core.node_id)
+        return Whereabouts(node_id, size, entry.owner, place_of(entry.owner_endpoint).node_id)
+
+    def _lost(self, object_id: bytes, why: str) -> ObjectLostError:
+        """Why an object that is ready is not in the store, under the lock."""
+        entry = self.core.entries.get(object_id)
+        if not why and entry is not None and entry.owner is not None:  # held here, so only its owner's death frees it
+            owner = entry.owner.hex()
+            return OwnerDiedError(object_id.hex(), f"at {entry.owner_endpoint}: it is gone", owner=owner)
+        why = why or "it is not in this node's store any more"
+        return ObjectLostError(object_id.hex(), why, node_id=self.core.node_id.hex())
+
+    def _view(self, object_id: bytes) -> Pin | None:
+        """Counts a view of an already pinned object, under the lock."""
+        pin = self.pins.get(object_id)
+        if pin is not None:
+            pin.views += 1
+            pin.held = object_id in self.core.entries
+        return pin
+
+    def _unview(self, object_ids: list[bytes], pins: list[Pin | None]) -> None:
+        """Uncounts views that will not be opened, under the lock."""
+        for object_id, pin in zip(object_ids, pins, strict=True):
+            if pin is not None:
+                pin.views -= 1
+                if pin.views == 0 and not pin.held:
+                    self._release(object_id)
+
+
+def _raise_if_full(code: int, text: str) -> None:
+    if code == DISK_FULL:
+        raise OutOfDiskError(text) from None
+    if code == REFUSED:
+        raise ObjectStoreFullError(text) from None
+
+
+def _late(error: UnreadableError) -> GetTimeoutError:
+    return GetTimeoutError(
+        f"{len(error.why)} of the objects could not be fetched in time: {next(iter(error.why.values()))}. They are not "
+        "known to be lost: call get again, or check the node with `ftray status`"
+    )
+
+
+def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:
+    """The bytes of a spilled object, in this process's own memory. Raises UnreadableError."""
+    # A bytearray would be zeroed first, blocking all other threads meanwhile.
+    data = mmap(-1, size, MAP_PRIVATE | MAP_ANONYMOUS)
+    damaged = True
+    try:
+        read_file(path, checksum, memoryview(data))
+    except SpillDamagedError as error:
+        why = f"its spilled copy was damaged: {error}"
+    except OSError as error:
+        damaged = isinstance(error, FileNotFoundError)
+        why = f"its spilled copy could not be read: {error}"
+    else:
+        return memoryview(data).toreadonly()
+    lost = UnreadableError(ObjectLostError(object_id.hex(), why, node_id=node_id.hex()))
+    lost.why[object_id] = why
+    lost.damaged = damaged
+    try:
+        raise lost
+    finally:
+        del lost  # see `pin_now`

@@ -1,0 +1,1 @@
+"""Connections of a driver or worker to its raylet, the GCS and other workers."""

@@ -1,0 +1,175 @@
+"""A driver's or worker's access to the GCS.
+
+Role: a thin layer over `gcs/client.py`: exports, actor records, nodes. All methods and callbacks run under the core's
+lock.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ftray.gcs.client import GcsClient, Watch
+from ftray.gcs.state.commands import AnyCommand
+from ftray.gcs.state.job_keys import HANDLES as HANDLES
+from ftray.gcs.state.tables import (
+    ActorRecord,
+    Change,
+    GroupRecord,
+    NodeRecord,
+    NodeState,
+    Table,
+    WorkerFailureRecord,
+    kv_key,
+)
+from ftray.worker.runtime.waiting import block
+
+if TYPE_CHECKING:
+    from ftray.worker.core import Core
+    from ftray.worker.objects.access import Answer
+
+log = logging.getLogger("ftray.worker")
+
+WARNING_S = 5.0
+"""Healthy heads answer in milliseconds, even if one dies. A longer wait logs a warning."""
+
+
+def wait_for_gcs(core: Core, answer: Answer, what: str) -> None:
+    """Blocks until the GCS answers. After `WARNING_S`, logs that `what` is still waiting and which heads respond. Not
+    under the lock."""
+    if not block(core.reactor, answer.waiter, WARNING_S):
+        with core.lock:
+            trouble = core.gcs.trouble()
+        log.warning("%s still waits for the GCS%s", what, f": {trouble}" if trouble else ", which has not answered yet")
+        block(core.reactor, answer.waiter, None)
+
+
+class GcsAccess:
+    """Typed reads, commands and watches on top of a `GcsClient`."""
+
+    def __init__(self, client: GcsClient) -> None:
+        self.client = client
+        self._watchers: dict[bytes, Callable[[ActorRecord | None, bytes], None]] = {}
+        self._watch: Watch | None = None
+        self._groups: Watch | None = None
+        self._doubted: dict[bytes, tuple[bytes, Callable[[str], None]]] = {}
+        """Remote processes suspected dead -> their node, if known, and the callback."""
+        self._deaths: Watch | None = None
+
+    def set_endpoints(self, endpoints: Sequence[str]) -> None:
+        """Sets the heads, as the raylet reports them."""
+        self.client.heads_are(endpoints)
+
+    def trouble(self) -> str:
+        """If a request waits for a leader: why there is none, and which heads respond."""
+        client = self.client
+        return str(client.unavailable()) if client.waits() and not client.responsive else ""
+
+    def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
+        """Sends a command; `callback(result)`."""
+        self.client.command(command, callback)
+
+    def read_kv(
+        self,
+        namespace: str,
+        key: bytes,
+        callback: Callable[[Any], None],
+        wait: bool = False,
+        immutable: bool = False,
+    ) -> None:
+        """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: the value never changes, so
+        any head that has it may answer."""
+        self.client.read(
+            Table.KV, kv_key(namespace, key), lambda record: callback(getattr(record, "value", None)), wait,
+            immutable=immutable,
+        )  # fmt: skip
+
+    def actor(self, actor_id: bytes, callback: Callable[[Any], None]) -> None:
+        """The record of an actor, or None."""
+        self.client.read(Table.ACTORS, actor_id, callback)
+
+    def named_actor(self, namespace: str, name: str, callback: Callable[[Any], None]) -> None:
+        """The record of the live actor of that name, or None."""
+        self.client.read_named(namespace, name, callback)
+
+    def actors(self, callback: Callable[[list[Any]], None]) -> None:
+        """All actor records."""
+        self.client.read_all(Table.ACTORS, lambda rows: callback(list(rows.values())))
+
+    def nodes(self, callback: Callable[[list[Any]], None]) -> None:
+        """All node records."""
+        self.client.read_all(Table.NODES, lambda rows: callback(list(rows.values())))
+
+    def group(self, group_id: bytes, callback: Callable[[Any], None]) -> None:
+        """The record of a placement group, or None."""
+        self.client.read(Table.PLACEMENT_GROUPS, group_id, callback)
+
+    def named_group(self, namespace: str, name: str, callback: Callable[[Any], None]) -> None:
+        """The record of the live placement group of that name, or None."""
+        self.client.read_named(namespace, name, callback, Table.PLACEMENT_GROUPS)
+
+    def groups(self, callback: Callable[[list[Any]], None]) -> None:
+        """All records of placement groups."""
+        self.client.read_all(Table.PLACEMENT_GROUPS, lambda rows: callback(list(rows.values())))
+
+    def watch_group(self, group_id: bytes, changed: Callable[[GroupRecord | None, bytes], None]) -> None:
+        """`changed(record, group_id)` now (when it is known) and on each change."""
+        if self._groups is None:
+            self._groups = self.client.watch(
+                (Table.PLACEMENT_GROUPS,), (), lambda change: changed(change.record, change.key)  # type: ignore[arg-type]
+            )
+        self.client.add_watch_key(self._groups, group_id)
+
+    def unwatch_group(self, group_id: bytes) -> None:
+        """Stops watching a group."""
+        if self._groups is not None:
+            self.client.remove_watch_key(self._groups, group_id)
+
+    def watch_actor(self, actor_id: bytes, changed: Callable[[ActorRecord | None, bytes], None]) -> None:
+        """`changed(record, actor_id)` now (when it is known) and on each change."""
+        self._watchers[actor_id] = changed
+        if self._watch is None:
+            self._watch = self.client.watch((Table.ACTORS,), (), self._changed)
+        self.client.add_watch_key(self._watch, actor_id)
+
+    def unwatch_actor(self, actor_id: bytes) -> None:
+        """Stops watching an actor."""
+        self._watchers.pop(actor_id, None)
+        if self._watch is not None:
+            self.client.remove_watch_key(self._watch, actor_id)
+
+    def _changed(self, change: Change) -> None:
+        changed = self._watchers.get(change.key)
+        if changed is not None and (change.record is None or isinstance(change.record, ActorRecord)):
+            changed(change.record, change.key)
+
+    def watch_death(self, worker_id: bytes, node_id: bytes, told: Callable[[str], None]) -> None:
+        """Calls `told(why)` when the GCS records the death of a process, or of its node (if `node_id` is given)."""
+        self._doubted[worker_id] = (node_id, told)
+        if self._deaths is None:
+            self._deaths = self.client.watch((Table.WORKER_FAILURES, Table.NODES), (), self._dead)
+        self.client.add_watch_key(self._deaths, worker_id)
+        if node_id:
+            self.client.add_watch_key(self._deaths, node_id)
+
+    def forget_death(self, worker_id: bytes) -> None:
+        """Cancels `watch_death`."""
+        if self._doubted.pop(worker_id, None) is not None and self._deaths is not None:
+            self.client.remove_watch_key(self._deaths, worker_id)
+
+    def _dead(self, change: Change) -> None:
+        record = change.record
+        if isinstance(record, WorkerFailureRecord):
+            doubted = self._doubted.get(change.key)
+            if doubted is not None:
+                cause = record.cause
+                doubted[1](f"its process, pid {cause.pid}, died: {cause.reason or 'the cause is not known'}")
+        elif isinstance(record, NodeRecord) and record.state is NodeState.DEAD:
+            why = f"its node died: {record.cause.reason if record.cause is not None else 'it has left'}"
+            for node_id, told in list(self._doubted.values()):
+                if node_id == change.key:
+                    told(why)
+
+    def close(self) -> None:
+        self.client.close()

@@ -1,0 +1,220 @@
+"""Propagates the driver's `sys.path` to workers, including folders added during the session.
+
+Role: shell around `merged`, which is pure. A worker starts with the driver's path at `init`. Later additions reach it
+in two ways, with no cost per call:
+- An exported function or class carries the driver's current path if that has changed, so it is unpickled with the same
+  folders in the same order.
+- `JobFinder` is a worker's last import finder. When no other finds a module, it fetches the driver's current path and
+  searches that. So values of classes imported late can be loaded, and `import` works in tasks.
+
+Rules: the driver is asked once per module per task, and not at all while a request is overdue. Paths are added, never
+removed, and keep the driver's relative order.
+
+Rejected: notifying workers of each change (`sys.path` is a plain list, with no change notification).
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ftray import system
+from ftray.exceptions import FtrayError
+from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
+from ftray.wire.paths import received, sendable
+from ftray.worker.core import TaskContext, current_task
+from ftray.worker.objects.access import Answer
+from ftray.worker.runtime.waiting import block
+
+if TYPE_CHECKING:
+    from ftray.worker.core import Core
+
+QUESTION = "import paths"
+ANSWER_S = 5.0
+"""A driver that takes longer is holding the GIL in native code, and the import fails."""
+LOOK_S = 0.2
+"""How often a waiting worker checks that the driver is alive."""
+STAMP = 0x02
+"""The first byte of an exported function prefixed with a `Stamp`. No pickle starts with it."""
+LENGTH_BYTES = 4
+
+
+class Stamp(msgspec.Struct, array_like=True):
+    """The details of the driver that an exported function or class carries."""
+
+    driver_id: bytes
+    endpoint: str
+    paths: tuple[str, ...] = ()
+    """The driver's current import path; empty if unchanged since `init`."""
+    python_minor: int = 0
+
+
+
+class _State:
+    at_init: tuple[str, ...] = ()
+    """In a driver: the path sent to the node."""
+    finder: JobFinder | None = None
+
+
+_state = system.process_local(_State)
+
+
+def present() -> tuple[str, ...]:
+    """This process's import path, in sendable form."""
+    entries = system.import_path()
+    paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
+    return tuple(sendable(path) for path in paths if path)
+
+
+def _cwd() -> str:
+    try:
+        return system.getcwd()
+    except FileNotFoundError:  # it has been removed
+        return ""
+
+
+def first() -> tuple[str, ...]:
+    """Records and returns a driver's import path at session start."""
+    _state.at_init = present()
+    return _state.at_init
+
+
+def merged(own: Sequence[str], driver: Sequence[str]) -> list[str]:
+    """Adds the driver's missing entries to a worker's path, each before its successor in the driver's path, or else
+    after its predecessor."""
+    paths = list(own)
+    at = -1
+    behind: list[str] = []
+    for path in reversed(driver):
+        if path in paths:
+            if at < 0:
+                after = paths.index(path) + 1
+                paths[after:after] = reversed(behind)
+            at = paths.index(path)
+        elif at < 0:
+            behind.append(path)
+        else:
+            paths.insert(at, path)
+    return paths if at >= 0 else [*driver, *paths]
+
+
+def enter(driver: Sequence[str]) -> None:
+    """Puts the driver's path first when a worker joins its job."""
+    own = system.import_path()
+    own[:] = dict.fromkeys([*map(received, driver), *own])
+
+
+def adopt(driver: Sequence[str]) -> None:
+    """Merges the driver's path into a worker that has already run user code."""
+    own = system.import_path()
+    paths = merged(own, list(dict.fromkeys(map(received, driver))))
+    if paths != own:
+        own[:] = paths
+        importlib.invalidate_caches()
+
+
+# --- with functions and classes --------------------------------------------------------------------------------------
+
+
+def stamped(core: Core, data: bytes) -> bytes:
+    """Prefixes an exported function or class with a `Stamp`."""
+    if core.is_driver:
+        paths = present()
+        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR)
+    elif _state.finder is not None and _state.finder.driver is not None:
+        stamp = _state.finder.driver
+    else:
+        return data
+    said = msgspec.msgpack.encode(stamp)
+    return bytes((STAMP,)) + len(said).to_bytes(LENGTH_BYTES, "little") + said + data
+
+
+def unstamped(data: bytes) -> bytes:
+    """In a worker: applies and strips the `Stamp` of a function or class."""
+    if data[0] != STAMP:
+        return data
+    start = 1 + LENGTH_BYTES
+    end = start + int.from_bytes(data[1:start], "little")
+    stamp = msgspec.msgpack.decode(data[start:end], type=Stamp)
+    if mismatch := python_mismatch("this worker", "the program that defined its code", stamp.python_minor):
+        raise FtrayError(mismatch)  # as for a detached actor after the cluster was restarted with another Python
+    if stamp.paths:
+        adopt(stamp.paths)
+    if _state.finder is not None:
+        _state.finder.driver = Stamp(stamp.driver_id, stamp.endpoint)
+    return data[end:]
+
+
+# --- when a module is missing ----------------------------------------------------------------------------------------
+
+
+class JobFinder:
+    """Import finder that retries a missing module with the driver's current path."""
+
+    def __init__(self, core: Core) -> None:
+        self.core = core
+        self.driver: Stamp | None = None
+        """The driver's address, learned from the first function or class."""
+        self._late: Answer | None = None
+        """The last question that timed out. The driver is not asked again until it has answered that."""
+        self._task: TaskContext | None = None
+        self._names: set[str] = set()
+        """Modules already requested from the driver in this task."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """Implements the import finder protocol: None if the module is not found."""
+        if path is not None or self.driver is None or not self._may_ask(name):
+            return None
+        paths = self._ask(self.driver)
+        if paths is None:
+            return None
+        adopt(paths)
+        return PathFinder.find_spec(name, None, target)
+
+    def _may_ask(self, name: str) -> bool:
+        core = self.core
+        if core.closed or core.inside() or (self._late is not None and self._late.waiter.remaining > 0):
+            return False
+        task = current_task.get()
+        if task is None or task is not self._task:
+            self._task = task
+            self._names = set()
+        if name in self._names:
+            return False
+        self._names.add(name)
+        return True
+
+    def _ask(self, driver: Stamp) -> list[str] | None:
+        core = self.core
+        answer = Answer()
+        with core.lock:
+            link = core.peers.link_to(driver.driver_id, driver.endpoint)
+            if link is None:
+                self.driver = None  # it is dead, so its path is final
+                return None
+            core.questions.ask(link, QUESTION, {}, answer.give)
+            core.settle()
+        deadline = system.monotonic() + ANSWER_S
+        while not block(core.reactor, answer.waiter, LOOK_S):
+            if driver.driver_id in core.liveness.dead:
+                return None
+            if system.monotonic() > deadline:
+                self._late = answer
+                return None
+        if answer.message is None:
+            return None
+        paths: list[str] = msgspec.json.decode(answer.message)[QUESTION]
+        return paths
+
+
+def install(core: Core) -> None:
+    """Installs the finder in a worker, before any user code runs."""
+    _state.finder = JobFinder(core)
+    if system.owns_interpreter:
+        sys.meta_path.append(_state.finder)

@@ -1,0 +1,1 @@
+"""The lowest layer of a driver or worker: its lock, its task context, waiting, and helper threads."""

@@ -1,0 +1,57 @@
+"""Writes the output that a driver or worker still has queued when it exits.
+
+Role: shell. A send never blocks, so whatever a socket did not take at once would be lost with the process.
+
+Rule: the time limit counts from the last progress. A reader that is only slow gets everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import TYPE_CHECKING
+
+from ftray.worker.runtime.waiting import Waiter, block
+
+if TYPE_CHECKING:
+    from ftray.wire.reactor import Link, Reactor
+    from ftray.worker.core import Core
+
+POLL_S = 0.005
+CALLER_STALL_MS = 10_000.0
+"""A caller that reads nothing for this long loses the replies that are still queued."""
+PEER_STALL_MS = 1_000.0
+"""The same for other processes and the GCS, for which the exit itself makes most messages obsolete."""
+DRIVER_STALL_MS = 5_000.0
+"""The same for a driver's raylet. A worker waits for its raylet without limit: it cannot outlive it."""
+
+
+def flush_links(
+    reactor: Reactor, links: Callable[[], Iterable[Link]], poll: Callable[[], object], stall_ms: float
+) -> None:
+    """Calls `poll` until the open ones of `links()` have no queued output, or have written none for `stall_ms`."""
+    least, deadline_ms = inf, inf
+    while True:
+        with reactor.lock:
+            reactor.flush_dirty()
+            queued = sum(len(link.out) for link in links() if link.handshake is None)
+        now_ms = reactor.now_ms()
+        if queued < least:
+            least, deadline_ms = queued, now_ms + stall_ms
+        if not queued or now_ms >= deadline_ms:
+            return
+        poll()
+
+
+def flush_before_exit(core: Core) -> None:
+    """Writes what is queued for the raylet, other processes and the GCS. Not under the lock."""
+    reactor = core.reactor
+
+    def poll() -> None:
+        block(reactor, Waiter(1), POLL_S)
+
+    def raylet_link() -> list[Link]:
+        return [] if core.raylet.link is None else [core.raylet.link]
+
+    flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if core.is_driver else inf)
+    flush_links(reactor, reactor.links.values, poll, PEER_STALL_MS)

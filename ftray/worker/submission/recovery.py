@@ -1,0 +1,170 @@
+"""Feeds events to an owner's recovery logic, and carries out its effects.
+
+Role: shell around `ownership/reconstruction.py`, which has the rules. All methods run under the core's lock.
+
+Effects never nest: an event that arrives while one is carried out only queues its own. So the logic is never
+interrupted by a waiter, and a loop over tasks is never interrupted by a resubmission. The exception is `Abandon`,
+which causes no event and cannot wait, because the task's arguments are gone.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, assert_never
+
+from ftray.ids import short, short_object
+from ftray.ownership.lineage import ALL_RETURNS, Yielded
+from ftray.ownership.objects import ObjectTable, Resolution, location_of
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.recovery_effects import (
+    Abandon,
+    CopyToOwner,
+    Effect,
+    FreeCopies,
+    RestartGenerator,
+    Resubmit,
+    ScheduleSearch,
+    SearchCopies,
+    TaskResubmitter,
+    Wake,
+)
+from ftray.ownership.tasks import TaskRecord
+from ftray.wire.messages import FindCopies, MoveSeen, ObjectsMoved
+from ftray.wire.store_messages import EVERYWHERE, SpareCopies
+
+if TYPE_CHECKING:
+    from ftray.wire.reactor import Reactor
+    from ftray.worker.objects.store_client import StoreClient
+    from ftray.worker.rpc.raylet_client import RayletClient
+
+log = logging.getLogger("ftray.worker")
+
+
+class Recovery:
+    """Each `on_` method is the event of that name in `Reconstruction`. `flush` sends what the owner has queued."""
+
+    def __init__(
+        self, logic: Reconstruction, states: ObjectTable, tasks: TaskResubmitter, store: StoreClient,
+        raylet: RayletClient, reactor: Reactor, lineage_bytes_max: Callable[[], int], flush: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._logic = logic
+        self._states = states
+        self._tasks = tasks
+        self._store = store
+        self._raylet = raylet
+        self._reactor = reactor
+        self._lineage_bytes_max = lineage_bytes_max
+        self._flush = flush
+        self._busy = False
+        self.lineage = logic.lineage
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def enable(self) -> None:
+        """The cluster has other nodes: lineage is recorded from now on."""
+        self._logic.enable(self._lineage_bytes_max())
+
+    def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
+        lost_nodes = self._logic.prepare_transfer(can_transfer)
+        self._run_effects()
+        return lost_nodes
+
+    def on_arguments_needed(self, task: TaskRecord) -> None:
+        self._logic.on_arguments_needed(task)
+        self._run_effects()
+
+    def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
+        goes_on = self._logic.on_replayed(task, index, value)
+        self._run_effects()
+        return goes_on
+
+    def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
+        self._logic.on_ended(task, self._reactor.now_ms(), yielded, error)
+        self._run_effects()
+
+    def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
+        self._logic.on_freed(object_id, node_id)
+        self._run_effects()
+
+    def on_objects_moved(self, message: ObjectsMoved) -> None:
+        if message.from_node:
+            self.enable()
+        self._logic.on_objects_moved(message.object_ids, message.from_node, message.to_node)
+        self._run_effects()
+        self._raylet.send(MoveSeen(message.from_node, message.object_ids))
+
+    def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
+        self._logic.on_unreadable(object_id, node_id, why)
+        self._run_effects()
+
+    def on_node_dead(self, node_id: bytes, why: str) -> int:
+        count = self._logic.on_node_dead(node_id, why, self._reactor.now_ms())
+        self._run_effects()
+        return count
+
+    def on_suspects(self, suspects: frozenset[bytes]) -> bool:
+        stranded = self._logic.on_suspects(suspects)
+        self._run_effects()
+        return stranded
+
+    def _start_search(self) -> None:
+        self._logic.start_search()
+        self._run_effects()
+        self._flush()
+
+    def _on_searched(self, search: SearchCopies, message: Any, payload: Any) -> None:
+        if message is not None:
+            self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
+            self._run_effects()
+        self._flush()
+
+    # --- effects -----------------------------------------------------------------------------------------------------
+
+    def _run_effects(self) -> None:
+        effects = self._logic.effects
+        while effects and type(effects[0]) is Abandon:
+            self._carry_out(effects.popleft())
+        if effects and not self._busy:
+            self._busy = True
+            try:
+                while effects:
+                    self._carry_out(effects.popleft())
+            finally:
+                self._busy = False
+
+    def _carry_out(self, effect: Effect) -> None:
+        if isinstance(effect, FreeCopies):
+            self._store.free_in_store(effect.object_id, EVERYWHERE if effect.node_id is None else effect.node_id)
+        elif isinstance(effect, Wake):
+            self._states.wake(effect.object_id, effect.entry)
+        elif isinstance(effect, ScheduleSearch):
+            self._reactor.call_later(0, self._start_search)
+        elif isinstance(effect, SearchCopies):
+            self._search(effect)
+        elif isinstance(effect, CopyToOwner):
+            self._copy_here(effect.object_ids)
+        elif isinstance(effect, Resubmit):
+            if self._logic.on_submitting(effect.task):
+                log.debug("%s runs again, because its result is lost", effect.task.function.name)
+                self._tasks.resubmit(effect.task)
+        elif isinstance(effect, RestartGenerator):
+            self._tasks.restart_generator(effect.task, effect.attempt)
+        elif isinstance(effect, Abandon):
+            self._tasks.abandon(effect.task)
+        else:
+            assert_never(effect)
+
+    def _search(self, search: SearchCopies) -> None:
+        more = len(search.object_ids) - 1
+        what = short_object(search.object_ids[0]) + (f" (and {more} more)" if more else "")
+        log.debug("object %s can't be read from node %s: %s", what, short(search.origins[0]), search.why)
+        ask = partial(FindCopies, object_ids=search.object_ids, origins=search.origins)
+        self._raylet.request(ask, partial(self._on_searched, search))
+
+    def _copy_here(self, object_ids: tuple[bytes, ...]) -> None:
+        entries = self._states.entries
+        stored = {x: self._store.whereabouts(entries[x]) for x in object_ids if location_of(entries.get(x))}
+        if remote := {x: place for x, place in stored.items() if place.node_id != place.owner_node}:
+            self._raylet.send(SpareCopies(remote))

@@ -1,0 +1,65 @@
+"""Runs tasks and actor calls again for the recovery logic.
+
+Role: shell, under the core's lock. `Resubmitter` implements `ownership.recovery_effects.TaskResubmitter`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ftray.ownership.tasks import TaskRecord
+
+if TYPE_CHECKING:
+    from ftray.worker.submission.actor_submitter import ActorClient
+    from ftray.worker.submission.cancellation import Canceller
+    from ftray.worker.submission.streams import Streams
+    from ftray.worker.submission.task_manager import Outcomes
+    from ftray.worker.submission.task_submitter import Submitter
+
+
+class Resubmitter:
+    """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
+
+    def __init__(
+        self, submitter: Submitter, actors: ActorClient, canceller: Canceller, outcomes: Outcomes, streams: Streams
+    ) -> None:
+        self._submitter = submitter
+        self._actors = actors
+        self._canceller = canceller
+        self._outcomes = outcomes
+        self._streams = streams
+
+    def find(self, task_id: bytes) -> TaskRecord | None:
+        found = self._canceller.find(task_id)
+        return found[0] if found is not None else self._streams.unfinished(task_id)
+
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
+        return self._outcomes.is_to_come(task, object_id)
+
+    def resubmit(self, task: TaskRecord) -> None:
+        submitter = self._submitter
+        if task.actor is not None:
+            self._actors.resubmit(task)
+        elif not (task.deps and submitter.waits(task, task.args)):
+            submitter.dispatcher.enqueue(task)
+            submitter.after()
+
+    def restart_generator(self, task: TaskRecord, attempt: int) -> None:
+        running, lease = self._canceller.find(task.task_id) or (None, None)
+        if running is not task or task.attempt != attempt:
+            return
+        if lease is not None and next(iter(lease.inflight)) == task.task_id:
+            self._submitter.cut_off(lease.lease_id, "an item that its task had yielded is lost")
+        else:
+            self._streams.lift(task)
+
+    def abandon(self, task: TaskRecord) -> None:
+        if self.find(task.task_id) is not task:
+            return
+        self._outcomes.partial.pop(task.task_id, None)
+        if task.actor is None:
+            self._submitter.abandon(task)
+        else:
+            task.cancelled = True
+            task.actor.take_out(task)
+            self._submitter.unfinished.pop(task.task_id, None)

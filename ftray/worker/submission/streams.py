@@ -1,0 +1,477 @@
+"""The owner's side of generator tasks: turns items into objects, serves readers, and reports reads to the worker.
+
+Role: shell around `ownership/streams.py`. Besides its items, a streaming task has two reference table entries:
+- the *completion* (`completed()`), which is ready when the task has ended;
+- the *handle*, held only by the `ObjectRefGenerator`. Once it is freed, there is no reader.
+The next item to arrive (the *head*) also has an entry, so a reader waits for it as for any object: in `next`, in
+`wait`, under asyncio and trio. If the stream ends without it, the head is freed, which also wakes the reader.
+
+Rules: the stream holds an item from its arrival until it is read; then its reference takes over. When the handle and
+completion are gone, the worker is told to close the generator. For `num_returns="dynamic"` the completion is return 0,
+whose value lists the other references. A `core.callbacks` thread pickles it, since nothing is serialised under the
+lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ftray.exceptions import FtrayError
+from ftray.ids import return_id
+from ftray.ownership.lineage import Yielded
+from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
+from ftray.ownership.recovery_errors import replay_error
+from ftray.ownership.references import Entry
+from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
+from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.codec import serialize
+from ftray.serialization.pickled_names import stable_name
+from ftray.wire import values as kinds
+from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
+
+if TYPE_CHECKING:
+    from ftray.worker.core import Core
+
+W = TypeVar("W")
+HANDLE_INDEX = 0xFFFF_FFFD
+COMPLETION_INDEX = 0xFFFF_FFFE
+"""Reserved return indexes. `put` uses the next one, and items count from 0."""
+NONE_PICKLED = b"\x80\x05N."
+
+
+@stable_name
+class DynamicObjectRefGenerator:
+    """The value of a task with `num_returns="dynamic"`: the references of its items, in order."""
+
+    def __init__(self, refs: Sequence[Any]) -> None:
+        self._refs = list(refs)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._refs)
+
+    def __len__(self) -> int:
+        return len(self._refs)
+
+    def __repr__(self) -> str:
+        return f"<DynamicObjectRefGenerator of {len(self)} references>"
+
+
+class CompletionWaiters(list[Any]):
+    """Waiters for a stream's end. The first lifts backpressure, because such a waiter reads no items."""
+
+    def __init__(self, streams: Streams, record: StreamRecord) -> None:
+        super().__init__()
+        self.streams = streams
+        self.record = record
+
+    def append(self, waiter: Any) -> None:
+        super().append(waiter)
+        self.record.state.lift()
+        self.streams.tell(self.record, False)
+
+
+class StreamRecord:
+    """One streaming task, from its submission until it has ended and its generator is gone."""
+
+    __slots__ = (
+        "endpoint", "head", "head_id", "last_lost", "newest", "offset", "orphan", "state", "task", "task_id",
+        "worker_id",
+    )  # fmt: skip
+
+    def __init__(self, task: TaskRecord, state: Stream) -> None:
+        self.task: TaskRecord | None = task
+        """None when it has ended."""
+        self.task_id = task.task_id
+        self.state = state
+        self.offset = 1 if task.num_returns == DYNAMIC else 0
+        """The return index of item 0."""
+        self.worker_id = b""
+        self.endpoint = ""
+        """Where the newest item came from."""
+        self.newest = -1
+        """The newest item of this attempt."""
+        self.last_lost = -1
+        self.head_id = b""
+        self.head: Entry | None = None
+        self.orphan = -1
+        """From this item on, the previous attempt may have stored items without reporting them."""
+
+    @property
+    def completion_id(self) -> bytes:
+        return return_id(self.task_id, 0 if self.offset else COMPLETION_INDEX)
+
+    def item_id(self, index: int) -> bytes:
+        return return_id(self.task_id, index + self.offset)
+
+
+class Streams:
+    """Tracks the streams of tasks submitted here. Methods run under the core's lock unless noted."""
+
+    def __init__(self, core: Core) -> None:
+        self.core = core
+        self.records: dict[bytes, StreamRecord] = {}
+
+    def open(self, task: TaskRecord) -> None:
+        """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
+        core = self.core
+        config = core.config
+        state = Stream(task.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
+        record = StreamRecord(task, state)
+        self.records[task.task_id] = record
+        completion = core.table.add_owned(record.completion_id)
+        completion.task = record
+        if record.offset:
+            return
+        completion.waiters = CompletionWaiters(self, record)
+        handle = core.table.add_owned(return_id(task.task_id, HANDLE_INDEX))
+        handle.task = record
+        self._new_head(record)
+
+    def _new_head(self, record: StreamRecord) -> None:
+        record.head_id = head_id = record.item_id(record.state.arrived)
+        record.head = self.core.table.add_owned(head_id)
+
+    # --- items arrive ------------------------------------------------------------------------------------------------
+
+    def item(self, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str) -> None:
+        """Handles an item of a task submitted here."""
+        record = self.records.get(message.task_id)
+        value = message.value
+        if record is None or record.task is None or message.attempt != record.task.attempt:
+            self._refuse(message, worker_id, endpoint)
+            return
+        state = record.state
+        if state.attempt != message.attempt:
+            record.worker_id, record.endpoint, record.newest = worker_id, endpoint, -1
+            if message.attempt:
+                record.orphan = state.arrived
+        verdict = state.item(message.attempt, message.index, value.size)
+        record.newest = message.index
+        if verdict is SKIP and self._takes_back(record, message, payload, worker_id, endpoint):
+            pass
+        elif verdict is TAKE:
+            core = self.core
+            head, head_id = record.head, record.head_id
+            if head is None:  # a dynamic task: single items have no waiters
+                head_id = record.item_id(message.index)
+                head = core.table.add_owned(head_id)
+            else:
+                self._new_head(record)
+            if value.refs:
+                inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
+                token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
+                core.table.receive_contained(head_id, inner, token)
+                core.run_effects()
+            if value.kind == kinds.INLINE:
+                core.states.resolve(head_id, head, payload)
+                if 0 <= record.orphan <= message.index:
+                    core.objects.free_in_store(head_id)
+            else:
+                core.objects.take_value(head_id, value, payload)
+        else:
+            self._refuse(message, worker_id, endpoint)
+            if verdict is GAP:
+                self._stop(record, f"item {state.arrived} did not arrive, but item {message.index} did")
+                return
+        if state.free or message.attempt:
+            self.tell(record, False)
+
+    def _takes_back(
+        self, record: StreamRecord, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str
+    ) -> bool:
+        """Accepts a replayed item if the earlier attempt's copy was lost. Returns whether it did."""
+        core = self.core
+        object_id = record.item_id(message.index)
+        entry = core.entries.get(object_id)
+        if entry is None or entry.state is not PENDING or entry is record.head:
+            return False
+        if message.value.refs:
+            inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
+            core.table.receive_contained(
+                object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index), extend=True
+            )
+            core.run_effects()
+        core.objects.take_value(object_id, message.value, payload)
+        return True
+
+    def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
+        """Whether the current attempt has yet to reach this item, which an earlier attempt yielded."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return False
+        newest = record.newest if record.state.attempt == task.attempt else -1
+        return int.from_bytes(object_id[16:], "little") - record.offset > newest
+
+    def lift(self, task: TaskRecord) -> None:
+        """Lifts backpressure: the reader waits for something that comes only after the task ends."""
+        record = self.records.get(task.task_id)
+        if record is not None:
+            record.state.lift()
+            self.tell(record, False)
+
+    def _refuse(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
+        """Releases an unwanted item and the references in it."""
+        core = self.core
+        value = message.value
+        if value.refs:
+            core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
+        if value.kind == kinds.IN_STORE:
+            record = self.records.get(message.task_id)
+            # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
+            for offset in (0, 1) if record is None else (record.offset,):
+                object_id = return_id(message.task_id, message.index + offset)
+                entry = core.entries.get(object_id)
+                if entry is None or entry.state is INLINE:
+                    core.objects.free_in_store(object_id)
+
+    def _stop(self, record: StreamRecord, why: str) -> None:
+        """Fails the task and closes its generator after a protocol violation by the worker."""
+        record.state.drop()
+        self.tell(record, False)
+        task = record.task
+        assert task is not None
+        task.forbid_retries()
+        self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
+
+    def read_all(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
+        """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
+        must be closed, since the cancellation may have reached the worker before the task did."""
+        link = self.core.peers.link_to(worker_id, endpoint)
+        if link is not None:
+            link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
+
+    # --- the task ends -----------------------------------------------------------------------------------------------
+
+    def unfinished(self, task_id: bytes) -> TaskRecord | None:
+        """The task of a stream, until it has ended."""
+        record = self.records.get(task_id)
+        return record.task if record is not None else None
+
+    def yielded(self, task: TaskRecord, count: int | None) -> Yielded:
+        """The progress of an ending task whose last attempt yielded `count` items (None if it failed)."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return Yielded(count or 0, False)
+        return Yielded(record.state.arrived, count == record.state.arrived and not record.state.dropped)
+
+    def ended(self, task: TaskRecord, yielded: int) -> None:
+        """The generator is exhausted."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return
+        state = record.state
+        if not state.end(yielded):
+            state.over = False
+            error = f"{yielded} items were sent, but only {state.arrived} arrived"
+            return self.failed(task, FtrayError(f"{task.function.name} failed: {error}"))
+        if yielded < state.arrived and not state.left:
+            state.over = False
+            return self.failed(task, replay_error(task, state.arrived, yielded))
+        record.task = None
+        if task.attempt:
+            self._free_untold(record)
+        if record.offset and not state.left:
+            self._list(record)
+            return
+        self._drop_head(record)
+        self._complete(record, NONE_PICKLED)
+        self.core.run_effects()
+
+    def failed(self, task: TaskRecord, error: object) -> None:
+        """The task has failed permanently, with packed bytes or an ftray exception."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return
+        core = self.core
+        state = record.state
+        record.task = None
+        last = state.arrived
+        lost_id = record.item_id(last)
+        if task.attempt or isinstance(error, BaseException):
+            self._free_untold(record)
+        else:
+            core.objects.free_in_store(lost_id)  # it may have been stored before the failure
+        if record.offset and not state.left and not isinstance(error, BaseException):
+            # The function's error becomes the last reference, as in a stream.
+            state.fail()
+            entry = core.table.add_owned(lost_id)
+            core.states.fail(lost_id, entry, error)
+            self._list(record)
+            return
+        if record.offset:
+            state.end(last)
+            self._let_go(record, state.leave())
+        else:
+            state.fail()
+            head, head_id = record.head, record.head_id
+            record.head = None
+            if head is not None and head.state is PENDING:
+                core.states.fail(head_id, head, error)
+        self._complete(record, None, error)
+        core.run_effects()
+
+    def kept(self, task: TaskRecord) -> int:
+        """How many leading values of a retried task were already yielded by earlier attempts."""
+        if task.num_returns < 0 and task.rerun:
+            return HANDLE_INDEX  # all
+        if task.num_returns < 0:
+            record = self.records.get(task.task_id)
+            return record.state.arrived if record is not None else 0
+        for index in range(task.num_returns):
+            entry = self.core.entries.get(return_id(task.task_id, index))
+            if entry is not None and entry.state is PENDING:
+                return index
+        return task.num_returns
+
+    def _free_untold(self, record: StreamRecord) -> None:
+        """Frees items that a dead worker may have stored without reporting them."""
+        config = self.core.config
+        most = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
+        first = record.state.arrived
+        for index in range(first, first + min(most, config.generator_ahead_max + 1)):
+            self.core.objects.free_in_store(record.item_id(index))
+
+    def _complete(self, record: StreamRecord, value: Resolution | None, error: object = None) -> None:
+        """Resolves the completion with `value`, or fails it with `error` if there is no value."""
+        if record.state.left or record.offset:
+            self.records.pop(record.task_id, None)
+        completion_id = record.completion_id
+        entry = self.core.entries.get(completion_id)
+        if entry is not None:
+            entry.task = None
+            if entry.state is PENDING and value is not None:
+                self.core.states.resolve(completion_id, entry, value)
+            elif entry.state is PENDING:
+                self.core.states.fail(completion_id, entry, error)
+
+    def _drop_head(self, record: StreamRecord) -> None:
+        """No more items will come: wakes the head's waiters, which find nothing."""
+        head = record.head
+        if head is not None:
+            record.head = None
+            if head.state is PENDING:
+                self.core.states.resolve(record.head_id, head, NONE_PICKLED)
+            self._let_go_of((record.head_id,))
+
+    def _let_go(self, record: StreamRecord, indexes: range) -> None:
+        self._let_go_of([record.item_id(index) for index in indexes])
+
+    def _let_go_of(self, object_ids: Sequence[bytes]) -> None:
+        for object_id in object_ids:
+            self.core.table.remove_local(object_id)
+
+    # --- dynamic: the list of references -----------------------------------------------------------------------------
+
+    def _list(self, record: StreamRecord) -> None:
+        """Passes the items to a thread that builds the list of their references."""
+        unread = record.state.leave()  # the thread takes over their holds
+        ids = [record.item_id(index) for index in unread]
+        self.core.callbacks.submit(partial(self._make_list, record, ids))
+        self.core.run_effects()
+
+    def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:
+        """Not under the lock."""
+        core = self.core
+        refs = [core.peers.make_ref(object_id, core) for object_id in ids]
+        object_id = record.completion_id
+        value: Resolution | None = None
+        failure: FtrayError | None = None
+        try:
+            serialized = serialize(DynamicObjectRefGenerator(refs))
+            if serialized.size <= core.config.inline_bytes_max:
+                value = serialized.to_bytes()
+            else:
+                core.objects.write(object_id, serialized, core.worker_id, keep=True)
+                value = Location(core.node_id, serialized.size)
+        except FtrayError as error:
+            failure = error
+        with core.lock:
+            core.drain()
+            entry = core.entries.get(object_id)
+            if entry is None and isinstance(value, Location):
+                core.objects.unhold(object_id)
+                core.objects.free_in_store(object_id)
+            elif entry is not None and value is not None:
+                core.table.set_contains(object_id, ids)
+            self._complete(record, value, failure)
+            core.settle()
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    def take(self, record: StreamRecord) -> bytes | None:
+        """The id of the next item, whose hold the caller takes over; None when it has not arrived."""
+        state = record.state
+        index = state.take()
+        if index >= 0:
+            if not state.free:
+                self.tell(record, False)
+            return record.item_id(index)
+        head = record.head
+        if head is not None and head.state is FAILED:
+            # The session is over: everything that was pending has failed.
+            record.head = None
+            state.fail()
+            return record.item_id(state.take())
+        if not state.over:
+            self.tell(record, True)
+        return None
+
+    def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
+        """The next item's reference. If it is pending: None, the awaited object's id, and the registered waiter. At the
+        end of the stream, none of these. Not under the lock."""
+        core = self.core
+        with core.lock:
+            if core.released:
+                core.drain()
+            object_id = self.take(record)
+            if object_id is not None:
+                if core.reactor.dirty:
+                    core.settle()
+                return core.peers.make_ref(object_id, core), b"", None
+            head = record.head
+            if head is None or head.state is not PENDING:
+                return None, b"", None
+            waiter = make_waiter()
+            core.objects.hang(record.head_id, head, waiter)
+            core.settle()
+            return None, record.head_id, waiter
+
+    def tell(self, record: StreamRecord, hungry: bool) -> None:
+        """Sends the worker any due read progress."""
+        keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
+        while (read := record.state.say(hungry, keep_open)) is not None:
+            link = self.core.peers.link_to(record.worker_id, record.endpoint)
+            if link is not None:
+                link.send(StreamRead(record.task_id, record.state.attempt, read))
+
+    def _has_lost_items_ahead(self, record: StreamRecord) -> bool:
+        """Whether a retry has yet to reach items that are lost. Closing it now would cost these another run."""
+        if record.newest >= record.last_lost:
+            lost, stranded = self.core.reconstruction.is_lost, self.core.reconstruction.stranded
+            ahead = reversed(range(record.newest + 1, record.state.arrived))
+            record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
+        return record.newest < record.last_lost
+
+    # --- no reader left ----------------------------------------------------------------------------------------------
+
+    def let_go(self, object_id: bytes, record: StreamRecord) -> None:
+        """The handle has been freed, or the completion while it was pending. From `ObjectPlane.freed`."""
+        state = record.state
+        if object_id[16:] == HANDLE_INDEX.to_bytes(4, "little"):
+            unread = state.leave()
+            self._drop_head(record)
+            self._let_go(record, unread)
+            if record.task is None:
+                self.records.pop(record.task_id, None)
+                return
+        elif not state.left and not record.offset:
+            return  # it still has a reader
+        if record.completion_id not in self.core.entries:
+            if record.offset:
+                self._let_go(record, state.leave())
+            state.drop()
+            if record.task is not None:
+                record.task.forbid_retries()  # no reader needs a retry
+        self.tell(record, False)
