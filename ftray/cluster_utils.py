@@ -33,7 +33,8 @@ from typing import Any
 
 from ftray.chaos import signals
 from ftray.exceptions import FtrayError
-from ftray.raylet import scratch, starting
+from ftray.session import launcher as starting
+from ftray.session import scratch
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0

@@ -14,9 +14,9 @@ from xxhash import xxh3_64_intdigest
 from ftray.exceptions import FtrayError, ProtocolError
 from ftray.gcs import codec
 from ftray.gcs.raft import messages as raft_messages
-from ftray.raylet import pieces as p
-from ftray.raylet import transfers as t
-from ftray.raylet.arriving import Arriving
+from ftray.raylet.objects import chunk_protocol as p
+from ftray.raylet.objects import transfers as t
+from ftray.raylet.objects.partial_object import Arriving
 from ftray.store.neighbour import PLACE
 from ftray.wire import frames as f
 from ftray.wire import handshake as h
@@ -227,7 +227,7 @@ class _Arena:
 
 
 class _Stream:
-    """What another node sends, as `raylet/streams.py` would give it."""
+    """What another node sends, as `raylet/objects/socket_stream.py` would give it."""
 
     def __init__(self, data: bytes) -> None:
         self.sock = self

@@ -14,7 +14,7 @@ from chaos.checkers.linearizability import check
 from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.api.ignoring import Rules, left_out, lines_of
 from ftray.chaos import SHIPPED, suite
-from ftray.raylet.spec import SpecError, goes_on, parse_spec
+from ftray.session.spec import SpecError, goes_on, parse_spec
 from ftray.sim import schedules as s
 from ftray.sim.faults import Fault
 from ftray.wire.user_files import Document, UserFileError, text_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.raylet.logs import MARKER, LineSplitter
+from ftray.raylet.base.logs import MARKER, LineSplitter
 
 
 @given(

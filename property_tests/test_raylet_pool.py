@@ -6,7 +6,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from ftray.raylet.pool import State, WorkerPool
+from ftray.raylet.workers.pool import State, WorkerPool
 
 IDLE_KILL_MS = 10_000.0
 

@@ -96,14 +96,14 @@ def what_running_generators_lose_is_lost(_: str) -> None:
 
 def frees_are_not_passed_on(_: str) -> None:
     """Objects on other nodes stay until their owner ends."""
-    from ftray.raylet.pulls import Pulls
+    from ftray.raylet.objects.pull_manager import Pulls
 
     _patch(Pulls, "_tell_freed", lambda *arguments: None)
 
 
 def buffers_of_dead_workers_are_kept(_: str) -> None:
     """A node keeps some megabytes for each process that it has lost."""
-    from ftray.raylet.deaths import Deaths
+    from ftray.raylet.workers.exit_records import Deaths
 
     reaped, kept = Deaths.reaped, []
     _patch(Deaths, "reaped", lambda *arguments: (kept.append(b"x" * 20_000_000), reaped(*arguments)))

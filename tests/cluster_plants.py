@@ -16,11 +16,11 @@ from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.rebuilds import Rebuilds
 from ftray.ownership.references import ReferenceTable, TaskMayReply
-from ftray.raylet.leases import Leases
+from ftray.raylet.cluster.peer_server import Visitors
+from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.node import Node
-from ftray.raylet.pulls import Pulls
-from ftray.raylet.transfers import Fetched, Sent
-from ftray.raylet.visitors import Visitors
+from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
 

@@ -17,8 +17,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ftray.raylet.machine import read_file
 from ftray.scheduling.control_groups import groups_of
+from ftray.session.machine import read_file
 
 LIMIT_S = 10.0
 LIMITS = {

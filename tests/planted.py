@@ -35,7 +35,7 @@ from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change
 from ftray.gcs.watchers import WatchHub
-from ftray.raylet.actors import Actors
+from ftray.raylet.leasing.actors import Actors
 from ftray.scheduling.bundles import NodeBundles
 from ftray.sim.faults import Fault
 from ftray.sim.heads import Head, Hooks

@@ -20,7 +20,7 @@ AREAS = {
     ),
     "ownership": ("ownership/*.py",),
     "pulls": (
-        "raylet/pulls.py", "raylet/transfers.py", "raylet/copy_search.py", "raylet/arriving.py", "store/pull_queue.py",
+        "raylet/objects/pull_manager.py", "raylet/objects/transfers.py", "raylet/objects/copy_search.py", "raylet/objects/partial_object.py", "store/pull_queue.py",
     ),
 }  # fmt: skip
 """Patterns under ftray/. A file belongs to the first area that names it."""

@@ -1,6 +1,6 @@
 """The arguments of a test cluster node, under ftray's names or those of Ray's test clusters.
 
-Role: checks. Both kinds become fields of the node specification (`raylet/spec.py`).
+Role: checks. Both kinds become fields of the node specification (`session/spec.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 from ftray.api.init_arguments import check_new_node
 from ftray.config import Config
-from ftray.raylet.spec import NodeSpec
+from ftray.session.spec import NodeSpec
 
 log = logging.getLogger("ftray")
 

@@ -16,7 +16,7 @@ import threading
 
 from ftray.api.importing import load
 from ftray.api.init_types import check_names, check_trace, check_types, set_level
-from ftray.raylet.starting import NodeProcess, NotStartedError
+from ftray.session.launcher import NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Session:
     """Returned by `init`: information about the session, and a context manager that ends it."""
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any) -> None:
-        from ftray.raylet.addresses import address_of
+        from ftray.session.addresses import address_of
 
         self._core = core
         self._printer = printer
@@ -304,9 +304,9 @@ def _ready(node: NodeProcess) -> dict[str, Any]:
 
 def _find(address: str) -> dict[str, Any]:
     from ftray.exceptions import ClusterNotFoundError
-    from ftray.raylet.addresses import AUTO, sessions_at
-    from ftray.raylet.claims import State
-    from ftray.raylet.session import default_root
+    from ftray.session.addresses import AUTO, sessions_at
+    from ftray.session.dir_lock import State
+    from ftray.session.folders import default_root
 
     root = os.environ.get("FTRAY_SESSION_ROOT") or default_root()
     sessions = sessions_at(address, root)

@@ -36,7 +36,15 @@ from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.ids import content_hash
 from ftray.ownership.tasks import FunctionInfo
-from ftray.raylet.packages import CHUNK_BYTES, DEPTH_MAX, Manifest, PackageError, check_members, chunk_key, package_uri
+from ftray.raylet.runtime_envs.packages import (
+    CHUNK_BYTES,
+    DEPTH_MAX,
+    Manifest,
+    PackageError,
+    check_members,
+    chunk_key,
+    package_uri,
+)
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.worker.core import Core

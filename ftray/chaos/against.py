@@ -22,10 +22,10 @@ from ftray.chaos.control import Client, NoAnswerError
 from ftray.chaos.suite import Suite
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.exceptions import FtrayError
-from ftray.raylet import scratch
-from ftray.raylet.addresses import sessions_at
 from ftray.raylet.node import CLUSTER_NAMESPACE
-from ftray.raylet.session import default_root
+from ftray.session import scratch
+from ftray.session.addresses import sessions_at
+from ftray.session.folders import default_root
 
 ANSWER_S = 10.0
 STORE_BYTES = 128 << 20

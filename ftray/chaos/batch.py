@@ -24,7 +24,7 @@ import click
 from ftray.chaos import signals
 from ftray.chaos.record import EXIT_CODES
 from ftray.chaos.suites import names, read_named
-from ftray.raylet.machine import usable_cpus
+from ftray.session.machine import usable_cpus
 from ftray.wire.user_files import known_are
 
 POLL_S = 0.1

@@ -37,7 +37,7 @@ from ftray.gcs.state.tables import (
     WorkerFailureRecord,
     kv_key,
 )  # fmt: skip
-from ftray.raylet.leases import OWNER_GONE
+from ftray.raylet.leasing.leases import OWNER_GONE
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import Reactor
 

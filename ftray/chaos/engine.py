@@ -39,8 +39,9 @@ from ftray.chaos.suite import Suite, plan
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.raylet import claims, scratch
-from ftray.raylet.machine import usable_cpus
+from ftray.session import dir_lock as claims
+from ftray.session import scratch
+from ftray.session.machine import usable_cpus
 
 STEP_S = 0.005
 SAMPLE_MS = 100.0

@@ -122,7 +122,8 @@ def _patch_ways(layer: Layer) -> None:
 
 def _patch_transfers(layer: Layer) -> None:
     """Objects are transferred over the network, and transfers wait during a cut."""
-    from ftray.raylet import streams, transfers
+    from ftray.raylet.objects import socket_stream as streams
+    from ftray.raylet.objects import transfers
 
     serve = transfers.Transfers.serve
 
@@ -188,7 +189,7 @@ def _patch_disk(layer: Layer) -> None:
 
 def _patch_memory(layer: Layer) -> None:
     """The node sees that nearly all memory is in use."""
-    from ftray.raylet.memory_usage import MemoryGauge
+    from ftray.raylet.leasing.memory_usage import MemoryGauge
     from ftray.scheduling.memory import Usage
 
     read = MemoryGauge.read

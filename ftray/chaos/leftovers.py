@@ -14,7 +14,7 @@ from pathlib import Path
 from ftray.chaos import signals
 from ftray.chaos.judging import Usage
 from ftray.chaos.scene import Scene
-from ftray.raylet import claims
+from ftray.session import dir_lock as claims
 
 MARK = "FTRAY_CHAOS_RUN"
 """An environment variable that all processes of a run have."""

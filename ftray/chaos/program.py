@@ -26,7 +26,7 @@ import msgspec
 from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
-from ftray.raylet.spec import run_hooks
+from ftray.session.spec import run_hooks
 
 HELD_S = 10.0
 """How long references and tasks may remain after the last round."""

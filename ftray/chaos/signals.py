@@ -21,8 +21,8 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 
-from ftray.raylet import claims
-from ftray.raylet.claims import State
+from ftray.session import dir_lock as claims
+from ftray.session.dir_lock import State
 
 STOPPED = "stopped"
 """The file in a run's folder that lists the stopped processes, one per line."""
@@ -117,7 +117,7 @@ def tied(signum: int) -> Callable[[], None]:
 def sweep() -> list[int]:
     """Kills only the processes that dead runs left stopped, and returns their pids. Their folders are then cleaned up
     like any driver's."""
-    from ftray.raylet import session
+    from ftray.session import folders as session
 
     ended = []
     for folder in session.folders(session.default_root(), _PREFIX):

@@ -1,7 +1,7 @@
 """`ftray drain`: moves a node's work and objects to other nodes, then stops it.
 
 Role: shell. Gets the node list from the local node, then contacts the target at its advertised address. The target runs
-the drain (`raylet/draining.py`) and reports progress.
+the drain (`raylet/drain/draining.py`) and reports progress.
 """
 
 from __future__ import annotations

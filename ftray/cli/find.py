@@ -1,7 +1,7 @@
 """Finds the node that a command targets, and queries it.
 
 Role: shell. The default is this user's newest local node. An address has the same meaning as in `init`
-(`raylet/addresses.py`). Only local nodes are queried, because their tokens are readable here.
+(`session/addresses.py`). Only local nodes are queried, because their tokens are readable here.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any
 from ftray.cli.output import NOT_FOUND, Failure, no_cluster
 from ftray.cli.tool import ToolClient
 from ftray.exceptions import AuthenticationError, FtrayError
-from ftray.raylet.addresses import AUTO, sessions_at
-from ftray.raylet.claims import State
-from ftray.raylet.session import default_root, find_sessions
+from ftray.session.addresses import AUTO, sessions_at
+from ftray.session.dir_lock import State
+from ftray.session.folders import default_root, find_sessions
 
 
 def local_session(root: str | None, address: str | None = None) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """The checks that `ftray start` runs before it starts a node, and its startup errors.
 
-Role: shell. `raylet/starting.py` starts the process. This module gives each failure that users can fix a remedy.
+Role: shell. `session/launcher.py` starts the process. This module gives each failure that users can fix a remedy.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 from ftray.cli.output import NOT_FOUND, USAGE, Failure
 from ftray.cli.tool import ToolClient
 from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, ProtocolVersionError
-from ftray.raylet.own_address import listen_address
-from ftray.raylet.starting import FOLDERS, NodeProcess, NotStartedError
+from ftray.session.launcher import FOLDERS, NodeProcess, NotStartedError
+from ftray.session.own_address import listen_address
 from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.names import look_up

@@ -15,7 +15,7 @@ import click
 
 from ftray.cli.options import json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.raylet.session import default_root, find_session
+from ftray.session.folders import default_root, find_session
 
 FOLLOW_S = 0.2
 
@@ -94,7 +94,7 @@ def _files(directory: Path) -> list[dict[str, Any]]:
 
 
 def _tail(path: Path, lines: int) -> list[str]:
-    from ftray.raylet.logs import tail_log
+    from ftray.raylet.base.logs import tail_log
 
     return tail_log(str(path.parent), path.name, lines)
 

@@ -16,10 +16,10 @@ import click
 
 from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, addresses, json_option, session_root_option
 from ftray.cli.output import FAILED, Failure, finish, report
-from ftray.raylet.addresses import sessions_at
-from ftray.raylet.own_address import ANYWHERE, interface_addresses, towards
-from ftray.raylet.session import default_root
-from ftray.raylet.starting import NodeProcess
+from ftray.session.addresses import sessions_at
+from ftray.session.folders import default_root
+from ftray.session.launcher import NodeProcess
+from ftray.session.own_address import ANYWHERE, interface_addresses, towards
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.names import NAMES
 

@@ -21,9 +21,9 @@ import click
 
 from ftray.cli.options import json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.raylet.addresses import started_by_command
-from ftray.raylet.claims import State
-from ftray.raylet.session import clean_session, default_root, find_sessions, send_signal
+from ftray.session.addresses import started_by_command
+from ftray.session.dir_lock import State
+from ftray.session.folders import clean_session, default_root, find_sessions, send_signal
 
 STOP_TIMEOUT_S = 15.0
 KILL_TIMEOUT_S = 5.0

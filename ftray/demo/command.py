@@ -32,7 +32,7 @@ from ftray.demo.heads import LeaderKiller
 from ftray.demo.killer import Killer, victims
 from ftray.demo.nodes import Nodes
 from ftray.demo.report import Display, Outcome, killed_line, recovery_line, tables
-from ftray.raylet.machine import usable_cpus
+from ftray.session.machine import usable_cpus
 
 TASKS_PER_KILL = 8
 """Chosen so that the smallest job loses each kind of victim, and the largest has thirty kills."""

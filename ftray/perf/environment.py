@@ -18,8 +18,8 @@ from pathlib import Path
 from ftray import __version__
 from ftray.perf.isolation import private_home
 from ftray.perf.runner import SOURCE, BenchmarkError
-from ftray.raylet import scratch
-from ftray.raylet.machine import usable_cpus
+from ftray.session import scratch
+from ftray.session.machine import usable_cpus
 
 RAY_VERSION = "2.60.0"
 PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"

@@ -23,7 +23,7 @@ from ftray.perf.growth import Cost, Growth
 from ftray.perf.isolation import private_home
 from ftray.perf.pools import PEERS
 from ftray.perf.results import OURS, Profile, Used
-from ftray.raylet import scratch
+from ftray.session import scratch
 
 OTHERS_BUDGET_S = 60.0
 """Another system's time budget per benchmark; the samples taken by then count."""

@@ -38,7 +38,7 @@ them, then take minutes."""
 
 def read_spec(fd: int) -> bytes:
     """Reads the specification, and nothing beyond its last line. Raises FtrayError."""
-    from ftray.raylet.spec import goes_on
+    from ftray.session.spec import goes_on
 
     text = bytearray()
     while not text.endswith(b"\n") or goes_on(bytes(text)):
@@ -129,8 +129,8 @@ def run() -> int:
     """Runs a node; returns the process's exit code."""
     gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
     from ftray.raylet.node import Node
-    from ftray.raylet.spec import parse_spec, run_hooks
-    from ftray.raylet.terminal import leave_terminal
+    from ftray.session.spec import parse_spec, run_hooks
+    from ftray.session.terminal import leave_terminal
 
     leave_terminal()
     system.set_process_name("ftray:node")

@@ -28,15 +28,15 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut, RegisterNode
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Result, Table, kv_key
 from ftray.ids import NODE_ID_BYTES
-from ftray.raylet import claims
-from ftray.raylet.admission import Admission, reachability_warning
-from ftray.raylet.forking import TemplateSpec, fork_template
-from ftray.raylet.hosting import Hosting
-from ftray.raylet.membership import Membership
-from ftray.raylet.node_storage import LocalStorage, NodeStorage
-from ftray.raylet.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
-from ftray.raylet.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
-from ftray.raylet.template import Terminating
+from ftray.raylet.cluster.admission import Admission, reachability_warning
+from ftray.raylet.cluster.membership import Membership
+from ftray.raylet.gcs_host import Hosting
+from ftray.raylet.workers.fork_client import TemplateSpec, fork_template
+from ftray.raylet.workers.fork_server import Terminating
+from ftray.session import dir_lock as claims
+from ftray.session.node_storage import LocalStorage, NodeStorage
+from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
+from ftray.session.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
 from ftray.store.arena import Arena
 from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
 from ftray.wire.handshake import (
@@ -120,9 +120,9 @@ class Node:
         template_spec = TemplateSpec(arena.fd, self.log_path, self.spec.worker_entry, self.spec.worker_start)
         template = fork_template(template_spec)
         # Imported after the fork, since the fork server does not need them.
+        from ftray.raylet.objects.store_service import StoreService
+        from ftray.raylet.objects.transfers import Transfers
         from ftray.raylet.raylet import NodeInfo, Raylet
-        from ftray.raylet.store_service import StoreService
-        from ftray.raylet.transfers import Transfers
 
         NAMES.share(session_dir, saves=True)
         node_id = system.urandom(NODE_ID_BYTES)
@@ -201,7 +201,7 @@ class Node:
         return tcp_endpoint(host, public_port or port)
 
     def _accept(self, link: Link) -> Handler | None:
-        from ftray.raylet.tools import ToolHandler
+        from ftray.raylet.admin.queries import ToolHandler
 
         if self.stopping:
             return None

@@ -25,33 +25,33 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, WorkerDied
 from ftray.gcs.state.tables import Result
 from ftray.ids import WORKER_ID_BYTES, lease_base, short
-from ftray.raylet.actors import Actors
-from ftray.raylet.asking import Asking
-from ftray.raylet.clients import Client, Clients
-from ftray.raylet.cluster import Cluster
-from ftray.raylet.deaths import Deaths, how
-from ftray.raylet.draining import Draining
-from ftray.raylet.environments import Environments
-from ftray.raylet.forking import TemplateProcess, TemplateSpec
-from ftray.raylet.gpus import NO_GPUS, Gpus
-from ftray.raylet.heirs import Heirs
-from ftray.raylet.jobs import Jobs
-from ftray.raylet.leases import Leases
-from ftray.raylet.logs import LogHub
-from ftray.raylet.memory_monitor import MemoryMonitor
-from ftray.raylet.placement_groups import PlacementGroups
-from ftray.raylet.pool import WorkerPool
-from ftray.raylet.prefetches import Prefetches
-from ftray.raylet.processes import Process, Processes
-from ftray.raylet.pulls import Pulls
-from ftray.raylet.quarantine import Quarantine
-from ftray.raylet.setups import Setups
-from ftray.raylet.store_service import StoreService
-from ftray.raylet.traces import Traces
-from ftray.raylet.transfers import Transfers
-from ftray.raylet.visitors import FarLink, Visitors
-from ftray.raylet.vouching import Vouching
+from ftray.raylet.admin.worker_queries import Asking
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.logs import LogHub
+from ftray.raylet.base.traces import Traces
+from ftray.raylet.cluster.jobs import Jobs
+from ftray.raylet.cluster.peer_client import Cluster
+from ftray.raylet.cluster.peer_server import FarLink, Visitors
+from ftray.raylet.cluster.quarantine import Quarantine
+from ftray.raylet.drain.draining import Draining
+from ftray.raylet.drain.successors import Heirs
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.raylet.leasing.worker_setup import Setups
+from ftray.raylet.objects.prefetches import Prefetches
+from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.objects.transfers import Transfers
+from ftray.raylet.runtime_envs.environments import Environments
+from ftray.raylet.workers.exit_records import Deaths, how
+from ftray.raylet.workers.fork_client import TemplateProcess, TemplateSpec
+from ftray.raylet.workers.liveness import Vouching
+from ftray.raylet.workers.pool import WorkerPool
+from ftray.raylet.workers.processes import Process, Processes
 from ftray.scheduling.leases import LeaseScheduler
+from ftray.session.gpus import NO_GPUS, Gpus
 from ftray.wire import messages as m
 from ftray.wire.descriptors import give_memory
 from ftray.wire.group_messages import GroupMessage

@@ -1,6 +1,6 @@
 """Plans a node drain: what to migrate, in which order, and when the node may exit.
 
-Role: pure. `raylet/draining.py` repeatedly reports the node's contents (`Here`) and carries out the effects.
+Role: pure. `raylet/drain/draining.py` repeatedly reports the node's contents (`Here`) and carries out the effects.
 
 | on the node | action |
 | --- | --- |

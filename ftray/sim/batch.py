@@ -27,7 +27,7 @@ from collections.abc import Iterable
 from io import RawIOBase
 from typing import IO, Any, Protocol
 
-from ftray.raylet.session import default_root
+from ftray.session.folders import default_root
 from ftray.sim.search import Result, Search, compared
 
 _LENGTH_BYTES = 8

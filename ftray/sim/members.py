@@ -16,7 +16,7 @@ from ftray.config import Config
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.state import GcsState
-from ftray.raylet.membership import Membership
+from ftray.raylet.cluster.membership import Membership
 from ftray.sim.engine import Simulation
 from ftray.sim.network import Network
 from ftray.sim.process import Process, SimReactor

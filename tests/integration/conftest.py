@@ -15,7 +15,7 @@ from integration import preloading
 from integration.harness import MARK, check_drained, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
-from ftray.raylet.starting import NodeProcess
+from ftray.session.launcher import NodeProcess
 
 
 @pytest.fixture(scope="module")

@@ -188,7 +188,7 @@ def test_what_a_killed_run_had_stopped_is_ended_by_the_next_and_nothing_else() -
     code = """
 import json, os, subprocess, sys, time
 from ftray.chaos import signals
-from ftray.raylet import scratch
+from ftray.session import scratch
 folder = scratch.make()
 one, other = (subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2))
 signals.stop(one.pid, folder)

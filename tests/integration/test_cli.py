@@ -17,8 +17,8 @@ import psutil
 import pytest
 from integration.harness import environ_where_the_folder_is_gone, freeze
 
-from ftray.raylet.claims import start_ticks
-from ftray.raylet.session import find_sessions
+from ftray.session.dir_lock import start_ticks
+from ftray.session.folders import find_sessions
 
 TIMEOUT_S = 40
 

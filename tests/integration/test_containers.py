@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from machines import NAMESPACES, ROOT, Container, container, why_not
 
-from ftray.raylet import session
-from ftray.raylet.claims import State
+from ftray.session import folders as session
+from ftray.session.dir_lock import State
 
 WHY_NOT = why_not()
 pytestmark = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)

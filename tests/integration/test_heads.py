@@ -22,7 +22,7 @@ import ftray
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.raylet.session import read_session
+from ftray.session.folders import read_session
 from ftray.worker.core import get_core
 
 

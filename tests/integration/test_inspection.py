@@ -18,7 +18,7 @@ import ftray
 from ftray.api.context import ask_raylet
 from ftray.cli import main
 from ftray.cli.memory_report import build, confirmed
-from ftray.raylet.session import find_sessions
+from ftray.session.folders import find_sessions
 
 SESSION = {"num_cpus": 2, "_system_config": {"record_call_sites": 1}}
 

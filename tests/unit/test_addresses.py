@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ftray.raylet.addresses import address_of, sessions_at
-from ftray.raylet.session import create_session, write_node_json, write_token
+from ftray.session.addresses import address_of, sessions_at
+from ftray.session.folders import create_session, write_node_json, write_token
 
 
 def begin(root: Path, started: float, cluster: str, *heads: str) -> str:

@@ -10,9 +10,9 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 from xxhash import xxh3_64_intdigest
 
-from ftray.raylet.arriving import Arriving
-from ftray.raylet.pieces import PIECE
-from ftray.raylet.transfers import Fetch
+from ftray.raylet.objects.chunk_protocol import PIECE
+from ftray.raylet.objects.partial_object import Arriving
+from ftray.raylet.objects.transfers import Fetch
 from ftray.store.arena import Arena
 
 PIECES = [bytes([number]) * 4096 for number in range(1, 21)]

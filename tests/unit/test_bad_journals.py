@@ -23,8 +23,8 @@ from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
 from ftray.gcs.replica import JOURNAL_NAME, Request, SingleReplica
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenError
-from ftray.raylet.hosting import Hosting
-from ftray.raylet.spec import NodeSpec
+from ftray.raylet.gcs_host import Hosting
+from ftray.session.spec import NodeSpec
 
 CLUSTER = b"c" * 16
 

@@ -10,7 +10,7 @@ from ftray.chaos.record import OVER, Check, Death, Event, Fault, Outcome, Phase,
 from ftray.chaos.shown import Lines, line_of, state
 from ftray.chaos.suite import read
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.raylet.leases import OWNER_GONE
+from ftray.raylet.leasing.leases import OWNER_GONE
 
 
 def run_with(*faults: Fault) -> Run:

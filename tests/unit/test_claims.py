@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from ftray.raylet import claims
-from ftray.raylet.claims import State, state_of
+from ftray.session import dir_lock as claims
+from ftray.session.dir_lock import State, state_of
 
 HOLD = """
 import os, sys
-from ftray.raylet import claims
+from ftray.session import dir_lock as claims
 os.write(1, claims.make(sys.argv[1], "claimed").encode() + b"\\n")
 if "fork" in sys.argv and os.fork() == 0:
     os.write(1, b"forked\\n")

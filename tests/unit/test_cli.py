@@ -26,7 +26,7 @@ from ftray.cli.stop import started_by_command
 from ftray.cli.tables import amount, size
 from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, ProtocolError
-from ftray.raylet import session as session_module
+from ftray.session import folders as session_module
 from ftray.wire.loop import Background
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link

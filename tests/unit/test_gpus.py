@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from ftray.raylet.gpus import GPUS_MAX, Gpus, find_gpus
-from ftray.raylet.spec import NodeSpec, SpecError, gpus_of, resources_of
 from ftray.scheduling.devices import visible
+from ftray.session.gpus import GPUS_MAX, Gpus, find_gpus
+from ftray.session.spec import NodeSpec, SpecError, gpus_of, resources_of
 
 NVIDIA = ("dev/nvidia0", "dev/nvidia1", "dev/nvidia2", "dev/nvidia3", "dev/nvidiactl", "dev/nvidia-uvm", "dev/null")
 BUS = ("proc/driver/nvidia/gpus/0000:01:00.0/information", "proc/driver/nvidia/gpus/0000:02:00.0/information")

@@ -11,7 +11,7 @@ import pytest
 
 from ftray.exceptions import FtrayError
 from ftray.raylet.main import read_spec
-from ftray.raylet.spec import NodeSpec, SpecError, parse_spec
+from ftray.session.spec import NodeSpec, SpecError, parse_spec
 
 A, B = "tcp:127.0.0.1:1", "tcp:127.0.0.1:2"
 

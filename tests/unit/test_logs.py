@@ -11,7 +11,7 @@ import pytest
 from wire_hosts import install_clock
 
 from ftray.config import Config
-from ftray.raylet.logs import (
+from ftray.raylet.base.logs import (
     DRIVER_BACKLOG_BYTES_MAX,
     LINE_BYTES_MAX,
     MARKER,

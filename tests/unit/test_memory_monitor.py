@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from ftray.config import Config
-from ftray.raylet import machine
-from ftray.raylet.memory_monitor import MemoryMonitor
+from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.session import machine
 
 
 class Clock:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.config import config_from
-from ftray.raylet.memory_usage import MemoryGauge
+from ftray.raylet.leasing.memory_usage import MemoryGauge
 from ftray.scheduling.memory import GIB, Candidate, Usage, choose, explain, is_short
 
 

@@ -25,7 +25,7 @@ from ftray.api import packaging
 from ftray.api.ignoring import Rules, left_out
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.ids import content_hash
-from ftray.raylet.packages import DEPTH_MAX, Manifest, PackageError, package_uri, unpack
+from ftray.raylet.runtime_envs.packages import DEPTH_MAX, Manifest, PackageError, package_uri, unpack
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv
 
 LIMIT = 1 << 20

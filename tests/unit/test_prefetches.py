@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from ftray.raylet.prefetches import Prefetches
+from ftray.raylet.objects.prefetches import Prefetches
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 
 HERE, THERE = b"h" * 16, b"t" * 16

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from ftray.config import Config
-from ftray.raylet.clients import Client
-from ftray.raylet.copy_search import Copy
-from ftray.raylet.pulls import Pulls
-from ftray.raylet.store_service import StoreService
-from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
+from ftray.raylet.base.clients import Client
+from ftray.raylet.objects.copy_search import Copy
+from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
 from ftray.store.arena import Arena
 from ftray.store.spreading import SPREAD_BYTES
 from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject

@@ -9,7 +9,7 @@ from typing import Any
 from ftray.gcs.state.commands import BundlesPrepared, BundlesRefused
 from ftray.gcs.state.tables import Code, Result
 from ftray.ids import group_resource
-from ftray.raylet.placement_groups import REPEAT_MS, PlacementGroups
+from ftray.raylet.leasing.placement_groups import REPEAT_MS, PlacementGroups
 from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleToken
 from ftray.scheduling.leases import DedicatedGrant, LeaseScheduler
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles

@@ -19,7 +19,7 @@ from ftray.gcs.state.commands import KvPut, RegisterActor
 from ftray.gcs.state.packages import PACKAGES
 from ftray.gcs.state.tables import ActorState
 from ftray.ids import content_hash
-from ftray.raylet.packages import Manifest, chunk_key, package_uri
+from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
 from ftray.wire import messages as m
 
 

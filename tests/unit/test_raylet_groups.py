@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from ftray.raylet.placement_groups import PlacementGroups
+from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.group_messages import BundlesHeld, PrepareBundles, ReturnBundles
 

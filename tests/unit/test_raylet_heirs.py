@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from ftray.raylet.heirs import Heirs
+from ftray.raylet.drain.successors import Heirs
 from ftray.wire.messages import Bequeath
 from ftray.wire.node_messages import HostOwner, OwnerHosted
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from ftray.gcs.state.tables import JobRecord, JobState
-from ftray.raylet.clients import Clients, Job
-from ftray.raylet.jobs import Jobs
+from ftray.raylet.base.clients import Clients, Job
+from ftray.raylet.cluster.jobs import Jobs
 
 DRIVER_HERE, DRIVER_THERE = b"h" * 16, b"t" * 16
 

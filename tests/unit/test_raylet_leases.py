@@ -1,4 +1,4 @@
-"""What becomes of workers whose leases end (ftray/raylet/leases.py)."""
+"""What becomes of workers whose leases end (ftray/raylet/leasing/leases.py)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from ftray.raylet.clients import Clients, Job
-from ftray.raylet.leases import Leases
-from ftray.raylet.pool import State, WorkerPool
+from ftray.raylet.base.clients import Clients, Job
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.workers.pool import State, WorkerPool
 
 JOB, WORKER = b"job_", b"w" * 16
 

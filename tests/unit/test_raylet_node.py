@@ -16,7 +16,7 @@ import pytest
 from raylet_node import Driver, NodeProcess, Peer, Tool, wait_gone
 
 from ftray.config import Config
-from ftray.raylet import session
+from ftray.session import folders as session
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_TOOL
 from ftray.wire.store_messages import DISK_FULL, IN_FILE

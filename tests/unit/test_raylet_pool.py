@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.raylet.pool import BACKOFF_FIRST_MS, FAILURES_MAX, OWNERS_MIN, SPARE_KEEPERS_MAX, State, WorkerPool
+from ftray.raylet.workers.pool import BACKOFF_FIRST_MS, FAILURES_MAX, OWNERS_MIN, SPARE_KEEPERS_MAX, State, WorkerPool
 
 IDLE_KILL_MS = 10_000.0
 

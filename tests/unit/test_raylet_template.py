@@ -16,8 +16,8 @@ import msgspec
 import pytest
 from raylet_worker import Order
 
-from ftray.raylet.forking import TemplateSpec, spawn_template
-from ftray.raylet.template import (
+from ftray.raylet.workers.fork_client import TemplateSpec, spawn_template
+from ftray.raylet.workers.fork_server import (
     BEGIN_MS,
     End,
     Fork,
@@ -126,7 +126,7 @@ def test_descriptors_are_closed_up_to_the_last_one_that_is_open() -> None:
     """Not up to the limit, which may be a billion: some builds of Python close one by one."""
     code = """
 import os, resource
-from ftray.raylet import template
+from ftray.raylet.workers import fork_server as template
 
 soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 null = os.open(os.devnull, os.O_RDONLY)

@@ -19,8 +19,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from ftray.raylet import claims, session, unclaimed
-from ftray.raylet.claims import State
+from ftray.session import dir_lock as claims
+from ftray.session import folders as session
+from ftray.session import legacy as unclaimed
+from ftray.session.dir_lock import State
 
 DEAD_PID = 2**22 + 1
 """Beyond the largest process id there is."""

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from ftray import system
-from ftray.raylet import session, spill_files
-from ftray.raylet.spill_files import Done, SpillFiles
+from ftray.raylet.objects import spill_files
+from ftray.raylet.objects.spill_files import Done, SpillFiles
+from ftray.session import folders as session
 from ftray.store.arena import Arena
 from ftray.store.spill_io import (
     CHUNK_BYTES,

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.raylet.pieces import PIECE_BYTES
+from ftray.raylet.objects.chunk_protocol import PIECE_BYTES
 from ftray.store.spreading import Arrival, Takers
 
 SIZE = 100_000_000

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from ftray.raylet import starting
-from ftray.raylet.starting import NodeProcess, NotStartedError
+from ftray.session import launcher as starting
+from ftray.session.launcher import NodeProcess, NotStartedError
 
 
 @pytest.mark.parametrize(

@@ -27,20 +27,20 @@ PURE = {
 
 NOT_SIMULATED = {
     "starting real processes and sessions": (
-        "api/lifecycle.py", "raylet/starting.py", "raylet/terminal.py", "worker/runtime/fork_guard.py",
+        "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
     ),
-    "session directories": ("raylet/claims.py", "raylet/scratch.py", "raylet/session.py", "raylet/unclaimed.py"),
-    "measuring the machine": ("raylet/machine.py", "raylet/memory_usage.py"),
-    "runtime environments": ("api/packaging.py", "raylet/environments.py", "raylet/packages.py"),
-    "debugging tools": ("api/trace_files.py", "raylet/stacks.py", "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py"),
+    "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py", "session/legacy.py"),
+    "measuring the machine": ("session/machine.py", "raylet/leasing/memory_usage.py"),
+    "runtime environments": ("api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py"),
+    "debugging tools": ("api/trace_files.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py"),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
-    "raylet/addresses.py": {"os.path.abspath"},  # of a path on the command line
-    "raylet/forking.py": {"os.posix_spawn"},  # the simulator forks the fork server
-    "raylet/logs.py": {"open", "os.scandir"},  # `ftray logs`
+    "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
+    "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
+    "raylet/base/logs.py": {"open", "os.scandir"},  # `ftray logs`
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "wire/names.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from ftray.raylet.streams import SILENCE_S, Stream
+from ftray.raylet.objects.socket_stream import SILENCE_S, Stream
 
 
 def test_a_sender_waits_for_as_long_as_its_data_is_acknowledged() -> None:

@@ -20,9 +20,9 @@ from xxhash import xxh3_64_intdigest
 
 from ftray import system
 from ftray.config import Config
-from ftray.raylet import transfers
-from ftray.raylet.pieces import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
-from ftray.raylet.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
+from ftray.raylet.objects import transfers
+from ftray.raylet.objects.chunk_protocol import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.arena import Arena
 from ftray.store.neighbour import PLACE, Place
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of

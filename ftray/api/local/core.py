@@ -19,8 +19,8 @@ from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import JOB_ID_BYTES, NODE_ID_BYTES, WORKER_ID_BYTES, driver_prefix
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
-from ftray.raylet.spec import NodeSpec, resources_of
 from ftray.serialization.codec import set_default_ref_loader
+from ftray.session.spec import NodeSpec, resources_of
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble_recovery

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from ftray.chaos import signals
 from ftray.chaos.trace import traced
 from ftray.chaos.workloads.base import Place, Workload, WrongError
-from ftray.raylet.spec import run_hooks
+from ftray.session.spec import run_hooks
 
 LINES = 15
 LAUNCHER = f"__import__('importlib').import_module({__name__!r}).launch()"

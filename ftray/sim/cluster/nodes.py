@@ -14,7 +14,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
 from ftray.raylet.main import note_stop_signals, serve_until_stopped
 from ftray.raylet.node import Node
-from ftray.raylet.spec import NodeSpec
+from ftray.session.spec import NodeSpec
 from ftray.sim.cluster.scenario import Layout
 from ftray.sim.disk import SimFiles
 from ftray.sim.engine import Simulation

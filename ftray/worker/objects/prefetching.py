@@ -1,6 +1,6 @@
 """The requesting side of prefetching objects to nodes.
 
-Role: shell. Waits until each object exists, asks the nodes to fetch it (`raylet/prefetches.py`), and completes a future
+Role: shell. Waits until each object exists, asks the nodes to fetch it (`raylet/objects/prefetches.py`), and completes a future
 when all have it.
 
 Rules:

@@ -1,0 +1,1 @@
+"""Answers the queries of the command line."""

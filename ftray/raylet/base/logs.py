@@ -1,0 +1,409 @@
+"""Reads workers' output from pipes, writes it to rotated files, and forwards it to the job's driver.
+
+Role: shell around `LineSplitter`, which is pure. The node reads at most `READ_BYTES` per stream and loop iteration, so
+a worker that prints megabytes blocks in `write` instead of starving others.
+
+A worker marks its current task in the stream with `\\x01ftray-task:NAME\\n`. The marker is removed and labels the
+following lines. The last stderr lines are kept for the error about the worker's death.
+
+An unterminated line, such as a progress bar, is forwarded after a short delay, then periodically as it changes. The
+driver gets the text that a terminal would show: the part after the last carriage return, without cursor movements. The
+files keep everything.
+
+Rules: a line over `LINE_BYTES_MAX` is split. Invalid UTF-8 is replaced when forwarded, and kept in the file. A full
+disk only loses lines in the files. Lines for a driver that does not read are dropped and counted, never queued without
+bound.
+
+Rejected: workers writing their own files (no forwarding, and a killed process's last lines cannot be told from
+others'); a thread per pipe.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from ftray import system
+from ftray.config import Config
+from ftray.wire.messages import LogLines
+from ftray.wire.reactor import Link, Reactor, Timer
+
+if TYPE_CHECKING:
+    from ftray.raylet.cluster.peer_server import FarLink
+
+READ_BYTES = 65536
+LINE_BYTES_MAX = 65536
+DRIVER_BACKLOG_BYTES_MAX = 4 << 20
+"""Lines are dropped while more than this waits for the driver."""
+DROPPED_TOLD_MS = 100
+MARKER = b"\x01ftray-task:"
+MARKER_BYTES_MAX = 4096
+STDOUT, STDERR = 1, 2
+
+OPEN_FIRST_MS, OPEN_AGAIN_MS = 100, 1_000
+"""The delay before an unterminated line is forwarded, and between its updates."""
+_CURSOR = re.compile(
+    rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])"
+)
+"""Escape sequences other than colours: they move the cursor, clear the screen, or set the title."""
+
+Line = tuple[int, str, int, str]
+"""As in `LogLines`: stream, name, pid, text."""
+
+
+def shown(line: bytes) -> str:
+    """The line as a terminal shows it."""
+    if b"\r" in line:
+        line = line.rstrip(b"\r").rpartition(b"\r")[2]
+    if b"\x1b" in line:
+        line = _CURSOR.sub(b"", line)
+    text = line.decode("utf-8", "replace")
+    return _overtyped(text) if "\b" in text else text
+
+
+def _overtyped(text: str) -> str:
+    """Applies backspaces, as used by spinners."""
+    seen: list[str] = []
+    at = 0
+    for char in text:
+        if char == "\b":
+            at = max(0, at - 1)
+        else:
+            seen[at : at + 1] = [char]
+            at += 1
+    return "".join(seen)
+
+
+class LineSplitter:
+    """Splits a byte stream into lines and removes markers. Pure."""
+
+    __slots__ = ("_rest", "name")
+
+    def __init__(self) -> None:
+        self._rest = b""
+        self.name = ""
+        """The name in the last marker."""
+
+    def feed(self, data: bytes) -> list[tuple[str, bytes]]:
+        """The lines that `data` completes, without newlines, each with its marker's name."""
+        if self._rest:
+            data = self._rest + data
+        *whole, self._rest = data.split(b"\n")
+        lines: list[tuple[str, bytes]] = []
+        for line in whole:
+            self._add(line, lines)
+        if len(self._rest) > LINE_BYTES_MAX:
+            start = self._rest.rfind(b"\x01")  # possibly an incomplete marker
+            keep = len(self._rest) - start if start >= 0 else 0
+            cut = len(self._rest) - (keep if keep < MARKER_BYTES_MAX else 0)
+            line, self._rest = self._rest[:cut], self._rest[cut:]
+            self._add(line, lines)
+        return lines
+
+    @property
+    def open(self) -> bytes:
+        """The unterminated line so far, without any marker."""
+        return self._rest.partition(b"\x01")[0]
+
+    def finish(self) -> list[tuple[str, bytes]]:
+        """The remainder of a stream that ends without a newline."""
+        lines: list[tuple[str, bytes]] = []
+        if self._rest:
+            self._add(self._rest, lines)
+            self._rest = b""
+        return lines
+
+    def _add(self, line: bytes, lines: list[tuple[str, bytes]]) -> None:
+        before, marker, name = line.partition(MARKER)
+        if before or not marker:
+            for start in range(0, len(before) or 1, LINE_BYTES_MAX):
+                lines.append((self.name, before[start : start + LINE_BYTES_MAX]))
+        if marker:
+            self.name = name.decode("utf-8", "replace")
+
+
+class RotatedFile:
+    """An append-only file that is rotated (`.1`, `.2`, ...) when too large. Opened on the first write."""
+
+    __slots__ = ("_bytes", "_bytes_max", "_fd", "_files_max", "failed", "path")
+
+    def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
+        self.path = path
+        self._bytes_max = bytes_max
+        self._files_max = files_max
+        self._fd = -1
+        self._bytes = 0
+        self.failed = 0
+        """Writes that failed (disk full)."""
+
+    def write(self, data: bytes) -> None:
+        """Appends; never raises."""
+        try:
+            if self._fd < 0:
+                self._open()
+            elif self._bytes + len(data) > self._bytes_max:
+                self._rotate()
+            self._bytes += system.write(self._fd, data)
+        except OSError:
+            self.failed += 1
+
+    def _open(self) -> None:
+        self._fd = system.open_fd(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._bytes = system.file_size(self._fd)
+
+    def _rotate(self) -> None:
+        self.close()
+        for number in range(self._files_max - 1, 0, -1):
+            older = f"{self.path}.{number - 1}" if number > 1 else self.path
+            try:
+                system.replace(older, f"{self.path}.{number}")
+            except FileNotFoundError:
+                pass
+        if self._files_max <= 1:
+            system.unlink(self.path)
+        self._open()
+
+    def close(self) -> None:
+        if self._fd >= 0:
+            system.close(self._fd)
+            self._fd = -1
+
+
+class Stream:
+    """One pipe of a worker."""
+
+    __slots__ = ("fd", "file", "number", "opened", "splitter", "timer")
+
+    def __init__(self, number: int, fd: int, file: RotatedFile) -> None:
+        self.number = number
+        self.fd = fd
+        self.file = file
+        self.splitter = LineSplitter()
+        self.opened = ""
+        """The forwarded text of the unterminated line."""
+        self.timer: Timer | None = None
+
+
+class WorkerLogs:
+    """Both streams of a worker, and its last stderr lines."""
+
+    __slots__ = ("job_id", "pid", "streams", "tail")
+
+    def __init__(self, pid: int, streams: tuple[Stream, Stream], tail_lines: int) -> None:
+        self.pid = pid
+        self.job_id = b""
+        """Where its lines go; empty while it belongs to no job."""
+        self.streams = streams
+        self.tail: deque[str] = deque(maxlen=max(tail_lines, 0))
+
+
+class _Outlet:
+    """Lines queued for one driver."""
+
+    __slots__ = ("dropped", "lines", "link")
+
+    def __init__(self, link: Link | FarLink) -> None:
+        self.link = link
+        self.lines: list[Line] = []
+        self.dropped = 0
+
+
+class LogHub:
+    """All pipes of a node. Everything runs under the reactor's lock."""
+
+    def __init__(self, reactor: Reactor, directory: str, config: Config) -> None:
+        self.directory = directory
+        self._reactor = reactor
+        self._config = config
+        self._outlets: dict[bytes, _Outlet] = {}
+        self._flush_due = self._dropped_due = False
+
+    # --- drivers -----------------------------------------------------------------------------------------------------
+
+    def forward(self, job_id: bytes, link: Link | FarLink) -> None:
+        """From now on the lines of the job's workers go to `link`."""
+        self._outlets[job_id] = _Outlet(link)
+
+    def stop_forwarding(self, job_id: bytes) -> None:
+        self._outlets.pop(job_id, None)
+
+    def tell(self, job_id: bytes, lines: Iterable[str]) -> None:
+        """Sends the node's own message to a driver, as stderr lines."""
+        for text in lines:
+            self._put(job_id, (STDERR, "raylet", system.getpid(), text))
+
+    def tell_all(self, lines: Iterable[str]) -> None:
+        """Sends the node's own message to all drivers."""
+        for job_id in self._outlets:
+            self.tell(job_id, lines)
+
+    def _put(self, job_id: bytes, line: Line) -> None:
+        outlet = self._outlets.get(job_id)
+        if outlet is None:
+            return
+        outlet.lines.append(line)
+        if not self._flush_due:
+            self._flush_due = True
+            self._reactor.call_later(0, self._flush)  # at the end of this iteration, to batch its lines
+
+    def _flush(self) -> None:
+        self._flush_due = False
+        for outlet in self._outlets.values():
+            if not outlet.lines and not outlet.dropped:
+                continue
+            if len(outlet.link.out) > DRIVER_BACKLOG_BYTES_MAX:
+                outlet.dropped += len(outlet.lines)
+            else:
+                outlet.link.send(LogLines(tuple(outlet.lines), outlet.dropped))
+                outlet.dropped = 0
+            outlet.lines = []
+            if outlet.dropped and not self._dropped_due:
+                self._dropped_due = True
+                self._reactor.call_later(DROPPED_TOLD_MS, self._tell_dropped)
+
+    def _tell_dropped(self) -> None:
+        """Reports dropped lines even if no more lines follow."""
+        self._dropped_due = False
+        self._flush()
+
+    def goodbye(self, job_id: bytes, workers: Iterable[WorkerLogs]) -> bool:
+        """Flushes workers' output, including unterminated lines, to an exiting driver, then sends an empty message.
+        Returns False and sends nothing if the job's output is not forwarded."""
+        outlet = self._outlets.get(job_id)
+        if outlet is None:
+            return False
+        for logs in workers:
+            if logs.job_id == job_id:
+                for stream in logs.streams:
+                    self._read_all(logs, stream)
+                    self._lines(logs, stream, stream.splitter.finish())
+        self._flush()
+        outlet.link.send(LogLines((), 0))
+        return True
+
+    # --- workers -----------------------------------------------------------------------------------------------------
+
+    def add(self, pid: int, out_fd: int, err_fd: int) -> WorkerLogs:
+        """Takes over the read ends of a new worker's pipes."""
+        config = self._config
+        streams = []
+        for number, fd, suffix in ((STDOUT, out_fd, "out"), (STDERR, err_fd, "err")):
+            system.set_blocking(fd, False)
+            path = os.path.join(self.directory, f"worker-{pid}.{suffix}")
+            streams.append(Stream(number, fd, RotatedFile(path, config.log_file_bytes_max, config.log_files_max)))
+        logs = WorkerLogs(pid, (streams[0], streams[1]), config.log_tail_lines)
+        for stream in streams:
+            self._reactor.watch(stream.fd, self._reader(logs, stream))
+        return logs
+
+    def _reader(self, logs: WorkerLogs, stream: Stream) -> Callable[[], None]:
+        def readable() -> None:
+            self._read(logs, stream)
+
+        return readable
+
+    def _read(self, logs: WorkerLogs, stream: Stream) -> bool:
+        """Reads once. False if no data is ready, or at end-of-file."""
+        try:
+            data = system.read(stream.fd, READ_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:
+            data = b""
+        self._lines(logs, stream, stream.splitter.feed(data) if data else stream.splitter.finish())
+        if not data:
+            self._end(stream)
+        elif stream.timer is None and stream.splitter.open:
+            self._look_again(logs, stream, OPEN_FIRST_MS)
+        return bool(data)
+
+    def _look_again(self, logs: WorkerLogs, stream: Stream, delay_ms: float) -> None:
+        def look() -> None:
+            stream.timer = None
+            text = shown(stream.splitter.open)
+            if text == stream.opened or not text.strip():
+                return
+            stream.opened = text
+            self._put(logs.job_id, (-stream.number, stream.splitter.name, logs.pid, text))
+            self._look_again(logs, stream, OPEN_AGAIN_MS)
+
+        stream.timer = self._reactor.call_later(delay_ms, look)
+
+    def _lines(self, logs: WorkerLogs, stream: Stream, lines: list[tuple[str, bytes]]) -> None:
+        if not lines:
+            return
+        stream.opened = ""
+        stream.file.write(b"\n".join([line for _, line in lines]) + b"\n")
+        forwarded = logs.job_id in self._outlets
+        if not forwarded and stream.number != STDERR:
+            return
+        for name, line in lines:
+            text = shown(line)
+            if stream.number == STDERR:
+                logs.tail.append(text)
+            if forwarded:
+                self._put(logs.job_id, (stream.number, name, logs.pid, text))
+
+    def _end(self, stream: Stream) -> None:
+        if stream.timer is not None:
+            stream.timer.cancel()
+        if stream.fd >= 0:
+            self._reactor.unwatch(stream.fd)
+            system.close(stream.fd)
+            stream.fd = -1
+        stream.file.close()
+
+    def _read_all(self, logs: WorkerLogs, stream: Stream) -> None:
+        """Reads at most a pipe's capacity, since a process may keep writing."""
+        for _ in range(64):
+            if stream.fd < 0 or not self._read(logs, stream):
+                break
+
+    def finish(self, logs: WorkerLogs) -> None:
+        """Reads and closes a reaped process's pipes, up to their capacity."""
+        for stream in logs.streams:
+            self._read_all(logs, stream)
+            if stream.fd >= 0:
+                self._lines(logs, stream, stream.splitter.finish())
+                self._end(stream)
+
+
+# --- for the command line -------------------------------------------------------------------------------------------
+
+
+def list_logs(directory: str) -> list[dict[str, object]]:
+    """Log files with their sizes and modification times, sorted by name."""
+    rows: list[dict[str, object]] = []
+    try:
+        entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
+    except OSError:
+        return rows
+    for entry in entries:
+        try:
+            status = entry.stat(follow_symlinks=False)
+        except OSError:
+            continue
+        if entry.is_file(follow_symlinks=False):
+            rows.append({"file": entry.name, "size_bytes": status.st_size, "changed": status.st_mtime})
+    return rows
+
+
+TAIL_BYTES_MAX = 4 << 20
+
+
+def tail_log(directory: str, name: str, lines: int) -> list[str]:
+    """The last lines of a log file (of at most `TAIL_BYTES_MAX`). Raises ValueError if there is no such file."""
+    if os.path.basename(name) != name or name in ("", ".", ".."):
+        raise ValueError(f"{name!r} is not the name of a log file: ask for the list of them")
+    try:
+        with open(os.path.join(directory, name), "rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            file.seek(max(0, size - TAIL_BYTES_MAX))
+            data = file.read()
+    except OSError as error:
+        raise ValueError(f"cannot read the log file {name!r}: {error.strerror}") from None
+    found = data.decode("utf-8", "replace").splitlines()
+    return found[-lines:] if lines > 0 else []

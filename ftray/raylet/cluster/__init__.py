@@ -1,0 +1,1 @@
+"""Cluster membership, jobs, and the links between raylets."""

@@ -1,0 +1,85 @@
+"""The checks of a node that joins a cluster: its Python version and its advertised address.
+
+Role: shell. Runs before the node's main loop, and drives the reactor through `pump` while it waits.
+
+Rule: a node is refused only for what cannot work. A node that nobody reaches gets a warning, since a firewall may be
+deliberate or temporary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from ftray.raylet.cluster.python_check import PythonCheck
+from ftray.session.own_address import is_loopback, is_remote
+from ftray.session.spec import SpecError
+from ftray.wire.endpoints import split_address
+from ftray.wire.names import NAMES
+from ftray.wire.reactor import Reactor
+
+HEADS_ANSWER_MS = 5_000.0
+NODES_ANSWER_MS = 2_000.0
+"""Shorter, because after a restart all nodes on record may be gone."""
+MEMBERS_ASKED = 16
+
+
+class Admission:
+    """`heads` and `nodes` are the endpoints of the other members; `pump(timeout_ms, until)` drives the reactor."""
+
+    def __init__(
+        self, reactor: Reactor, pump: Callable[[float, Callable[[], bool]], bool], heads: Sequence[str],
+        nodes: Sequence[str],
+    ) -> None:  # fmt: skip
+        self._reactor = reactor
+        self._pump = pump
+        self._heads = list(heads)
+        self._nodes = [each for each in dict.fromkeys(nodes) if each not in heads][:MEMBERS_ASKED]
+
+    def check_python(self, is_head: bool) -> None:
+        """Raises SpecError on a mismatch. A head also asks the nodes, which may have outlived all heads."""
+        self._ask("head", self._heads, HEADS_ANSWER_MS)
+        if is_head:
+            self._ask("node", self._nodes, NODES_ANSWER_MS)
+
+    def _ask(self, kind: str, endpoints: Sequence[str], timeout_ms: float) -> None:
+        with self._reactor.lock:
+            check = PythonCheck(self._reactor, kind, endpoints)
+        self._pump(timeout_ms, lambda: check.done)
+        with self._reactor.lock:
+            check.close()
+        if check.error:
+            raise SpecError(check.error)
+
+    def peers(self, with_nodes: bool = True) -> dict[str, tuple[str, ...]]:
+        """The members' hosts with their numeric addresses, heads first."""
+        endpoints = [*self._heads, *(self._nodes if with_nodes else ())]
+        hosts = [split_address(each)[0] for each in endpoints if each.startswith("tcp:")]
+        return NAMES.wait(hosts, lambda seconds: self._pump(seconds * 1000, lambda: False))
+
+    def check_address(self, endpoint: str, is_head: bool) -> None:
+        """Raises SpecError if a loopback address would be advertised to another machine."""
+        if not is_loopback(split_address(endpoint)[0]):
+            return
+        for host, addresses in self.peers(with_nodes=not is_head).items():
+            if is_remote(addresses):
+                raise SpecError(
+                    f"this node would advertise the loopback address {endpoint.removeprefix('tcp:')}, which the "
+                    f"cluster's member on {host} cannot reach. Set --host to an address that other machines reach, or "
+                    "--advertise HOST:PORT if a proxy or tunnel leads here"
+                )
+
+
+def reachability_warning(own: str, others: Sequence[str], reached: bool, reaches: bool) -> str:
+    """The warning for a node that no other one has connected to (`reached`), or that connects to none; else ''."""
+    if not others or (reached and reaches):
+        return ""
+    if not reached:
+        return (
+            f"this node has joined, but cannot be reached at its advertised address {own.removeprefix('tcp:')}: no "
+            "other node has connected to it. Until one can, other machines cannot use its workers or objects. Open "
+            "that port in the firewall, or restart the node with --port and --advertise HOST:PORT as they reach it"
+        )
+    return (
+        f"this node has joined, but cannot reach any other node at its advertised address, such as "
+        f"{others[0].removeprefix('tcp:')}. Check the firewall, or restart that node with --advertise HOST:PORT"
+    )

@@ -1,0 +1,1 @@
+"""Drains a node, and starts successors for owners that exit gracefully."""

@@ -1,0 +1,161 @@
+"""Hosts a head's GCS, as a single replica or one of several.
+
+Role: shell, a part of `node.py`. Creates the replica and the listeners for GCS clients.
+
+Rules: without `gcs_dir`, the journal ends with the session. A replicated head reports its quorum status, which appears
+in its clients' errors.
+
+Rejected: the Raft replica for every cluster (its library takes 60 ms to import, and all of `init` takes 190).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ftray.config import Config
+from ftray.gcs.files import Files
+from ftray.gcs.state.errors import JournalOpenError
+from ftray.session.spec import NodeSpec
+from ftray.wire.handshake import ROLE_GCS
+from ftray.wire.head_messages import GcsFollower, GcsHello, GcsPing
+from ftray.wire.messages import Message
+from ftray.wire.reactor import Handler, Link, Reactor, parse_endpoint
+
+if TYPE_CHECKING:
+    from ftray.gcs.raft_host import RaftHost
+    from ftray.gcs.replica import Replica
+
+HEADS_JOURNAL = "heads.journal"
+"""As in `gcs/raft_host.py`, which would be slow to import."""
+RESIGN_TIMEOUT_MS = 500.0
+"""How long a stopping head may take to transfer leadership."""
+
+
+class _FormerHead:
+    """Handles client links to a removed head whose node still runs."""
+
+    def __init__(self, where: Callable[[], tuple[str, Sequence[str]]]) -> None:
+        self._where = where
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if type(message) is GcsHello:
+            leader, endpoints = self._where()
+            link.send(GcsFollower(leader, "it was removed, and is no head any more", -1, tuple(endpoints)))
+        elif type(message) is GcsPing:
+            link.send(message)
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        """Clients have no state here."""
+
+
+class Hosting:
+    """A head's replica and listeners. `parts` collects cleanup callbacks; `on_failed` gets the error if the head stops
+    by itself.
+
+    `listen(port, accept)` opens the node's TCP port and returns the advertised endpoint. Connections that are not for
+    the head go to `others`: one port serves all.
+    """
+
+    def __init__(
+        self,
+        spec: NodeSpec,
+        reactor: Reactor,
+        session_dir: str,
+        files: Files,
+        parts: list[Callable[[], None]],
+        on_failed: Callable[[Exception], None],
+        listen: Callable[[int, Callable[[Link], Handler | None]], str],
+        others: Callable[[Link], Handler | None],
+    ) -> None:
+        self.host: RaftHost | None = None
+        self.replica: Replica
+        self._files = files
+        self._listen = listen
+        self._others = others
+        self.listens = ""
+        """The endpoint for other machines; empty if there is none."""
+        self._former: _FormerHead | None = None
+        self.endpoints: list[str] = []
+        """GCS endpoints for local clients, this head first."""
+        fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
+        directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
+        if spec.head_endpoint is None:
+            self._host_alone(spec, reactor, session_dir, directory, fsync, parts)
+        else:
+            self._host_with_others(spec, spec.head_endpoint, reactor, directory, fsync, parts, on_failed)
+            if spec.advertise:  # Behind NAT a machine may be unable to reach its own public address.
+                self.endpoints.append(reactor.listen(f"unix:{session_dir}/sockets/gcs.sock", self._accept))
+
+    def _host_alone(
+        self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, fsync: bool,
+        parts: list[Callable[[], None]],
+    ) -> None:  # fmt: skip
+        from ftray.gcs.replica import SingleReplica
+        from ftray.gcs.server import GcsServer
+
+        if self._files.exists(Path(directory, HEADS_JOURNAL)):
+            raise JournalOpenError(
+                f"the directory {directory} is that of one of several heads: start this head as that one again (--host "
+                "and --port, and --heads if there is a list), or with another directory"
+            )
+        endpoint = f"unix:{session_dir}/sockets/gcs.sock"
+        limit = reactor.config.value_bytes_max
+        self.replica = replica = SingleReplica(
+            directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms,
+            files=self._files,
+        )  # fmt: skip
+        parts.append(replica.close)
+        server = GcsServer(reactor, replica, reactor.config)
+        parts.append(server.close)
+        self.endpoints.append(reactor.listen(endpoint, server.accept))
+        if spec.port is not None:
+            self.listens = self._listen(spec.port, lambda link: server.accept(link) or self._others(link))
+            self.endpoints.append(self.listens)
+
+    def _host_with_others(
+        self, spec: NodeSpec, endpoint: str, reactor: Reactor, directory: str, fsync: bool,
+        parts: list[Callable[[], None]], on_failed: Callable[[Exception], None],
+    ) -> None:  # fmt: skip
+        from ftray.gcs.raft_host import RaftHost
+
+        self.host = host = RaftHost(
+            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=fsync, on_failed=on_failed,
+            files=self._files,
+        )  # fmt: skip
+        parts.append(host.close)
+        self.replica = host.replica
+        host.other_tools = self._others
+        _, (_, port) = parse_endpoint(endpoint)
+        self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))
+        self.listens = endpoint
+        self.endpoints += [endpoint, *(each for each in host.endpoints() if each != endpoint)]
+
+    def adopt_config(self, config: Config) -> None:
+        """Applies the cluster's settings."""
+        if self.host is not None:
+            self.host.server.config = config
+
+    def _accept(self, link: Link) -> Handler | None:
+        if self._former is not None and link.role == ROLE_GCS:
+            return self._former
+        return self.host.accept(link) if self.host is not None else None
+
+    def retire(self, where: Callable[[], tuple[str, Sequence[str]]]) -> None:
+        """Closes a removed head. Clients with an old address list are redirected: `where()` gives the leader ('' if
+        unknown) and all heads."""
+        if self.host is not None:
+            self.host.close()
+            self._former = _FormerHead(where)
+
+    def resign(self, reactor: Reactor, pump: Callable[[float, Callable[[], bool]], bool]) -> None:
+        """Transfers leadership, if this head has it, before stopping."""
+        host = self.host
+        if host is None:
+            return
+        with reactor.lock:
+            host.replica.resign()
+            host.server.wake()
+        pump(RESIGN_TIMEOUT_MS, lambda: host.replica.resigned)

@@ -1,0 +1,398 @@
+"""Starts and stops this node's actors for the GCS, and reports when they are ready or dead.
+
+Role: shell, under the reactor's lock.
+
+    StartActor ──► QUEUED ──granted──► WAITING ──served──► CREATING ──ready──► ALIVE
+                     │ resources        │ a worker           │ constructor       │
+                     └───────── stop, or the worker's death, in any state ───────┴──► reported (ActorDied), forgotten
+
+An actor with a runtime environment is QUEUED during the package download, and CREATING while its worker applies it. If
+its arguments need reconstruction, it returns from CREATING to QUEUED, since that may need its resources. Its worker
+waits for the arguments and exits; only then are the resources requested again.
+
+Rules: requests are keyed by actor and incarnation, so GCS retries are harmless. A request about an earlier incarnation
+gets `ActorDied`. Resources are freed as soon as the worker is gone. The report waits up to `CAUSE_WAIT_MS` for the exit
+status, longer if no restart is waiting. An actor's worker is never reused.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections.abc import Hashable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
+from ftray.gcs.state.tables import Code, Result
+from ftray.ids import short
+from ftray.raylet.base.clients import Client
+from ftray.raylet.leasing.leases import key_of
+from ftray.raylet.runtime_envs.environments import Environment
+from ftray.raylet.workers.exit_records import with_what
+from ftray.raylet.workers.pool import Worker
+from ftray.runtime_env import SETUP
+from ftray.scheduling.leases import DemandError
+from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, ExitWorker, StartActor, StopActor
+
+if TYPE_CHECKING:
+    from ftray.raylet.raylet import Raylet
+
+log = logging.getLogger("ftray.raylet")
+
+CAUSE_WAIT_MS = 100
+"""How long the death report of a restartable actor waits for the exit status."""
+GONE_WAIT_MS = 2_000
+"""The same for an actor that is not restarted (its callers get the cause) or was being stopped (the GCS needs
+certainty, not speed)."""
+
+
+class Stage(enum.IntEnum):
+    QUEUED = 1
+    WAITING = 2
+    CREATING = 3
+    ALIVE = 4
+
+
+class Hosted:
+    """One incarnation of an actor on this node."""
+
+    __slots__ = (
+        "actor_id", "class_name", "creation", "environment", "gpus", "incarnation", "job_id", "lease_id", "moving",
+        "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where", "worker_id",
+    )  # fmt: skip
+
+    def __init__(self, message: StartActor, creation: bytes) -> None:
+        self.actor_id = message.actor_id
+        self.incarnation = message.incarnation
+        self.job_id = message.job_id
+        self.class_name = message.class_name
+        self.owner = message.owner
+        self.restartable = message.restartable
+        self.resources = message.resources
+        self.where = message.where
+        self.creation = creation
+        self.token = (message.actor_id, message.incarnation)
+        self.stage = Stage.QUEUED
+        self.lease_id = 0
+        self.worker_id = b""
+        self.num_cpus = message.resources.get("CPU", 0.0)
+        self.gpus: tuple[int, ...] = ()
+        self.environment: Environment | None = None
+        self.stopping = ""
+        """Why it is being stopped, if it is."""
+        self.moving = ""
+        """Why it is moving to another node, if it is."""
+
+
+class Actors:
+    """The actors hosted on this node."""
+
+    def __init__(self, raylet: Raylet) -> None:
+        self.raylet = raylet
+        self.hosted: dict[tuple[bytes, int], Hosted] = {}
+        self._lives: dict[bytes, dict[int, Hosted]] = {}
+        """The same by actor and incarnation."""
+        self._in_worker: dict[bytes, Hosted] = {}
+        self._awaiting_arguments: dict[bytes, Hosted] = {}
+        """By the id of the waiting worker."""
+
+    def in_worker(self, worker_id: bytes) -> Hosted | None:
+        """The actor that this worker is or is becoming."""
+        return self._in_worker.get(worker_id)
+
+    # --- from the GCS ------------------------------------------------------------------------------------------------
+
+    def start(self, message: StartActor, creation: bytes) -> None:
+        """The GCS has placed an actor here."""
+        token = (message.actor_id, message.incarnation)
+        known = self.hosted.get(token)
+        if known is not None:
+            if known.stage is Stage.ALIVE:
+                self._report_alive(known)  # the GCS retries because it missed the report
+            return
+        for other in list(self._lives.get(message.actor_id, {}).values()):
+            if other.incarnation > message.incarnation:
+                return  # a delayed, stale request
+            self._kill(other, "a later life of the actor begins")
+        actor = Hosted(message, creation)
+        environment = environment_in(creation)
+        if not environment:
+            self._allocate(actor)
+            return
+        try:
+            actor.environment = self.raylet.environments.hold(environment)
+        except ValueError as error:
+            self._environment_failed(actor, str(error))
+            return
+        self._host(actor)  # the GCS may retry or stop it meanwhile
+
+        def prepared(error: str) -> None:
+            if self.hosted.get(token) is not actor:
+                return
+            if error:
+                self._environment_failed(actor, error)
+                self._forget(actor)
+            else:
+                self._allocate(actor)
+
+        self.raylet.environments.prepare(actor.environment, prepared)
+
+    def _allocate(self, actor: Hosted) -> None:
+        scheduler = self.raylet.leases.scheduler
+        try:
+            scheduler.allocate_dedicated(actor.token, actor.resources, self.raylet.reactor.now_ms())
+        except DemandError as error:
+            self._forget(actor)
+            self._unplaced(actor, str(error))
+            return
+        self._host(actor)
+        self.raylet.leases.settle_soon()
+
+    def stop(self, message: StopActor) -> None:
+        """Stops an incarnation and reports its death, even if it never ran here."""
+        actor = self.hosted.get((message.actor_id, message.incarnation))
+        if actor is None:
+            cause = DeathCauseRecord(self.raylet.node_id.hex(), reason=message.reason)
+            self._report_died(message.actor_id, message.incarnation, cause)
+            return
+        client = self.raylet.clients.by_id.get(actor.worker_id) if actor.worker_id else None
+        if actor.stage is Stage.ALIVE and message.graceful and client is not None:
+            if not actor.stopping:
+                actor.stopping = message.reason or "it is not needed any more"
+                client.link.send(ExitWorker(actor.stopping))
+            return
+        self._kill(actor, message.reason or "it was stopped")
+
+    def move(self, token: Hashable, reason: str, now: bool) -> None:
+        """Ends an actor of a draining node, for the GCS to move. With `now` it finishes no calls."""
+        actor = self._of_token(token)
+        if actor is None:
+            return
+        client = self.raylet.clients.by_id.get(actor.worker_id)
+        if client is None:  # not started yet
+            self.raylet.leases.pool.cancel(actor.token)
+            self._forget(actor)
+            self._unplaced(actor, reason)
+            return
+        actor.moving = reason
+        if now or self.raylet.setups.is_under_way(client):
+            self.raylet.draining.interrupt(client, reason, moves=True)
+        else:
+            client.link.send(ExitWorker(reason, moves=True))
+
+    def end(self, token: Hashable, reason: str) -> None:
+        """Permanently ends a non-restartable actor of a draining node."""
+        actor = self._of_token(token)
+        client = self.raylet.clients.by_id.get(actor.worker_id) if actor is not None else None
+        if actor is not None and client is not None:
+            actor.moving = reason
+            self.raylet.draining.interrupt(client, reason)
+
+    def _kill(self, actor: Hosted, reason: str) -> None:
+        actor.stopping = reason
+        if actor.worker_id:
+            self.raylet.leases.pool.retire(actor.worker_id)
+            if self.raylet.processes.kill(actor.worker_id, reason):
+                return  # the death is reported after the exit
+        self.raylet.leases.pool.cancel(actor.token)
+        cause = DeathCauseRecord(self.raylet.node_id.hex(), what=actor.class_name, reason=reason)
+        self._report_died(actor.actor_id, actor.incarnation, cause)
+        self._forget(actor)
+
+    # --- resources, worker, constructor ------------------------------------------------------------------------------
+
+    def granted(self, token: Hashable, lease_id: int, gpus: tuple[int, ...]) -> None:
+        """The scheduler has allocated the actor's resources."""
+        actor = self._of_token(token)
+        if actor is None:
+            self.raylet.leases.scheduler.end_lease(lease_id)
+            return
+        actor.lease_id = lease_id
+        actor.stage = Stage.WAITING
+        actor.gpus = gpus
+        key = key_of(actor.environment, gpus)
+        self.raylet.leases.pool.request(token, actor.job_id, dedicated=True, environment=key)
+
+    def end_lease(self, lease_id: int, reason: str) -> None:
+        """Kills the actor whose lease was revoked. It restarts if its options allow."""
+        for actor in list(self.hosted.values()):
+            if actor.lease_id == lease_id:
+                self._kill(actor, reason)
+
+    def infeasible(self, token: Hashable, missing: str) -> None:
+        """The actor can never fit on this node: the GCS must choose another."""
+        actor = self._of_token(token)
+        if actor is not None:
+            self._forget(actor)
+            self._unplaced(actor, missing)
+
+    def served(self, token: Hashable, worker: Worker, client: Client) -> None:
+        """The pool has provided a worker."""
+        actor = self._of_token(token)
+        if actor is None:
+            self.raylet.leases.released(worker.worker_id)
+            return
+        actor.worker_id = worker.worker_id
+        actor.stage = Stage.CREATING
+        self._in_worker[worker.worker_id] = actor
+        environment = actor.environment
+        if self.raylet.leases.assign(worker, client, actor.lease_id, actor.num_cpus, environment, actor.gpus):
+            assert environment is not None
+            self.raylet.setups.begin(client, environment, lambda error: self._set_up(actor, client, error))
+        else:
+            self._create(actor, client)
+
+    def _create(self, actor: Hosted, client: Client) -> None:
+        client.link.send(CreateActor(actor.actor_id, actor.incarnation, actor.job_id, actor.owner), actor.creation)
+
+    def _set_up(self, actor: Hosted, client: Client, error: str) -> None:
+        """The worker has applied the environment, or failed to (and is killed)."""
+        if self.hosted.get(actor.token) is not actor:
+            return
+        if error:
+            self._environment_failed(actor, error, client)
+            self._forget(actor, with_lease=False)
+        else:
+            self._create(actor, client)
+
+    def _environment_failed(self, actor: Hosted, error: str, client: Client | None = None) -> None:
+        pid, worker_id = (client.pid, client.worker_id.hex()) if client is not None else (0, "")
+        cause = DeathCauseRecord(self.raylet.node_id.hex(), pid, worker_id, what=SETUP, reason=error)
+        self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=False)
+
+    def ready(self, client: Client, message: ActorReady, payload: bytes | bytearray) -> None:
+        """The constructor has returned or raised."""
+        actor = self._in_worker.get(client.worker_id)
+        if actor is None or actor.token != (message.actor_id, message.incarnation):
+            log.warning("worker %s says it is an actor that it is not", short(client.worker_id))
+            return
+        if actor.stage is not Stage.CREATING:
+            return
+        if message.waits:
+            self._await_arguments(actor, client)
+            return
+        actor.creation = b""
+        if message.ok:
+            actor.stage = Stage.ALIVE
+            self._report_alive(actor)
+            return
+        cause = DeathCauseRecord(
+            self.raylet.node_id.hex(), client.pid, client.worker_id.hex(), what=actor.class_name,
+            reason=bytes(payload).decode("utf-8", "replace"),
+        )  # fmt: skip
+        self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=False)
+        self.raylet.leases.pool.retire(client.worker_id)  # it exits by itself, which ends its lease
+        self._forget(actor, with_lease=False)
+
+    def _await_arguments(self, actor: Hosted, client: Client) -> None:
+        self._awaiting_arguments[client.worker_id] = self._in_worker.pop(client.worker_id)
+        self.raylet.leases.pool.retire(client.worker_id)
+        self.raylet.leases.scheduler.end_lease(actor.lease_id)
+        self.raylet.leases.settle_soon()
+        actor.stage, actor.worker_id, actor.gpus = Stage.QUEUED, b"", ()
+        actor.lease_id = client.lease_id = 0
+
+    def worker_gone(self, client: Client) -> int:
+        """Ends the actor, if any, of a disconnected worker. Returns the longest wait for its exit status, in ms."""
+        if (waiting := self._awaiting_arguments.pop(client.worker_id, None)) is not None:
+            self._allocate(waiting)
+        actor = self._in_worker.pop(client.worker_id, None)
+        if actor is None:
+            return CAUSE_WAIT_MS
+        self._forget(actor)
+        if actor.moving and (client.goodbye in (None, actor.moving) or client.exit_code):  # else it exited itself
+            self._report_moved(actor, client)
+            return CAUSE_WAIT_MS
+        code = client.exit_code
+        left = client.goodbye is not None and not actor.stopping and not code
+        wait_ms = CAUSE_WAIT_MS if actor.restartable and not actor.stopping else GONE_WAIT_MS
+
+        def known(record: DeathCauseRecord | None) -> None:
+            cause = with_what(record or DeathCauseRecord(self.raylet.node_id.hex(), client.pid), actor.class_name)
+            if code and cause.exit_code is None and cause.signal is None:
+                cause = msgspec.structs.replace(cause, exit_code=code)
+            self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=not left)
+
+        self.raylet.deaths.ask(client.worker_id, wait_ms, known)
+        return wait_ms
+
+    def _of_token(self, token: Hashable) -> Hosted | None:
+        return self.hosted.get(token) if isinstance(token, tuple) else None
+
+    def _host(self, actor: Hosted) -> None:
+        self.hosted[actor.token] = actor
+        self._lives.setdefault(actor.actor_id, {})[actor.incarnation] = actor
+
+    def _forget(self, actor: Hosted, with_lease: bool = True) -> None:
+        if self.hosted.pop(actor.token, None) is not None:
+            lives = self._lives[actor.actor_id]
+            del lives[actor.incarnation]
+            if not lives:
+                del self._lives[actor.actor_id]
+        if actor.environment is not None:
+            self.raylet.environments.drop(actor.environment)
+            actor.environment = None
+        if self._in_worker.get(actor.worker_id) is actor:
+            del self._in_worker[actor.worker_id]
+        for worker_id in [x for x, each in self._awaiting_arguments.items() if each is actor]:
+            del self._awaiting_arguments[worker_id]
+            self.raylet.processes.kill(worker_id, "the actor does not start here any more")
+        if with_lease:
+            scheduler = self.raylet.leases.scheduler
+            lease_id = scheduler.cancel_dedicated(actor.token)
+            if lease_id is not None:
+                scheduler.end_lease(lease_id)
+        self.raylet.leases.settle_soon()
+
+    # --- to the GCS --------------------------------------------------------------------------------------------------
+
+    def _report_alive(self, actor: Hosted) -> None:
+        client = self.raylet.clients.by_id.get(actor.worker_id)
+        if client is None:
+            return  # already dead; that report follows
+
+        def told(result: Result) -> None:
+            if not result.ok and actor.token in self.hosted and not self.raylet.stopping:
+                self._kill(actor, f"this life of the actor is not wanted ({result.message or result.code})")
+
+        self.raylet.gcs.command(
+            ActorAlive(
+                actor.actor_id, actor.incarnation, client.worker_id, client.endpoint, self.raylet.node_id, client.pid
+            ),
+            told,
+        )
+
+    def _report_died(
+        self, actor_id: bytes, incarnation: int, cause: DeathCauseRecord, may_restart: bool = True
+    ) -> None:
+        self.raylet.gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), _ignored)
+
+    def _report_moved(self, actor: Hosted, client: Client) -> None:
+        cause = DeathCauseRecord(
+            self.raylet.node_id.hex(), client.pid, client.worker_id.hex(), what=actor.class_name, reason=actor.moving
+        )
+
+        def told(result: Result) -> None:
+            if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
+                self._report_died(actor.actor_id, actor.incarnation, cause)
+
+        self.raylet.gcs.command(ActorMoved(actor.actor_id, actor.incarnation, cause), told)
+
+    def _unplaced(self, actor: Hosted, reason: str) -> None:
+        self.raylet.gcs.command(
+            ActorUnplaced(actor.actor_id, actor.incarnation, self.raylet.node_id, reason), _ignored
+        )
+
+
+def environment_in(creation: bytes) -> str:
+    """The runtime environment in a creation spec. Only the worker interprets the rest."""
+    try:
+        return msgspec.msgpack.decode(creation, type=ActorCreation).environment
+    except msgspec.MsgspecError:
+        return ""  # the worker will report the error
+
+
+def _ignored(result: Any) -> None:
+    """A refusal means that the GCS has newer information."""

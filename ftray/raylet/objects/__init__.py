@@ -1,0 +1,1 @@
+"""The node's object store: requests of clients, spilling, and transfers between nodes."""

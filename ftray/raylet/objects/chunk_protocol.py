@@ -1,0 +1,168 @@
+"""The wire format of object transfers between nodes, and the sending of chunks.
+
+Role: shell. `transfers.py` runs the protocol.
+
+    -> requester: its node id (16)                               once, after the handshake
+    -> QUESTION: object, bytes already received (`start`) and their XXH3, the origin and the position in its
+       order (`store/spreading.py`), and the ids of nodes already tried
+                                        <- ANSWER: reply kind, object size, position in the order
+                                        ABSENT     nothing
+                                        ELSEWHERE  the id of a node that has part of it: ask there
+                                        OTHER      nothing: the received prefix does not match
+                                        SHARED     where its bytes are on this same machine
+    -> 1: copied from there, or 0: please send
+                                        PRESENT    (or after 0) chunks from `start`: length (u32), XXH3 (u64), bytes
+                                        <- whole (u8): 0 if its file turned out to be damaged
+    -> received (u8)
+
+Rejected: larger chunks (each node of a chain forwards only whole ones: at 1 MB, 16 nodes need a fifth longer for 100 MB
+than one); smaller ones (at a quarter of that, each byte costs a fifth more work); one checksum per object (known only
+at the end, after the data was forwarded).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from struct import Struct
+from typing import NamedTuple
+from zlib import crc32
+
+from ftray import system
+from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES
+from ftray.raylet.objects.socket_stream import Stream
+from ftray.store.arena import Arena
+
+QUESTION = Struct(f"<{OBJECT_ID_BYTES}sQQ{NODE_ID_BYTES}sQB")
+ANSWER = Struct("<BQQ")
+ABSENT, PRESENT, SHARED, ELSEWHERE, OTHER = range(5)
+PIECE = Struct("<IQ")
+RECEIVED = b"\1"
+PIECE_BYTES = 512 << 10
+PIECE_BYTES_MAX = 1 << 20
+"""Longer chunks are rejected."""
+HASHED_BYTES = 4 << 20
+"""Bytes hashed before yielding to other tasks."""
+
+
+class DiskError(OSError):
+    """An object's file on this node cannot be read or written; the network is not at fault."""
+
+
+@contextlib.contextmanager
+def disk_errors() -> Iterator[None]:
+    """Raises each OSError as a DiskError."""
+    try:
+        yield
+    except OSError as error:
+        failure = DiskError(str(error))
+        failure.errno = error.errno
+        raise failure from error
+
+
+class Question(NamedTuple):
+    """A request for an object's bytes from `start` on."""
+
+    object_id: bytes
+    start: int
+    digest: int
+    origin: bytes
+    place: int
+    tried: tuple[bytes, ...]
+
+
+async def ask(stream: Stream, question: Question) -> tuple[int, int, int]:
+    """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
+    *fixed, tried = question
+    await stream.give(QUESTION.pack(*fixed, len(tried)) + b"".join(tried))
+    what, size, place = ANSWER.unpack(await stream.take(ANSWER.size))
+    return what, size, place
+
+
+async def asked(stream: Stream) -> Question:
+    """Receives the next request. Raises OSError."""
+    object_id, start, digest, origin, place, count = QUESTION.unpack(await stream.take(QUESTION.size))
+    tried = tuple([await stream.take(NODE_ID_BYTES) for _ in range(count)])
+    return Question(object_id, start, digest, origin, place, tried)
+
+
+async def digest_of(view: memoryview) -> int:
+    """The XXH3 of some memory."""
+    import trio
+    from xxhash import xxh3_64
+
+    found = xxh3_64()
+    for start in range(0, view.nbytes, HASHED_BYTES):
+        found.update(view[start : start + HASHED_BYTES])
+        await trio.lowlevel.checkpoint()
+    return found.intdigest()
+
+
+async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end: int) -> None:
+    """Sends part of the object stored at `offset` in the arena. Raises OSError."""
+    from xxhash import xxh3_64_intdigest
+
+    view = arena.write_view(offset, end, fresh=True)
+    for at in range(start, end, PIECE_BYTES):
+        piece = view[at : min(at + PIECE_BYTES, end)]
+        await send_piece(stream, arena, offset + at, piece.nbytes, xxh3_64_intdigest(piece))
+
+
+async def send_piece(stream: Stream, arena: Arena, offset: int, length: int, checksum: int) -> None:
+    """Sends one chunk from the arena. Raises OSError."""
+    await stream.give(PIECE.pack(length, checksum))
+    await stream.copy(arena.fd, offset, length)
+
+
+class SpilledObject:
+    """Reads a spilled object sequentially. Raises OSError."""
+
+    def __init__(self, path: str, size: int) -> None:
+        from xxhash import xxh3_64
+
+        with disk_errors():
+            self._fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._size = size
+        self._at = 0
+        self._hash = xxh3_64()
+        self.checksum = 0
+        """The file checksum of the bytes read so far."""
+
+    async def digest(self, start: int) -> int:
+        """The XXH3 of its first `start` bytes."""
+
+        async def hashed(piece: bytes) -> None:
+            self._hash.update(piece)
+
+        await self._read(start, hashed)
+        return int(self._hash.intdigest())
+
+    async def send(self, stream: Stream) -> None:
+        """Sends the rest of it."""
+        from xxhash import xxh3_64_intdigest
+
+        async def sent(piece: bytes) -> None:
+            await stream.give(PIECE.pack(len(piece), xxh3_64_intdigest(piece)))
+            await stream.give(piece)
+
+        await self._read(self._size, sent)
+
+    async def _read(self, end: int, use: Callable[[bytes], Awaitable[None]]) -> None:
+        import trio
+
+        while self._at < end:
+            count = min(PIECE_BYTES_MAX, end - self._at)
+            with disk_errors():
+                try:
+                    piece = await trio.to_thread.run_sync(system.pread, self._fd, count, self._at)
+                except RuntimeError:  # no thread is available: other transfers wait for the disk too
+                    piece = system.pread(self._fd, count, self._at)
+            if len(piece) < count:
+                raise DiskError("the file has ended")
+            self.checksum = crc32(piece, self.checksum)
+            self._at += count
+            await use(piece)
+
+    def close(self) -> None:
+        system.close(self._fd)

@@ -1,0 +1,66 @@
+"""Forwards local clients' prefetch requests to other nodes.
+
+Role: shell, under the reactor's lock. Each node fetches for itself (`Pulls.ahead`); this module sends the requests and
+tracks the unanswered ones.
+
+Rules
+- A client gets exactly one reply per node, even if the node or its link fails. Unanswered requests are resent after a
+  reconnect, so a node may reply twice.
+- A request for a node that the GCS lists as alive, but that is not known here yet, waits until it is.
+
+Rejected: replying directly to the client (a connection per pair, for rare messages).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ftray.raylet.base.clients import Client
+from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
+
+if TYPE_CHECKING:
+    from ftray.raylet.raylet import Raylet
+
+
+class Prefetches:
+    """The pending prefetch requests to other nodes."""
+
+    def __init__(self, raylet: Raylet) -> None:
+        self._raylet = raylet
+        self._open: dict[bytes, dict[tuple[bytes, int], PrefetchObjects]] = {}
+        """Unanswered requests, by node, then by local client and request number."""
+
+    def wanted(self, client: Client, message: PrefetchObjects) -> None:
+        """Handles a local client's prefetch request."""
+        node_id, cluster = message.node_id, self._raylet.cluster
+        if node_id == self._raylet.node_id:
+            self._raylet.pulls.ahead(client, message)
+        elif node_id in cluster.dead:
+            client.link.send(ObjectsPrefetched(message.request, gone=cluster.dead[node_id]))
+        else:
+            self._open.setdefault(node_id, {})[client.worker_id, message.request] = message
+            other = cluster.others.get(node_id)
+            if other is not None:
+                cluster.pass_on(other, client, message)
+
+    def linked(self, node_id: bytes) -> None:
+        """Resends pending requests on a new connection to a node."""
+        other = self._raylet.cluster.others[node_id]
+        for (worker_id, _), message in self._open.get(node_id, {}).items():
+            self._raylet.cluster.pass_on(other, self._raylet.clients.by_id[worker_id], message)
+
+    def answered(self, node_id: bytes, client: Client, message: ObjectsPrefetched) -> None:
+        """Passes a node's success or failure on to the client."""
+        if self._open.get(node_id, {}).pop((client.worker_id, message.request), None) is not None:
+            client.link.send(message)
+
+    def node_died(self, node_id: bytes, why: str) -> None:
+        """Fails the dead node's pending requests."""
+        for worker_id, request in self._open.pop(node_id, {}):
+            self._raylet.clients.by_id[worker_id].link.send(ObjectsPrefetched(request, gone=why))
+
+    def client_gone(self, client: Client) -> None:
+        """Drops a dead client's requests. Other nodes drop theirs when they learn of the death."""
+        for waiting in self._open.values():
+            for key in [key for key in waiting if key[0] == client.worker_id]:
+                del waiting[key]

@@ -1,0 +1,622 @@
+"""The pull manager: fetches remote objects for local clients, and serves local objects to other nodes.
+
+Role: shell between the store (`store_service.py`), the pull order (`store/pull_queue.py`) and the transfer thread
+(`transfers.py`). Under the reactor's lock. Fetching and sending are ordinary store clients with their own pins.
+
+    PinObjects ──► missing here ──► queued ──► space in the store ──► transfer ──► sealed ──► pinned for the client
+
+Rules
+- Space for the whole object is allocated before the transfer. If memory has none, it goes to a file.
+- A fetched object is an evictable copy, since the primary stays in place. It is held until all waiters have pinned it.
+  So are a request's copies that were already here, since fetching the others would evict them.
+- In a broadcast of a large object, each machine forwards chunks while the rest arrives (`store/spreading.py`). If a
+  sender dies, the transfer resumes from any node with a complete copy.
+- A node remembers which nodes fetched an object from it, and forwards the owner's free to them. So the owner need not
+  track copies.
+- Nothing is fetched from a dead or suspect node. A failed pull is reported with its cause; the owner decides whether
+  the object is lost, reconstructed or worth waiting for.
+
+Rejected: a table of all copies at the owner (one message per copy, although lookups are rare).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from ftray import system
+from ftray.ids import short, short_object
+from ftray.raylet.base.clients import Client
+from ftray.raylet.objects.copy_search import Copy
+from ftray.raylet.objects.store_service import PullFailure
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
+from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
+from ftray.store.spill_io import FULL_ERRORS
+from ftray.store.spreading import SPREAD_BYTES, Takers
+from ftray.wire.messages import (
+    AbortObject,
+    CopiesFound,
+    CreateObject,
+    FindCopies,
+    FreeObjects,
+    LeaseDemand,
+    Message,
+    ObjectCreated,
+    ObjectsPinned,
+    PinObjects,
+    ReleaseObjects,
+    SealObject,
+    StorePressure,
+)
+from ftray.wire.node_messages import CopiesFreed, KeepCopies
+from ftray.wire.reactor import Handler, Link
+from ftray.wire.store_messages import (
+    EVERYWHERE,
+    EXISTS,
+    IN_FILE,
+    NO_COPY,
+    UNREACHABLE,
+    ObjectsPrefetched,
+    PrefetchObjects,
+    SpareCopies,
+    Whereabouts,
+)
+
+if TYPE_CHECKING:
+    from ftray.raylet.raylet import Raylet
+
+log = logging.getLogger("ftray.raylet")
+
+STORE_SHARE = 4
+"""Pulls in progress may take the store size divided by this."""
+SENT_MAX = 10_000
+"""At this many sent objects on record, those no longer in the store are pruned."""
+
+
+AGAIN_MS = 500.0
+"""Between two attempts to start the transfer thread."""
+
+
+class _Own:
+    """An internal store client, whose replies go to `told`."""
+
+    closed = False
+    job_id = b""
+
+    def __init__(self, name: bytes, told: Any) -> None:
+        self.worker_id = name
+        self.pid = system.getpid()
+        self.link: Any = self
+        self.send = told
+
+
+class _Request:
+    """A wait for objects that are not all local. `done` is called when each has arrived or is lost."""
+
+    __slots__ = ("client", "done", "fetched", "lost", "missing")
+
+    def __init__(self, client: Client, done: Callable[[dict[bytes, PullFailure]], None]) -> None:
+        self.client = client
+        self.done = done
+        self.missing: dict[bytes, None] = {}
+        self.fetched: list[bytes] = []
+        """Copies that are here, and are held until the others have arrived."""
+        self.lost: dict[bytes, PullFailure] = {}
+
+
+class _Arriving:
+    """An object being received into memory, which `readers` nodes read meanwhile. `held`: it is complete, and stays
+    until they finish."""
+
+    __slots__ = ("fetch", "held", "readers")
+
+    def __init__(self, fetch: Fetch) -> None:
+        self.fetch = fetch
+        self.readers = 0
+        self.held = False
+
+
+class _Sending:
+    """An object being sent to another node. `arriving`: it is still being received here."""
+
+    __slots__ = ("arriving", "near", "object_id", "takers")
+
+    def __init__(self, object_id: bytes, takers: Takers, near: bool, arriving: _Arriving | None = None) -> None:
+        self.object_id = object_id
+        self.takers = takers
+        self.near = near
+        self.arriving = arriving
+        takers.sends += not near
+
+
+class Pulls:
+    """This node's incoming and outgoing object transfers."""
+
+    def __init__(self, raylet: Raylet, transfers: Transfers, store_bytes: int) -> None:
+        self.raylet = raylet
+        self.store = raylet.store
+        self._queue = PullQueue(store_bytes // STORE_SHARE)
+        self._places: dict[bytes, Whereabouts] = {}
+        self._requests: dict[bytes, list[_Request]] = {}
+        """By client."""
+        self._fetching: dict[int, bytes] = {}
+        """Pull number -> the object that awaits space or is being fetched."""
+        self._numbers: dict[bytes, int] = {}
+        self._disk_failed_ms: dict[bytes, float] = {}
+        """By object, when writing its file first failed."""
+        self.bringing: dict[tuple[bytes, int], _Request] = {}
+        """Lease demands that wait for arguments, by client and class."""
+        self._holds: dict[bytes, int] = {}
+        """The number of holds on each fetched object."""
+        self._number = 0
+        self._beginning = False
+        self._fetcher: Any = _Own(b"fetched", self._room)
+        self._sender: Any = _Own(b"sent", self._found)
+        self._asked: dict[int, Asked] = {}
+        self._sending: dict[int, _Sending] = {}
+        self._takers: dict[bytes, Takers] = {}
+        """Object -> the nodes that have requested it here."""
+        self._takers_max = SENT_MAX
+        self._arriving: dict[bytes, _Arriving] = {}
+        self.transfers = transfers
+        transfers.address_of = self._address_of
+        transfers.later = partial(raylet.reactor.call_later, AGAIN_MS)
+        raylet.reactor.watch(self.transfers.fileno(), self._news)
+
+    def close(self) -> None:
+        """Stops all transfers, at node shutdown."""
+        self.raylet.reactor.unwatch(self.transfers.fileno())
+        self.transfers.close()
+
+    def usage(self) -> dict[str, int]:
+        """For the CLI: the numbers of outgoing and incoming objects, and the bytes sent."""
+        return {
+            "sending": len(self._sending),
+            "fetching": len(self._fetching),
+            "sent_bytes_total": self.transfers.sent_bytes_total,
+        }
+
+    # --- local clients -----------------------------------------------------------------------------------------------
+
+    def pin(self, client: Client, message: PinObjects) -> None:
+        """Pins objects for a client, fetching remote ones first."""
+        if not message.elsewhere:
+            self.store.pin(client, message)
+            return
+        wanted = {message.object_ids[position]: place for position, place in message.elsewhere.items()}
+        request = _Request(client, lambda lost: self.store.pin(client, message, lost))
+        if not self._wait(request, wanted, ARGUMENT if message.arguments else GET):
+            self.store.pin(client, message)
+
+    def bring(self, client: Client, message: LeaseDemand) -> bool:
+        """Fetches a lease demand's arguments, and defers the demand until they arrive. False if there is no wait. A
+        later demand for the same class replaces it."""
+        key = (client.worker_id, message.class_id)
+        former = self.bringing.pop(key, None)
+        waits = False
+        # Arguments that exceed the store would not stay until the task starts: its worker fetches them.
+        if message.want and sum(place.size for place in message.arguments.values()) <= self.store.arena.size_bytes:
+
+            def done(lost: dict[bytes, PullFailure]) -> None:
+                del self.bringing[key]
+                self.raylet.leases.demand(client, replace(message, arguments={}))
+
+            request = _Request(client, done)
+            waits = self._wait(request, message.arguments, ARGUMENT)
+            if waits:
+                self.bringing[key] = request
+        if former is not None:
+            self._give_up(former)
+        return waits
+
+    def ahead(self, client: Client, message: PrefetchObjects) -> None:
+        """Prefetches objects to this node for a local or remote client."""
+
+        def done(lost: dict[bytes, PullFailure]) -> None:
+            reasons = {object_id: failure.why for object_id, failure in lost.items()}
+            unreachable = tuple(object_id for object_id, failure in lost.items() if failure.code == UNREACHABLE)
+            client.link.send(ObjectsPrefetched(message.request, reasons, unreachable=unreachable))
+
+        if not self._wait(_Request(client, done), message.objects, AHEAD):
+            done({})
+
+    def spare(self, client: Client, message: SpareCopies) -> None:
+        """Fetches spare copies for a local owner, unless that would cause spilling."""
+        share = self.raylet.config.spill_threshold_percent / 100 - self.store.used_share
+        if sum(place.size for place in message.objects.values()) <= share * self.store.arena.size_bytes:
+            self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)
+
+    def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
+        """Starts pulls for the missing objects. False if none is missing."""
+        request.missing = {object_id: None for object_id in wanted if not self.store.has(object_id)}
+        if not request.missing:
+            return False
+        self._requests.setdefault(request.client.worker_id, []).append(request)
+        request.fetched = [object_id for object_id in wanted if self._hold(object_id)]
+        for object_id in tuple(request.missing):
+            place = self._places.setdefault(object_id, wanted[object_id])
+            self._queue.want(object_id, place.size, urgency, request)
+        self.raylet.reactor.call_later(0, self._begin)  # not before the caller knows that it waits
+        return True
+
+    def take_over(self, objects: Mapping[bytes, Whereabouts], done: Callable[[bytes, str], None]) -> None:
+        """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
+
+        def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
+            why = lost[object_id].why if lost else "that node is drained too" if self.raylet.draining.on else ""
+            done(object_id, why if why or self.store.promote(object_id) else "it was freed")
+
+        for object_id, place in objects.items():
+            request = _Request(self._fetcher, partial(taken, object_id))
+            if not self._wait(request, {object_id: place}, AHEAD):
+                taken(object_id, {})
+
+    def asked_for(self, object_id: bytes) -> Collection[bytes]:
+        """Nodes that may have a copy from here."""
+        takers = self._takers.get(object_id)
+        return takers.everybody() if takers is not None else ()
+
+    def client_gone(self, client: Client) -> None:
+        """Cancels a dead client's pulls, unless others want them too."""
+        for request in list(self._requests.get(client.worker_id, ())):
+            self._give_up(request)
+        for key in [key for key in self.bringing if key[0] == client.worker_id]:
+            del self.bringing[key]
+
+    def _give_up(self, request: _Request) -> None:
+        if self._forget(request):
+            for object_id in request.missing:
+                if self._queue.give_up(object_id, request):
+                    self.transfers.cancel(self._numbers.get(object_id, 0))
+            self._let_go(request)
+
+    def _forget(self, request: _Request) -> bool:
+        requests = self._requests.get(request.client.worker_id, [])
+        if request not in requests:
+            return False
+        requests.remove(request)
+        if not requests:
+            del self._requests[request.client.worker_id]
+        return True
+
+    def free(self, client: Client, message: FreeObjects) -> None:
+        """Frees objects for their local owner."""
+        if message.attempt >= 0:
+            self._free_run(client.worker_id, message)
+            return
+        self._note_freed(message.object_ids)
+        self.store.free(client.worker_id, message.object_ids)
+        by_node: dict[bytes, list[bytes]] = {}
+        others = self.raylet.cluster.others
+        for position, node_id in message.nodes.items():
+            for each in others if node_id == EVERYWHERE else (node_id,):
+                by_node.setdefault(each, []).append(message.object_ids[position])
+        self.raylet.cluster.drop_copies([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
+        self._tell_freed(client.worker_id, by_node, message.object_ids)
+
+    def _free_run(self, owner: bytes, message: FreeObjects) -> None:
+        for position, object_id in enumerate(message.object_ids):
+            if position not in message.nodes:
+                self.store.free(owner, (object_id,), message.attempt)
+            else:
+                self.raylet.cluster.tell(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
+
+    def freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
+        """Frees objects of a remote owner, as reported by a peer."""
+        if attempt >= 0:
+            self.store.free(owner, object_ids, attempt)
+            return
+        self._note_freed(object_ids)
+        self.store.free(owner, object_ids)
+        self._tell_freed(owner, {}, object_ids)
+
+    def _note_freed(self, object_ids: Iterable[bytes]) -> None:
+        if self.raylet.traces.jobs:
+            for object_id in object_ids:
+                self.raylet.traces.freed(object_id)
+
+    def _tell_freed(self, owner: bytes, by_node: dict[bytes, list[bytes]], object_ids: Iterable[bytes]) -> None:
+        if self._takers:
+            for object_id in object_ids:
+                takers = self._takers.pop(object_id, None)
+                for node_id in sorted(takers.everybody()) if takers is not None else ():
+                    by_node.setdefault(node_id, []).append(object_id)
+        for node_id, ids in by_node.items():
+            self.raylet.cluster.tell(node_id, CopiesFreed(owner, tuple(ids)))
+
+    def find(self, client: Client, message: FindCopies) -> None:
+        """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
+        own = self.raylet.node_id
+        found = {position: own for position, x in enumerate(message.object_ids) if self.store.promote(x)}
+        sizes = {position: self.store.table.size_of(message.object_ids[position]) for position in found}
+        left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
+
+        def searched(where: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
+            by_node: dict[bytes, list[bytes]] = {}
+            for object_id, (node_id, size) in where.items():
+                found[left[object_id]] = node_id
+                if size is not None:
+                    sizes[left[object_id]] = size
+                by_node.setdefault(node_id, []).append(object_id)
+            for node_id, ids in by_node.items():
+                self.raylet.cluster.tell(node_id, KeepCopies(tuple(ids)))
+            client.link.send(CopiesFound(message.request, found, unanswered, sizes))
+
+        if left:
+            self.raylet.cluster.find(tuple(left), searched, message.origins)
+        else:
+            searched({}, ())
+
+    # --- fetching ----------------------------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        if self._beginning:
+            return  # pulls from an unreachable node end at once, and thousands of them must not recurse
+        self._beginning = True
+        try:
+            while pulls := self._queue.begin():
+                for pull in pulls:
+                    self._ask_for_room(pull)
+        finally:
+            self._beginning = False
+
+    def _ask_for_room(self, pull: Pull, waited_ms: float = 0.0) -> None:
+        object_id = pull.object_id
+        place = self._places[object_id]
+        self._number += 1
+        self._fetching[self._number] = object_id
+        self._numbers[object_id] = self._number
+        if self.raylet.cluster.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
+            self._end(self._number, None if self.store.has(object_id) else self._unreachable(place.node_id))
+            return
+        self.store.create(
+            self._fetcher,
+            CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
+            primary=False,
+        )
+
+    def _room(self, message: Message, payload: bytes = b"") -> None:
+        """Handles the store's reply to an allocation."""
+        if isinstance(message, StorePressure):
+            self.store.release(self._fetcher, ReleaseObjects((), message.request))
+        if not isinstance(message, ObjectCreated):
+            return
+        number = message.request
+        object_id = self._fetching[number]
+        place = self._places[object_id]
+        if message.offset == EXISTS:
+            self._end(number, None)
+        elif message.offset < 0 and message.offset != IN_FILE:
+            self._end(number, PullFailure(message.offset, message.error))
+        elif not self._queue.pulls[object_id].wanted_by:
+            self._failed(number, PullFailure(NO_COPY, "nobody wants it any more"))
+        else:
+            other = self.raylet.cluster.reachable(place.node_id)
+            if other is None:
+                self._failed(number, self._unreachable(place.node_id))
+                return
+            self._note(object_id, "object_wanted", place)
+            self.transfers.cluster_id = self.raylet.info.cluster_id
+            fetch = Fetch(
+                number, other.address, object_id, place.size, max(message.offset, 0), message.path, place.node_id
+            )
+            if not message.path:
+                self._arriving[object_id] = _Arriving(fetch)
+            self.transfers.fetch(fetch)
+
+    def _unreachable(self, node_id: bytes) -> PullFailure:
+        return PullFailure(UNREACHABLE, self.raylet.cluster.dead.get(node_id, f"node {short(node_id)} is unreachable"))
+
+    def _address_of(self, node_id: bytes) -> str | None:
+        """Called by the transfer thread."""
+        other = self.raylet.cluster.reachable(node_id)
+        return other.address if other is not None else None
+
+    def _fetched(self, done: Fetched) -> None:
+        object_id = self._fetching[done.number]
+        if done.cancelled and self._queue.pulls[object_id].wanted_by:
+            self._begin_anew(done.number)
+        elif done.disk_errno:
+            self._begin_anew(done.number, done.error, done.disk_errno in FULL_ERRORS)
+        elif done.kept:
+            self.raylet.cluster.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
+        elif done.error:
+            node_id = self._places[object_id].node_id
+            failure = PullFailure(UNREACHABLE if done.unreachable else NO_COPY, done.error)
+            self._failed(done.number, failure if self.raylet.cluster.reachable(node_id) else self._unreachable(node_id))
+        else:
+            self.store.seal(self._fetcher, SealObject(object_id, done.checksum))
+            self._note(object_id, "object_fetched", self._places[object_id])
+            arriving = self._no_more_comes(done.number)
+            if arriving is not None and arriving.readers:
+                arriving.held = True
+                self._holds[object_id] = self._holds.get(object_id, 0) + arriving.readers
+            self._end(done.number, None, held=True)
+
+    def _go_on(self, number: int, found: Mapping[bytes, Copy]) -> None:
+        """Resumes a pull whose source is lost, from the node in `found`."""
+        object_id = self._fetching.get(number)
+        if object_id is None:
+            return  # cancelled meanwhile
+        other = self.raylet.cluster.reachable(found[object_id].node_id) if object_id in found else None
+        if other is None:
+            self.transfers.cancel(number)
+            return
+        place = self._places[object_id]
+        self._places[object_id] = Whereabouts(other.node_id, place.size, place.owner, place.owner_node)
+        self.transfers.fetch(self._arriving[object_id].fetch._replace(address=other.address, node_id=other.node_id))
+
+    def _no_more_comes(self, number: int) -> _Arriving | None:
+        """Stops offering a finished fetch to other nodes."""
+        self.transfers.forget(number)
+        return self._arriving.pop(self._fetching[number], None)
+
+    def _begin_anew(self, number: int, disk_error: str = "", disk_full: bool = False) -> None:
+        """Restarts a pull that was cancelled and is wanted again, received another value, or could not write its file.
+        After a `disk_error` the store waits for free space as it does for any writer, and then refuses."""
+        self._no_more_comes(number)
+        object_id = self._fetching.pop(number)
+        self.store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
+        waited_ms, now_ms = 0.0, self.raylet.reactor.now_ms()
+        if disk_error:
+            waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
+        self._ask_for_room(self._queue.pulls[object_id], waited_ms)
+
+    def _failed(self, number: int, failure: PullFailure) -> None:
+        self._no_more_comes(number)
+        self.store.abort(self._fetcher, AbortObject(self._fetching[number]))
+        self._end(number, failure)
+
+    def _end(self, number: int, failure: PullFailure | None, held: bool = False) -> None:
+        """Ends a pull, and answers the requests that waited only for it."""
+        object_id = self._fetching.pop(number)
+        del self._numbers[object_id]
+        self._disk_failed_ms.pop(object_id, None)
+        place = self._places.pop(object_id)
+        if failure is not None and failure.code != UNREACHABLE:
+            log.info("cannot fetch %s from node %s: %s", short_object(object_id), short(place.node_id), failure.why)
+        if held:  # prevents eviction until all waiters have a pin
+            self._holds[object_id] = self._holds.get(object_id, 0) + 1
+        for request in self._queue.done(object_id):
+            assert isinstance(request, _Request)
+            request.missing.pop(object_id, None)
+            if failure is not None:
+                request.lost[object_id] = failure
+            if not request.missing:
+                self._answer(request)
+            elif self._hold(object_id):
+                request.fetched.append(object_id)
+        if held:
+            self._hold_no_more(object_id)
+        self._begin()
+
+    def _note(self, object_id: bytes, event: str, place: Whereabouts) -> None:
+        """Records a trace event for each waiting job that is traced."""
+        traces = self.raylet.traces
+        if traces.jobs:
+            for job_id in {request.client.job_id for request in self._queue.pulls[object_id].wanted_by}:  # type: ignore[attr-defined]
+                traces.holds(job_id, object_id)
+                facts = {"from_node": place.node_id.hex()[:12], "bytes": place.size}
+                traces.note(job_id, event, object=short_object(object_id), **facts)
+
+    def _hold(self, object_id: bytes) -> bool:
+        """Keeps a copy that is here from being evicted, until `_hold_no_more`. False if there is none."""
+        if not self.store.has(object_id):
+            return False
+        if object_id not in self._holds and not self.store.hold_copy(self._fetcher, object_id):
+            return False
+        self._holds[object_id] = self._holds.get(object_id, 0) + 1
+        return True
+
+    def _hold_no_more(self, object_id: bytes) -> None:
+        self._holds[object_id] -= 1
+        if not self._holds[object_id]:
+            del self._holds[object_id]
+            self.store.release(self._fetcher, ReleaseObjects((object_id,)))
+
+    def _let_go(self, request: _Request) -> None:
+        while request.fetched:
+            self._hold_no_more(request.fetched.pop())
+
+    def _answer(self, request: _Request) -> None:
+        if self._forget(request):
+            request.done(request.lost)
+            self._let_go(request)
+
+    # --- sending -----------------------------------------------------------------------------------------------------
+
+    def accept(self, link: Link) -> Handler:
+        """Accepts an authenticated transfer connection."""
+        self.raylet.reactor.call_later(0, partial(self._serve, link))
+        return self
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        """A protocol error: the peer must wait until the thread has the connection."""
+        self.raylet.reactor.drop(link, "it spoke before it was answered")
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        """The link has no state."""
+
+    def _serve(self, link: Link) -> None:
+        if not link.closed:
+            self.raylet.reactor.detach(link)
+            self.transfers.serve(link.sock)
+
+    def _news(self) -> None:
+        for each in self.transfers.take_done():
+            if isinstance(each, Fetched):
+                self._fetched(each)
+            elif isinstance(each, Asked):
+                self._wanted_there(each)
+            else:
+                self._sent(each)
+
+    def _wanted_there(self, asked: Asked) -> None:
+        """Handles another node's request for an object."""
+        object_id = asked.object_id
+        arriving = self._arriving.get(object_id) if asked.origin else None
+        if arriving is not None:
+            takers = self._takers_of(object_id)
+            takers.copied.add(asked.node_id)
+            arriving.readers += 1
+            self._sending[asked.number] = _Sending(object_id, takers, False, arriving)
+            self.transfers.send(asked.number, Incoming(arriving.fetch.number))
+        elif asked.origin and not self.store.has(object_id):
+            self.transfers.send(asked.number, None)  # it should use the origin instead of waiting here
+        else:
+            self._asked[asked.number] = asked
+            self.store.pin(self._sender, PinObjects(asked.number, (object_id,)))
+
+    def _sent(self, sent: Sent) -> None:
+        """A transfer to another node has ended."""
+        sending = self._sending.pop(sent.number)
+        object_id = sending.object_id
+        sending.takers.sends -= not sending.near
+        arriving = sending.arriving
+        if arriving is None:
+            self.store.release(self._sender, ReleaseObjects((object_id,)))
+        elif arriving.held:
+            self._hold_no_more(object_id)
+        else:
+            arriving.readers -= 1
+        if sent.damaged:
+            self.store.damaged(object_id, "its spilled copy was damaged")
+
+    def _takers_of(self, object_id: bytes) -> Takers:
+        takers = self._takers.get(object_id)
+        if takers is None:
+            if len(self._takers) >= self._takers_max:
+                self._takers = {x: each for x, each in self._takers.items() if self.store.has(x) or x in self._arriving}
+                self._takers_max = max(SENT_MAX, 2 * len(self._takers))
+            takers = self._takers[object_id] = Takers()
+        return takers
+
+    def _found(self, message: Message, payload: bytes = b"") -> None:
+        """Handles the store's reply to a pin for sending."""
+        if isinstance(message, StorePressure):
+            self.store.release(self._sender, ReleaseObjects((), message.request))
+        if not isinstance(message, ObjectsPinned):
+            return
+        asked = self._asked.pop(message.request)
+        object_id = asked.object_id
+        offset, size = message.places[0]
+        if offset == -1:
+            self.transfers.send(asked.number, None)
+            return
+        takers, place = self._takers_of(object_id), 0
+        if asked.near or asked.origin or size < SPREAD_BYTES:
+            takers.copied.add(asked.node_id)
+        else:
+            place = takers.enter(asked.node_id)
+            instead = takers.instead(asked.node_id, asked.tried, lambda x: self._address_of(x) is not None)
+            if instead is not None:
+                self.store.release(self._sender, ReleaseObjects((object_id,)))
+                self.transfers.send(asked.number, Elsewhere(size, instead, place))
+                return
+        self._sending[asked.number] = _Sending(object_id, takers, asked.near)
+        path, checksum = message.files.get(0, ("", 0))
+        self.transfers.send(asked.number, Source(size, max(offset, 0), path, checksum, place))

@@ -1,0 +1,127 @@
+"""A socket wrapper for trio tasks: sends and receives whole buffers, with a timeout on every wait.
+
+Role: shell. `raylet/objects/transfers.py` runs the protocol over it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+from collections.abc import Callable
+
+from ftray import system
+from ftray.wire import tcp
+from ftray.wire.connector import Connector
+from ftray.wire.endpoints import parse_endpoint
+from ftray.wire.handshake import ROLE_TRANSFER
+
+SILENCE_S = 10.0
+"""A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
+_NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
+"""Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
+SOCKET_BYTES = 4 << 20
+"""The requested socket buffer size; the system may cap it."""
+
+
+class Stream:
+    """A socket for a trio task. Raises OSError for every failure, including timeouts."""
+
+    __slots__ = ("on_received", "sock")
+
+    def __init__(self, sock: system.Socket, on_received: Callable[[], None] = lambda: None) -> None:
+        self.sock = sock
+        self.on_received = on_received
+
+    async def fill(self, view: memoryview) -> None:
+        """Receives until the view is full."""
+        at = 0
+        while at < view.nbytes:
+            try:
+                count = self.sock.recv_into(view[at:])
+            except BlockingIOError:
+                await self._wait(writable=False)
+                continue
+            if not count:
+                raise OSError("the connection was closed")
+            at += count
+            self.on_received()
+
+    async def take(self, count: int) -> bytes:
+        data = bytearray(count)
+        await self.fill(memoryview(data))
+        return bytes(data)
+
+    async def give(self, data: bytes | memoryview) -> None:
+        view = memoryview(data)
+        while view:
+            try:
+                view = view[self.sock.send(view) :]
+            except BlockingIOError:
+                await self._wait(writable=True)
+
+    async def copy(self, fd: int, offset: int, count: int) -> None:
+        """Sends a part of a file, or of shared memory."""
+        while count:
+            try:
+                sent = system.sendfile(self.sock.fileno(), fd, offset, count)
+            except BlockingIOError:
+                await self._wait(writable=True)
+                continue
+            except OSError as error:
+                if error.errno not in _NO_SENDFILE:
+                    raise
+                data = system.pread(fd, count, offset)
+                await self.give(data)
+                sent = len(data)
+            if not sent:
+                raise OSError("the file has ended")
+            offset += sent
+            count -= sent
+
+    async def _wait(self, writable: bool) -> None:
+        """Acknowledgements count as progress: on a slow network the send buffer takes over `SILENCE_S` to drain."""
+        import trio
+
+        ready = trio.lowlevel.wait_writable if writable else trio.lowlevel.wait_readable
+        acked, deadline = -1, trio.current_time() + SILENCE_S
+        while trio.current_time() < deadline:
+            with trio.move_on_after(SILENCE_S / 10):
+                await ready(self.sock)
+                return
+            before, acked = acked, tcp.tcp_info(self.sock).bytes_acked
+            if 0 <= before < acked:
+                deadline = trio.current_time() + SILENCE_S
+        raise OSError(f"nothing {'was taken' if writable else 'arrived'} for {SILENCE_S:g} s")
+
+
+async def connect(endpoint: str) -> system.Socket:
+    """Opens a non-blocking connection. Raises OSError."""
+    import trio
+
+    family, address = parse_endpoint(endpoint)
+    if family == socket.AF_UNIX:
+        local = system.Socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        if code := local.connect_ex(address):
+            local.close()
+            raise OSError(code, os.strerror(code))
+        return local
+    with contextlib.closing(Connector(address[0], address[1], SILENCE_S)) as connector:
+        while (sock := connector.advance()) is None:
+            with trio.move_on_after(connector.wait_s):
+                await trio.lowlevel.wait_readable(connector)
+        return sock
+
+
+def is_here(sock: system.Socket) -> bool:
+    """Whether the other end may be on this machine. Only a hint: a local proxy looks the same."""
+    return sock.family != socket.AF_UNIX and sock.getpeername()[0] == sock.getsockname()[0]
+
+
+def tune(sock: system.Socket) -> None:
+    """Sets buffers and delays for large transfers."""
+    if sock.family != socket.AF_UNIX:
+        tcp.configure(sock, ROLE_TRANSFER)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BYTES)

@@ -1,0 +1,393 @@
+"""Serves this node's clients' object store requests, using the pure `SpillingStore`.
+
+Role: shell, under the reactor's lock. Object data never passes through here: clients write and read the arena, and the
+threads of `spill_files` spill and restore it.
+
+Rules:
+- A pin request is answered once, when each object is readable or known to be absent. An unsealed object is waited for,
+  and is absent if its writer dies or aborts.
+- A creation waits for free space as `store/spilling.py` decides. The text of a refusal is built here.
+- A dead process's pins are released, and its objects freed.
+- A client's mistakes (an extra release, another client's object) are logged and ignored.
+
+Rejected: refusing at once when the store is full (a reader may release a moment later); waiting for ever (a program
+that holds the whole store would hang silently).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Container, Iterable
+from typing import Any, NamedTuple
+
+from ftray.config import Config
+from ftray.ids import short
+from ftray.raylet.base.clients import Client
+from ftray.raylet.objects.spill_files import SpillFiles
+from ftray.store.arena import Arena
+from ftray.store.spilling import (
+    AskHolders,
+    Limits,
+    Move,
+    Outcome,
+    PinAnswer,
+    Refusal,
+    Refused,
+    RoomAnswer,
+    SpillingStore,
+    Unlink,
+)
+from ftray.store.table import Created, CreatedFile, Exists, FilePlace, Lost, Place, StoreError
+from ftray.wire import messages as m
+from ftray.wire.reactor import Reactor
+from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED
+
+log = logging.getLogger("ftray.raylet")
+
+DEAD_OWNERS_MAX = 10_000
+TICK_MS = 20
+"""The poll period for requests that wait for space."""
+_NOWHERE = (-1, 0)
+_READ_FILE = -2
+
+
+class PullFailure(NamedTuple):
+    """Why an object could not be fetched. For `code` see `wire.store_messages.NO_COPY`."""
+
+    code: int
+    why: str
+
+
+class StoreService:
+    """The node's object store service. `spill_directory` is created on first use."""
+
+    def __init__(self, reactor: Reactor, arena: Arena, node_id: bytes, spill_directory: str) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._config = reactor.config
+        self._store = SpillingStore(arena.size_bytes, limits_of(reactor.config, arena.size_bytes))
+        self.table = self._store.table
+        """For audits. Only the store changes it."""
+        self.arena = arena
+        self._files = SpillFiles(spill_directory, arena)
+        self._spill_directory = spill_directory
+        self.on_full: Callable[[str], None] = lambda reason: None
+        """Called when an object fits neither in memory nor on the disk."""
+        self._ticking = False
+        self._touched_bytes = 0
+        """The high-water mark of allocations in the arena."""
+        self._clients: dict[bytes, Client] = {}
+        """Clients that have made a request, by worker id."""
+        self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
+        self._far_owners: dict[bytes, bytes] = {}
+        """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
+        reactor.watch(self._files.fileno(), self._disk_done)
+
+    def close(self) -> None:
+        """Ends the threads. The reactor is not driven any more."""
+        self._reactor.unwatch(self._files.fileno())
+        self._files.close()
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def create(self, client: Client, message: m.CreateObject, primary: bool = True) -> None:
+        """Allocates a new object, and replies once there is space. Not `primary`: an evictable copy."""
+        self._clients[client.worker_id] = client
+        if message.owner_node and message.owner_node != self._node_id:
+            self._far_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
+        self._store.create(
+            (client, message.request, message.size), message.object_id, message.size, client.worker_id, message.owner,
+            self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
+        )  # fmt: skip
+        self._settle()
+
+    def seal(self, client: Client, message: m.SealObject) -> None:
+        """Marks an object complete, so that waiting readers can pin it."""
+        try:
+            self._store.seal(message.object_id, client.worker_id, message.checksum)
+        except StoreError as error:
+            _complain(client, error)
+        self._settle()
+
+    def abort(self, client: Client, message: m.AbortObject) -> None:
+        """Discards an unsealed object."""
+        try:
+            self._store.abort(message.object_id, client.worker_id)
+        except StoreError as error:
+            _complain(client, error)
+        if message.error:
+            log.warning("%d cannot write an object to %s: %s", client.pid, self._spill_directory, message.error)
+            self._store.file_failed(message.disk_full, message.error, self._reactor.now_ms())
+        self._settle()
+
+    def free(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
+        """Frees objects for their owner; with `attempt`, only the values of that attempt."""
+        for object_id in object_ids:
+            try:
+                self._store.free(object_id, owner, attempt)
+            except StoreError as error:
+                log.warning("client %s: %s", short(owner), error)
+        self._settle()
+
+    def drop_copies(self, object_ids: Iterable[bytes]) -> None:
+        """Frees those objects that are non-primary copies here."""
+        for object_id in object_ids:
+            owner = self.table.owner_of_copy(object_id)
+            if owner is not None:
+                self._store.free(object_id, owner)
+        self._settle()
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, PullFailure] | None = None) -> None:
+        """Pins objects for a client. `lost` has the reasons for failed pulls."""
+        self._clients[client.worker_id] = client
+        self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
+        self._settle()
+
+    def hold_copy(self, client: Client, object_id: bytes) -> bool:
+        """Pins a copy where it is, in memory or on disk, so that it is not evicted. False if it is absent, or is the
+        primary, which is never evicted."""
+        table = self._store.table
+        if object_id not in table or table.owner_of_copy(object_id) is None:
+            return False
+        self._clients[client.worker_id] = client
+        if not isinstance(table.pin(object_id, client.worker_id), Place):
+            return table.pin_file(object_id, client.worker_id) is not None
+        return True
+
+    def release(self, client: Client, message: m.ReleaseObjects) -> None:
+        """Releases a client's pins."""
+        for object_id in message.object_ids:
+            try:
+                self._store.release(object_id, client.worker_id)
+            except StoreError as error:
+                _complain(client, error)
+        if message.pressure:
+            self._store.holder_answered(client.worker_id, message.pressure)
+        self._settle()
+
+    # --- deaths -------------------------------------------------------------------------------------------------------
+
+    def client_gone(self, client: Client, heir: bool = False) -> None:
+        """Drops a dead process's pins and unsealed objects, and its own objects unless it has a successor."""
+        self._clients.pop(client.worker_id, None)
+        if not heir:
+            self._far_owners.pop(client.worker_id, None)
+            self.note_dead(client.worker_id)
+        self._store.drop_client(client.worker_id, heir)
+        self._settle()
+
+    def note_dead(self, owner: bytes) -> None:
+        """An owner has died without a successor. Actors may still finish its calls, and store their results."""
+        self._dead_owners[owner] = None
+        if len(self._dead_owners) > DEAD_OWNERS_MAX:
+            self._dead_owners.popitem(last=False)
+
+    def free_if_ownerless(self, object_id: bytes, dead_nodes: Container[bytes]) -> None:
+        """Frees a result that was sealed after its owner had died."""
+        owner = self.table.owner_of_primary(object_id)
+        if owner is not None and (owner in self._dead_owners or self.home_of(owner) in dead_nodes):
+            self.owner_gone(owner)
+
+    def owner_gone(self, owner: bytes) -> None:
+        """Frees the objects of a dead remote owner."""
+        self._far_owners.pop(owner, None)
+        self._store.drop_client(owner)
+        self._settle()
+
+    def owner_at(self, owner: bytes, node_id: bytes) -> None:
+        """Records the node of an owner's successor; b'' for this one."""
+        self._far_owners[owner] = node_id
+        self._dead_owners.pop(owner, None)
+
+    def home_of(self, owner: bytes) -> bytes:
+        """The node of a remote owner of objects here, or b''."""
+        return self._far_owners.get(owner, b"")
+
+    def owner_nodes(self) -> set[bytes]:
+        """The other nodes that have owners of objects here."""
+        return set(self._far_owners.values()) - {b""}
+
+    def owners_on(self, node_id: bytes) -> list[bytes]:
+        """The owners on that node that have objects here."""
+        return [owner for owner, at in self._far_owners.items() if at == node_id]
+
+    # --- the disk -----------------------------------------------------------------------------------------------------
+
+    def _disk_done(self) -> None:
+        store = self._store
+        for done in self._files.take_done():
+            job = done.job
+            if not job.file:
+                if done.error:
+                    log.warning("cannot spill %d bytes to %s: %s", job.size, self._spill_directory, done.error)
+                    store.write_failed(job.number, done.disk_full, done.error, self._reactor.now_ms())
+                else:
+                    store.written(job.number, done.checksum)
+            elif done.error:
+                log.error("cannot restore an object of %d bytes: %s", job.size, done.error)
+                text = f"its spilled copy was damaged: {done.error}" if done.damaged else ""
+                store.read_failed(job.number, text)
+            else:
+                store.read(job.number)
+        self._settle()
+
+    # --- effects ------------------------------------------------------------------------------------------------------
+
+    def _settle(self) -> None:
+        store = self._store
+        if self._reactor.config is not self._config:  # this node has joined a cluster
+            self._config = self._reactor.config
+            store.limits = limits_of(self._config, store.table.capacity_bytes)
+        store.settle(self._reactor.now_ms())
+        for effect in store.take_effects():
+            if isinstance(effect, RoomAnswer):
+                self._answer_creation(*effect)
+            elif isinstance(effect, PinAnswer):
+                self._answer_pins(effect)
+            elif isinstance(effect, Move):
+                self._files.submit(effect.job)
+            elif isinstance(effect, Unlink):
+                self._files.unlink(effect.numbers)
+            else:
+                self._ask(effect)
+        if store.waiting and not self._ticking:
+            self._ticking = True
+            self._reactor.call_later(TICK_MS, self._tick)
+
+    def _tick(self) -> None:
+        self._ticking = False
+        self._settle()
+
+    def _answer_creation(self, token: Any, outcome: Outcome) -> None:
+        client, request, size = token
+        if isinstance(outcome, Created):
+            # The allocator takes the lowest offset that fits, so memory above the high-water mark is untouched.
+            fresh = outcome.offset >= self._touched_bytes
+            if fresh:
+                self._touched_bytes = outcome.offset + size
+            answer = m.ObjectCreated(request, outcome.offset, fresh=fresh)
+        elif isinstance(outcome, CreatedFile):
+            answer = m.ObjectCreated(request, IN_FILE, path=self._files.path(outcome.number))
+        elif isinstance(outcome, Exists):
+            answer = m.ObjectCreated(request, EXISTS)
+        else:
+            code = DISK_FULL if outcome.why is Refusal.DISK_FULL else REFUSED
+            answer = m.ObjectCreated(request, code, self._explain(outcome))
+            if outcome.full is not None:
+                self.on_full(f"its object store is full and cannot spill to disk: {outcome.text}")
+        client.link.send(answer)
+
+    def _explain(self, refused: Refused) -> str:
+        full = refused.full
+        if full is None:
+            return refused.text
+        needs = f"the object store of node {short(self._node_id)} is full: the object needs {full.needed:,} bytes"
+        if full.needed > full.capacity:
+            needs += f", the whole store has {full.capacity:,} in memory"
+        else:
+            needs += f"; of {full.capacity:,} in memory {full.free:,} are free, the largest piece {full.biggest:,}"
+        if refused.why is Refusal.DISK_FULL:
+            return (
+                f"{needs}, and the disk has no room either ({self._spill_directory}): {refused.text}. Nothing that is "
+                f"stored is lost. Free space there, or drop references to large objects"
+            )
+        return (
+            f"{needs}, and writing to {self._spill_directory} failed: {refused.text}. Drop values that were read from "
+            f"large objects, set FTRAY_SPILL_DIRECTORY, or start the node with a larger object_store_memory"
+        )
+
+    def _answer_pins(self, answer: PinAnswer) -> None:
+        token: Any = answer.token
+        client, request, object_ids, reasons = token
+        places: list[tuple[int, int]] = []
+        files: dict[int, tuple[str, int]] = {}
+        lost: dict[int, str] = {}
+        codes: dict[int, int] = {}
+        for position, found in enumerate(answer.results):
+            if isinstance(found, Place):
+                places.append((found.offset, found.size))
+            elif isinstance(found, FilePlace):
+                places.append((_READ_FILE, found.size))
+                files[position] = self._files.path(found.number), found.checksum
+            else:
+                places.append(_NOWHERE)
+                if isinstance(found, Lost):
+                    lost[position] = found.why
+                elif reasons and object_ids[position] in reasons:
+                    codes[position], lost[position] = reasons[object_ids[position]]
+        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes))
+
+    def _ask(self, effect: AskHolders) -> None:
+        for client_id in effect.clients:
+            client = self._clients.get(client_id)
+            if client is not None:
+                client.link.send(m.StorePressure(effect.request))
+
+    def damaged(self, object_id: bytes, why: str) -> None:
+        """Records that a spilled object's file is damaged."""
+        self.table.damaged(object_id, why)
+        self._settle()
+
+    # --- contents -----------------------------------------------------------------------------------------------------
+
+    def promote(self, object_id: bytes) -> bool:
+        """Makes a copy the primary one, if it is here. Returns whether it is."""
+        return self.table.promote(object_id)
+
+    def demote(self, object_ids: Iterable[bytes]) -> None:
+        """Another node has the primary copies of these."""
+        for object_id in object_ids:
+            self.table.demote(object_id)
+        self._settle()
+
+    def primaries(self) -> Iterable[tuple[bytes, int, bytes]]:
+        """Id, size and owner of each object whose primary copy is here."""
+        return self.table.primaries()
+
+    def has(self, object_id: bytes) -> bool:
+        """Whether the complete object is here."""
+        return object_id in self._store.table
+
+    @property
+    def used_share(self) -> float:
+        """The fraction of memory that evicting copies cannot free."""
+        table = self._store.table
+        return table.solid_bytes / table.capacity_bytes
+
+    # --- for the CLI --------------------------------------------------------------------------------------------------
+
+    def usage(self) -> dict[str, int]:
+        """Bytes used, pinned, evictable and on disk, and numbers of objects."""
+        store = self._store
+        return {
+            **store.table.stats()._asdict(),
+            "read_direct_bytes_total": store.read_direct_bytes_total,
+            "waiting_creations": store.waiting_creations,
+        }
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Every object here, with its owner and pins."""
+        return [
+            {
+                **row._asdict(),
+                "object_id": row.object_id.hex(),
+                "owner": row.owner.hex(),
+                "creator": row.creator.hex(),
+                "pins": {client_id.hex(): count for client_id, count in row.pins.items()},
+            }
+            for row in self.table.rows()
+        ]
+
+
+def limits_of(config: Config, capacity_bytes: int) -> Limits:
+    """The spilling limits for a store of this size, from the settings."""
+    percent = config.spill_threshold_percent
+    threshold = int(capacity_bytes * percent / 100) if 0 <= percent <= 100 else capacity_bytes
+    return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)
+
+
+def _complain(client: Client, error: StoreError) -> None:
+    log.warning("client %s (pid %d): %s", short(client.worker_id), client.pid, error)

@@ -1,0 +1,611 @@
+"""Transfers object data between nodes, on dedicated connections and a dedicated thread.
+
+Role: shell. The raylet's loop submits fetches and sends, and collects the results (`take_done`, `fileno`). The thread
+runs trio: each fetch and each served connection is a cancellable task, with a deadline on every wait. It accesses
+shared memory and files, never the raylet's tables. `pieces.py` has the wire format, and `store/spreading.py` chooses
+the sources.
+
+Nodes on one machine copy from memory to memory, which takes a fraction of a socket's time and costs the source nothing.
+So they all copy from the source. Other machines forward their chunks to each other.
+
+Rules
+- The kernel copies from shared memory to the socket (`sendfile`), and from there to the destination (`recv_into`). This
+  process reads the data only for checksums.
+- The kernel may read sent memory until the receiver has the data; only then may that space be reused.
+- A connection carries one object after another, and is closed after any error.
+- If the source is lost, received data is kept. Another node sends the rest, after checking that it has the same value.
+- If the thread cannot start or has died, it is restarted shortly (`later`). Requests wait meanwhile.
+
+Rejected: object data on the links between raylets (100 MB would delay heartbeats and leases); a thread per transfer;
+CRC-32 (1 GB/s with the usual zlib, while a socket does three).
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ftray import system
+from ftray.config import Config
+from ftray.exceptions import FtrayError
+from ftray.ids import NODE_ID_BYTES
+from ftray.raylet.base.completion_queue import News
+from ftray.raylet.objects import chunk_protocol as pieces
+from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
+from ftray.raylet.objects.partial_object import Arriving
+from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
+from ftray.store.arena import Arena
+from ftray.store.neighbour import PLACE, Neighbour, Place, place_in
+from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
+from ftray.wire.threads import start_thread
+
+if TYPE_CHECKING:
+    import trio
+
+log = logging.getLogger("ftray.raylet")
+
+COPY_BYTES = 8 << 20
+"""Bytes copied from memory to memory before yielding to other tasks."""
+IDLE_S = 30.0
+IDLE_MAX = 8
+"""The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
+JOIN_S = 2.0
+
+
+class Fetch(NamedTuple):
+    """A request to fetch an object into memory or, with a `path`, into a new file. Reusing the number of a fetch whose
+    source was lost resumes it."""
+
+    number: int
+    address: str
+    """The address of the node with a complete copy."""
+    object_id: bytes
+    size: int
+    offset: int
+    path: str = ""
+    node_id: bytes = b""
+
+
+class Fetched(NamedTuple):
+    """The result of a fetch. With an `error` the object is not here."""
+
+    number: int
+    checksum: int = 0
+    """The file's checksum, if it is a file."""
+    error: str = ""
+    cancelled: bool = False
+    """It is no longer wanted, or must restart."""
+    kept: bool = False
+    """It is only paused: the source is lost, and the received data is kept. `fetch` resumes it from another source;
+    `cancel` abandons it."""
+    unreachable: bool = False
+    """The network is at fault, so the source may still have a good copy."""
+    disk_errno: int = 0
+    """The errno, if this node's disk failed to store the file."""
+
+
+class Asked(NamedTuple):
+    """Another node's request for an object, to be answered by `send`."""
+
+    number: int
+    object_id: bytes
+    node_id: bytes
+    near: bool = False
+    """It is on this machine."""
+    origin: bytes = b""
+    """The node that redirected it here, unless that is this one."""
+    tried: tuple[bytes, ...] = ()
+    """The nodes that it was redirected to without success."""
+
+
+class Sent(NamedTuple):
+    """The source given to `send` is no longer being read."""
+
+    number: int
+    damaged: bool = False
+    """Its file was damaged."""
+
+
+class Source(NamedTuple):
+    """Where an object's bytes are: in memory at `offset`, or in a file, with their checksum."""
+
+    size: int
+    offset: int = 0
+    path: str = ""
+    checksum: int = 0
+    place: int = 0
+    """The requester's position among the nodes that fetch the object from here."""
+
+
+class Incoming(NamedTuple):
+    """The object is still arriving here, and is forwarded as it comes. `number` identifies its fetch."""
+
+    number: int
+
+
+class Elsewhere(NamedTuple):
+    """A redirect to another node that has part of the object, or soon will."""
+
+    size: int
+    node_id: bytes
+    place: int
+
+
+class Ended(NamedTuple):
+    """The thread has exited unexpectedly."""
+
+
+class Transfers:
+    """The transfer thread and its interface. The raylet calls the public methods under the reactor's lock."""
+
+    def __init__(self, arena: Arena, node_id: bytes, token: bytes, config: Config) -> None:
+        self._arena = arena
+        self._node_id = node_id
+        self._token = token
+        self._config = config
+        self.cluster_id = b""
+        self.sent_bytes_total = 0
+        """Bytes sent over the network in completed transfers."""
+        self.later: Callable[[Callable[[], None]], object] = lambda fn: None
+        """Schedules a function after a short delay."""
+        self.address_of: Callable[[bytes], str | None] = lambda node_id: None
+        """A live node's address. Called in the thread."""
+        self._news: News[Fetched | Asked | Sent | Ended] = News()
+        self._thread: system.Thread | None = None
+        self._put_off = False
+        """A retry of the thread's start is scheduled."""
+        self._starting = system.Lock()
+        self._early: list[Callable[[], object]] = []
+        """Calls queued before the thread was running."""
+        self._trio: trio.lowlevel.TrioToken | None = None
+        self._nursery: Any = None
+        self._scopes: dict[int, Any] = {}
+        self._arriving: dict[int, Arriving] = {}
+        """Fetches by number, until `forget`."""
+        self._answers: dict[int, Any] = {}
+        """A memory channel for each request that the raylet has not answered."""
+        self._questions = 0
+        self._progress: set[str] = set()
+        self._idle: dict[str, list[Stream]] = {}
+        """Idle open connections, by address."""
+        self._neighbours: dict[str, Neighbour] = {}
+        """The memory of nodes on this machine, by address."""
+
+    # --- the raylet's side -------------------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        """Starts the thread, which takes a moment."""
+        if self._thread is not None or self._put_off:
+            return
+        try:
+            self._thread = start_thread("ftray-transfers", self._run)
+        except RuntimeError as error:
+            log.error("no objects of other nodes for now: %s", error)
+            self._put_off_start()
+
+    def _put_off_start(self) -> None:
+        def again() -> None:
+            self._put_off = False
+            self.prepare()
+
+        self._put_off = True
+        self.later(again)
+
+    def fileno(self) -> int:
+        """Readable when `take_done` has something."""
+        return self._news.fileno()
+
+    def take_done(self) -> list[Fetched | Asked | Sent]:
+        """The events since the last call."""
+        found: list[Fetched | Asked | Sent] = []
+        for each in self._news.take():
+            if isinstance(each, Ended):
+                self._thread = None
+                self._put_off_start()
+            else:
+                found.append(each)
+        return found
+
+    def take_progress(self) -> set[str]:
+        """The addresses from which fetches have received bytes since the last call."""
+        return {self._progress.pop() for _ in range(len(self._progress))}  # The thread only adds.
+
+    def fetch(self, fetch: Fetch) -> None:
+        """Starts or resumes a fetch. A `Fetched` follows."""
+
+        def begin() -> None:
+            import trio
+
+            arriving = self._arriving.get(fetch.number)
+            if arriving is None:
+                arriving = self._arriving[fetch.number] = Arriving(fetch, self._arena)
+            elif arriving.whole is None:
+                arriving.goes_on_at(fetch)
+            else:
+                return  # cancelled meanwhile, and already reported
+            # Created here, so that `cancel` does not mistake an unstarted fetch for a paused one.
+            scope = self._scopes[fetch.number] = trio.CancelScope()
+            self._nursery.start_soon(self._fetch, arriving, scope)
+
+        self._soon(begin)
+
+    def cancel(self, number: int) -> None:
+        """Cancels a fetch; its `Fetched` follows once all writes have stopped."""
+
+        def cancel() -> None:
+            scope, arriving = self._scopes.get(number), self._arriving.get(number)
+            if scope is not None:
+                scope.cancel()
+            elif arriving is not None and arriving.whole is None:
+                self._ended(arriving, _given_up(number))
+
+        self._soon(cancel)
+
+    def forget(self, number: int) -> None:
+        """Forgets a finished fetch, which `Incoming` will no longer name."""
+        self._soon(lambda: self._arriving.pop(number, None))
+
+    def node_died(self, address: str) -> None:
+        """Cancels fetches from a node, whose connections may never close, and releases its connections and memory."""
+
+        def died() -> None:
+            self._forget(address)
+            for stream in self._idle.pop(address, ()):
+                stream.sock.close()
+            for arriving in self._arriving.values():
+                asked, scope = arriving.asked
+                if asked == address:
+                    scope.cancel()
+
+        if self._thread is not None:
+            self._soon(died)
+
+    def serve(self, sock: system.Socket) -> None:
+        """Takes over an authenticated connection from another node."""
+        self._soon(lambda: self._nursery.start_soon(self._serve, sock))
+
+    def send(self, number: int, source: Source | Incoming | Elsewhere | None) -> None:
+        """Answers an `Asked`; None if the object is not here. A `Sent` follows each `Source` and `Incoming`."""
+
+        def answer() -> None:
+            channel = self._answers.pop(number, None)
+            if channel is not None:
+                channel.send_nowait(self._arriving[source.number] if isinstance(source, Incoming) else source)
+            elif isinstance(source, Source | Incoming):
+                self._news.say(Sent(number))
+
+        self._soon(answer)
+
+    def close(self) -> None:
+        """Interrupts and ends the thread."""
+        if self._thread is not None:
+            self._soon(lambda: self._nursery.cancel_scope.cancel())
+            self._thread.join(JOIN_S)
+            if self._thread.is_alive():
+                return  # the thread may still write to the queue
+        self._news.close()
+
+    def _soon(self, fn: Callable[[], object]) -> None:
+        self.prepare()
+        with self._starting:
+            if self._trio is None:
+                self._early.append(fn)
+                return
+        import trio
+
+        try:
+            self._trio.run_sync_soon(fn)
+        except trio.RunFinishedError:
+            self._early.append(fn)
+
+    # --- the thread --------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        try:
+            import trio
+
+            trio.run(self._main)
+        except BaseException:
+            log.exception("transfers have ended, and begin anew")
+            with self._starting:
+                self._trio = None
+            self._news.say(Ended())
+
+    async def _main(self) -> None:
+        import trio
+
+        async with trio.open_nursery() as self._nursery:
+            with self._starting:
+                self._trio = trio.lowlevel.current_trio_token()
+                early, self._early = self._early, []
+            for fn in early:
+                fn()
+            try:
+                await trio.sleep_forever()
+            finally:
+                for stream in itertools.chain.from_iterable(self._idle.values()):
+                    stream.sock.close()
+                self._idle.clear()
+                for address in list(self._neighbours):
+                    self._forget(address)
+
+    # --- fetching ----------------------------------------------------------------------------------------------------
+
+    async def _fetch(self, arriving: Arriving, scope: trio.CancelScope) -> None:
+        number = arriving.fetch.number
+        done = _given_up(number)
+        try:
+            with scope:
+                try:
+                    done = await self._bring(arriving)
+                except Exception as error:  # a bug here fails only this object
+                    log.exception("a fetch failed")
+                    done = Fetched(number, error=repr(error))
+        finally:
+            del self._scopes[number]
+            self._ended(arriving, done)
+
+    def _ended(self, arriving: Arriving, done: Fetched) -> None:
+        if not done.kept:
+            arriving.end(whole=not done.error)
+        self._news.say(done)
+
+    async def _bring(self, arriving: Arriving) -> Fetched:
+        """Tries the plan's sources in turn until the object is complete."""
+        fetch, plan = arriving.fetch, arriving.plan
+        had = plan.have
+        while True:
+            address = fetch.address if plan.asks == plan.origin else self.address_of(plan.asks)
+            try:
+                if await self._ask(address, arriving):
+                    return Fetched(fetch.number, arriving.checksum)
+            except _UselessError as error:
+                return Fetched(fetch.number, error=str(error), cancelled=error.anew)
+            except pieces.DiskError as error:
+                return Fetched(fetch.number, error=str(error), disk_errno=error.errno or errno.EIO)
+            except (OSError, FtrayError) as error:
+                if not plan.lost(for_good=isinstance(error, _NothingThereError)):
+                    kept = plan.have > had and not fetch.path
+                    unreachable = not isinstance(error, _NothingThereError)
+                    return Fetched(fetch.number, error=str(error), kept=kept, unreachable=unreachable)
+                log.info("object %s: %s; it goes on elsewhere", fetch.object_id.hex(), error)
+
+    async def _ask(self, address: str | None, arriving: Arriving) -> bool:
+        """True if the object is complete, False if redirected. Raises OSError, FtrayError."""
+        import trio
+
+        if address is None:
+            raise _NothingThereError("the node that has a part of it is not known here")
+        with trio.CancelScope() as scope:
+            arriving.asked = address, scope
+            idle = self._idle.get(address)
+            if idle:
+                try:
+                    return await self._over(idle.pop(), address, arriving)
+                except _UnansweredError:
+                    pass  # the other end had closed it meanwhile
+            return await self._over(await self._connect(address), address, arriving)
+        raise _NothingThereError("its node is dead")
+
+    async def _over(self, stream: Stream, address: str, arriving: Arriving) -> bool:
+        fetch, plan = arriving.fetch, arriving.plan
+        whole = False
+        try:
+            digest = await arriving.digest(plan.have)
+            try:
+                what, size, place = await pieces.ask(
+                    stream, Question(fetch.object_id, plan.have, digest, plan.origin, plan.place, tuple(plan.tried))
+                )
+            except OSError as error:
+                raise _UnansweredError(str(error)) from error
+            if what == ABSENT:
+                whole = True
+                raise _NothingThereError("it has no copy")
+            if size != fetch.size:
+                raise _NothingThereError(f"it has {size:,} bytes instead of {fetch.size:,}")
+            if what == OTHER:
+                raise _UselessError("another value has taken its place", anew=True)
+            if what == ELSEWHERE:
+                node_id = await stream.take(NODE_ID_BYTES)
+                whole = True
+                try:
+                    plan.sent_on(node_id, place)
+                except ValueError as error:
+                    raise OSError(str(error)) from None
+                return False
+            plan.told_place(place)
+            if what == SHARED:
+                copied = await self._copy(Place(*PLACE.unpack(await stream.take(PLACE.size))), address, arriving)
+                await stream.give(bytes([copied]))
+                if copied:
+                    whole = True
+                    return True
+            await arriving.receive(stream)
+            damaged = not (await stream.take(1))[0]
+            await stream.give(RECEIVED)
+            whole = True
+            if damaged:
+                raise _UselessError("its file there is damaged")
+            return True
+        finally:
+            idle = self._idle.setdefault(address, [])
+            if whole and len(idle) < IDLE_MAX:
+                idle.append(stream)
+            else:
+                stream.sock.close()
+
+    async def _copy(self, place: Place, address: str, arriving: Arriving) -> bool:
+        """Copies from the other node's shared memory. False if that is not accessible."""
+        import trio
+
+        if arriving.fetch.path:
+            return False
+        neighbour = self._neighbours.get(address)
+        if neighbour is None or neighbour.identity != place.identity:
+            self._forget(address)
+            try:
+                neighbour = self._neighbours[address] = Neighbour(place)
+            except OSError:  # another container, or another user's
+                return False
+        view, offset = arriving.missing(), place.offset + arriving.plan.have
+        for start in range(0, view.nbytes, COPY_BYTES):
+            part = view[start : start + COPY_BYTES]
+            neighbour.read_into(part, offset + start)
+            arriving.grew(part.nbytes)
+            await trio.lowlevel.checkpoint()
+        return True
+
+    def _forget(self, address: str) -> None:
+        neighbour = self._neighbours.pop(address, None)
+        if neighbour is not None:
+            neighbour.close()
+
+    async def _connect(self, address: str) -> Stream:
+        """A new connection, authenticated. Raises OSError, FtrayError."""
+        sock = await connect(address)
+        stream = Stream(sock)
+        try:
+            tune(sock)
+            handshake = ClientHandshake(self._token, ROLE_TRANSFER, self.cluster_id, system.urandom(NONCE_BYTES))
+            await stream.give(handshake.hello)
+            while not handshake.done:
+                answer = handshake.receive(await stream.take(1))
+                if answer:
+                    await stream.give(answer)
+            await stream.give(self._node_id)
+        except BaseException:
+            sock.close()
+            raise
+        return Stream(sock, lambda: self._progress.add(address))
+
+    # --- serving -----------------------------------------------------------------------------------------------------
+
+    async def _serve(self, sock: system.Socket) -> None:
+        """Serves requests until the other end closes the connection."""
+        stream = Stream(sock)
+        try:
+            tune(sock)
+            node_id = await stream.take(NODE_ID_BYTES)
+            while True:
+                await self._wait_for_question(stream)
+                await self._answer(stream, await pieces.asked(stream), node_id)
+        except OSError:
+            pass  # the requester sees the failure
+        except Exception:
+            log.exception("an object could not be sent")
+        finally:
+            sock.close()
+
+    async def _wait_for_question(self, stream: Stream) -> None:
+        import trio
+
+        with trio.move_on_after(IDLE_S) as patience:
+            await trio.lowlevel.wait_readable(stream.sock)
+        if patience.cancelled_caught:
+            raise OSError("nothing was asked for long")
+
+    async def _answer(self, stream: Stream, question: Question, node_id: bytes) -> None:
+        import trio
+
+        self._questions += 1
+        number = self._questions
+        near = is_here(stream.sock)
+        give, take = trio.open_memory_channel[Source | Arriving | Elsewhere | None](1)
+        self._answers[number] = give
+        origin = b"" if question.origin == self._node_id else question.origin
+        self._news.say(Asked(number, question.object_id, node_id, near, origin, question.tried))
+        source: Source | Arriving | Elsewhere | None = None
+        whole = True
+        try:
+            source = await take.receive()
+            if source is None:
+                await stream.give(ANSWER.pack(ABSENT, 0, 0))
+            elif isinstance(source, Elsewhere):
+                await stream.give(ANSWER.pack(ELSEWHERE, source.size, source.place) + source.node_id)
+            elif isinstance(source, Arriving):
+                await self._feed(stream, source, question)
+            elif question.start > source.size:
+                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+            elif source.path:
+                whole = await self._send_file(stream, source, question)
+            else:
+                await self._send_memory(stream, source, question, near)
+        except pieces.DiskError as error:
+            # The other node only sees a closed connection, and would retry for ever unless this copy is dropped.
+            whole = error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+            raise
+        finally:
+            self._answers.pop(number, None)
+            if isinstance(source, Source | Arriving):
+                self._news.say(Sent(number, not whole))
+
+    async def _send_memory(self, stream: Stream, source: Source, question: Question, near: bool) -> None:
+        if question.start:
+            view = self._arena.write_view(source.offset, question.start, fresh=True)
+            if await pieces.digest_of(view) != question.digest:
+                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+                return
+        if near:
+            shared = ANSWER.pack(SHARED, source.size, source.place) + place_in(self._arena.fd, source.offset)
+            await stream.give(shared)
+            if (await stream.take(1))[0]:
+                return
+        else:
+            await stream.give(ANSWER.pack(PRESENT, source.size, source.place))
+        await pieces.send_memory(stream, self._arena, source.offset, question.start, source.size)
+        await self._sent(stream, source.size - question.start)
+
+    async def _feed(self, stream: Stream, arriving: Arriving, question: Question) -> None:
+        """Forwards an object that is still arriving."""
+        start, size = question.start, arriving.fetch.size
+        if not arriving.may_feed(start, question.origin, question.place):
+            await stream.give(ANSWER.pack(ABSENT, 0, 0))
+        elif start and await arriving.digest(start) != question.digest:
+            await stream.give(ANSWER.pack(OTHER, size, 0))
+        else:
+            await stream.give(ANSWER.pack(PRESENT, size, 0))
+            await arriving.feed(stream, start)
+            await self._sent(stream, size - start)
+
+    async def _send_file(self, stream: Stream, source: Source, question: Question) -> bool:
+        """Sends a spill file. Returns whether its checksum matched."""
+        spilled = pieces.SpilledObject(source.path, source.size)
+        try:
+            if question.start and await spilled.digest(question.start) != question.digest:
+                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+                return True
+            await stream.give(ANSWER.pack(PRESENT, source.size, source.place))
+            await spilled.send(stream)
+            whole = spilled.checksum == source.checksum
+            await self._sent(stream, source.size - question.start, whole)
+            return whole
+        finally:
+            spilled.close()
+
+    async def _sent(self, stream: Stream, count: int, whole: bool = True) -> None:
+        self.sent_bytes_total += count  # first: the receiver may report completion at once
+        await stream.give(bytes([whole]))
+        await stream.take(len(RECEIVED))
+
+
+class _UnansweredError(OSError):
+    """The connection ended before any reply about the object."""
+
+
+class _NothingThereError(OSError):
+    """Retrying that node is pointless."""
+
+
+class _UselessError(Exception):
+    """The received data is unusable. `anew`: a restart may succeed."""
+
+    def __init__(self, why: str, anew: bool = False) -> None:
+        super().__init__(why)
+        self.anew = anew
+
+
+def _given_up(number: int) -> Fetched:
+    return Fetched(number, error="nobody wants it any more", cancelled=True)

@@ -1,0 +1,1 @@
+"""Downloads, unpacks and caches runtime environments."""

@@ -1,0 +1,1 @@
+"""Worker processes: the fork server, the pool, and records of exits."""

@@ -1,0 +1,101 @@
+"""Resolves an address to live sessions on this machine, for `init` and the CLI.
+
+    auto                    the newest cluster of `ftray start`; without one, the newest session of a program
+    HOST:PORT[,HOST:PORT]   the cluster whose head (or one of them) listens there
+    /tmp/.../session_...    the session with this folder: that of a program listens on unix sockets only
+
+Role: shell, like `session.py`. Internal endpoints (`tcp:HOST:PORT`, `unix:PATH`) are also accepted.
+
+Rejected: a TCP port per session (anyone who can connect could guess tokens); the driver's pid (pids are reused).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from ftray.session.dir_lock import State
+from ftray.session.folders import find_sessions, read_session
+from ftray.session.own_address import is_local
+from ftray.wire.endpoints import split_address
+from ftray.wire.names import NAMES
+
+AUTO = "auto"
+FORMS = "'auto', 'host:port' (of each head, with commas), or a session's folder"
+_HEAD_SOCKET = "/sockets/gcs.sock"
+
+
+def address_of(session: Mapping[str, Any]) -> str:
+    """The address of a session, from its `gcs_endpoints` and `session_dir`."""
+    heads = [each.removeprefix("tcp:") for each in session["gcs_endpoints"] if each.startswith("tcp:")]
+    return ",".join(heads) or str(session["session_dir"])
+
+
+def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict[str, Any]]:
+    """The live sessions of one cluster, newest first, if any. Raises ValueError for an invalid address.
+
+    Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder.
+    """
+    address = address.strip().removeprefix("ftray://")
+    folder = _folder(address)
+    if folder:
+        session = read_session(folder, state)
+        return [session] if session is not None else []
+    wanted = set() if address == AUTO else {_head(part.strip()) for part in address.split(",")}
+    sessions = find_sessions(root, state)
+    if address != AUTO:
+        sessions = _with_head(sessions, wanted)
+    started = [each for each in sessions if started_by_command(each)]
+    if not started:
+        return sessions[:1]
+    return [each for each in started if each.get("cluster_id") == started[0].get("cluster_id")]
+
+
+def started_by_command(session: Mapping[str, Any]) -> bool:
+    """Whether `ftray start` created the session: it listens on TCP, or has joined one that does."""
+    if session.get("embedded"):
+        return False
+    return any(str(endpoint).startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
+
+
+def _folder(address: str) -> str:
+    """The session folder that the address names, or ''."""
+    path = address.removeprefix("unix:")
+    if path == address and os.sep not in path:
+        return ""
+    return os.path.abspath(path.removesuffix(_HEAD_SOCKET))
+
+
+def _head(part: str) -> tuple[str, int]:
+    host, _, port = part.removeprefix("tcp:").rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise ValueError(f"{part!r} is no address: it must be {FORMS}")
+    return split_address(part)
+
+
+def _with_head(sessions: list[dict[str, Any]], wanted: set[tuple[str, int]]) -> list[dict[str, Any]]:
+    """The sessions that list one of these heads, by the same host name or else by an alias."""
+    pairs = [
+        (session, host, known)
+        for session in sessions
+        for known, known_port in _heads_of(session)
+        for host, port in wanted
+        if port == known_port
+    ]
+    found = [session for session, host, known in pairs if host == known]
+    if not found:
+        addresses = NAMES.wait([host for _, *hosts in pairs for host in hosts])
+        found = [session for session, host, known in pairs if _same_host(addresses[host], addresses[known])]
+    return [session for session in sessions if session in found]
+
+
+def _heads_of(session: Mapping[str, Any]) -> list[tuple[str, int]]:
+    try:
+        return [split_address(each) for each in session.get("gcs_endpoints", ()) if each.startswith("tcp:")]
+    except ValueError:
+        return []
+
+
+def _same_host(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
+    return bool(set(one) & set(other)) or (any(map(is_local, one)) and any(map(is_local, other)))

@@ -1,0 +1,211 @@
+"""Launches and stops node processes, for `init`, the command line and test clusters.
+
+Role: shell. The process starts before its spec is known, since imports take most of its start time. It reads the spec
+as one line on stdin and replies with one line on stdout. With `lifeline` in the spec it stops when that stdin closes,
+which the kernel does on any exit of the launcher.
+
+Rules: this module imports almost nothing, because `init` waits for it. Forked children of the launcher close the pipes,
+so that the node still ends with the launcher.
+
+Rejected: `atexit` alone (SIGKILL runs no handler); forking the launcher instead of a fresh interpreter (it has threads,
+and the user's modules).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+STOP_TIMEOUT_S = 5.0
+LAST_WORDS_BYTES = 8192
+FOLDERS = ("session_root", "gcs_dir")
+"""Spec fields that are paths, and need not be valid UTF-8."""
+_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+_CODE = (
+    f"import sys; {_ROOT!r} in sys.path or sys.path.insert(0, {_ROOT!r}); from ftray.raylet.main import main; main()"
+)
+
+_started: list[NodeProcess] = []
+"""The node processes that this process manages."""
+_forks_watched = False
+
+
+class NotStartedError(Exception):
+    """A node failed to start. `said` is its reported reason, if any; otherwise `last_words` has its output."""
+
+    def __init__(self, how: str, node: NodeProcess, said: str = "", kind: str = "") -> None:
+        super().__init__(said or ": ".join(filter(None, (how, node.last_words))))
+        self.how = how
+        self.said = said
+        self.kind = kind
+        """The name of the errno or exception class behind `said`."""
+        self.last_words = node.last_words
+        self.exit_code = node.process.returncode
+
+
+class NodeProcess:
+    """A node process that this process has started."""
+
+    def __init__(self, *, own_session: bool = True) -> None:
+        """Starts the process in a new session, or only a new process group (for `init`; see `session/terminal.py`).
+        Either way Ctrl-C does not reach it."""
+        global _forks_watched
+        if not _forks_watched:
+            _forks_watched = True
+            os.register_at_fork(after_in_child=_forget)
+        self.last_words = ""
+        """Its output up to its reply or exit."""
+        self._begun = False
+        self._errors = _memory_file()
+        try:
+            # -P: nothing in the current directory can shadow the standard library.
+            self.process = subprocess.Popen(
+                [sys.executable, "-P", "-c", _CODE],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=self._errors,
+                start_new_session=own_session,
+                process_group=None if own_session else 0,
+            )
+        except OSError as error:
+            os.close(self._errors)
+            raise _no_process(error) from error
+        _started.append(self)
+
+    def begin(self, spec: dict[str, Any]) -> None:
+        """Sends the spec. Folder names may be any bytes; all other text must be valid UTF-8."""
+        import json
+
+        from ftray.wire.paths import sendable
+
+        stdin = self.process.stdin
+        assert stdin is not None
+        folders = {name: sendable(spec[name]) for name in FOLDERS if spec.get(name)}
+        self._begun = True
+        try:
+            stdin.write(json.dumps({**spec, **folders}).encode() + b"\n")
+            stdin.flush()
+            if not spec.get("lifeline"):
+                stdin.close()
+        except OSError:
+            pass  # already dead: `ready` reports why
+
+    def ready(self, timeout_s: float) -> dict[str, Any]:
+        """Waits until the node has joined its cluster; returns its description.
+
+        Raises NotStartedError on failure; the process has then exited.
+        """
+        import json
+
+        line = self._read_line(timeout_s)
+        if not line:
+            self.stop(signal.SIGTERM)
+            how = f"was not ready within {timeout_s:g} s" if line is None else "ended before it was ready"
+            raise NotStartedError(f"the node process {how}", self)
+        try:
+            answer: dict[str, Any] = json.loads(line)
+            if answer["ok"]:
+                self._hear_no_more()
+                return answer
+            said, kind = str(answer.get("error", "the node did not say why it failed")), str(answer.get("kind", ""))
+        except (LookupError, TypeError, ValueError):
+            said, kind = f"the node answered with what is no ready line: {line[:200]!r}", ""
+        self.stop()
+        raise NotStartedError("the node process could not start", self, said, kind)
+
+    def _read_line(self, timeout_s: float) -> bytes | None:
+        """The reply line; empty if the process exited without one, None on timeout."""
+        import select
+        import time
+
+        stdout = self.process.stdout
+        assert stdout is not None
+        deadline = time.monotonic() + timeout_s
+        answers = select.poll()  # `select.select` takes no descriptor above 1,023, and programs may have many open
+        answers.register(stdout, select.POLLIN)
+        data = b""
+        while not data.endswith(b"\n"):
+            if not answers.poll(max(0.0, deadline - time.monotonic()) * 1000):
+                return None
+            chunk = os.read(stdout.fileno(), 65536)
+            if not chunk:
+                return b""
+            data += chunk
+        return data
+
+    def stop(self, signum: int = 0, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Stops the node by a signal or by closing its lifeline, and waits. Kills it on timeout, or if it has no spec
+        yet. Idempotent."""
+        process = self.process
+        if signum or not self._begun:
+            process.send_signal(signum if self._begun else signal.SIGKILL)
+        else:
+            self._cut_lifeline()
+        self.wait(timeout_s)
+
+    def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Waits for a stopping node to exit, and kills it on timeout."""
+        try:
+            self.process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+        self._let_go()
+
+    def let_go(self) -> None:
+        """Detaches a node that outlives this process, without Python's warning about a running child."""
+        self._let_go()
+        self.process.returncode = 0
+
+    def _let_go(self) -> None:
+        self._cut_lifeline()
+        self._hear_no_more()
+        if self in _started:
+            _started.remove(self)
+
+    def _cut_lifeline(self) -> None:
+        assert self.process.stdin is not None
+        try:
+            self.process.stdin.close()
+        except OSError:  # unread input is lost
+            pass
+
+    def _hear_no_more(self) -> None:
+        """Collects and closes its output, once it has replied (and writes to its log) or exited."""
+        assert self.process.stdout is not None
+        self.process.stdout.close()
+        if self._errors >= 0:
+            size = os.fstat(self._errors).st_size
+            words = os.pread(self._errors, LAST_WORDS_BYTES, max(0, size - LAST_WORDS_BYTES))
+            self.last_words = words.decode("utf-8", "replace").strip()
+            os.close(self._errors)
+            self._errors = -1
+
+
+def _memory_file() -> int:
+    """A file for output before the log exists. In memory, since there may be no temporary folder."""
+    try:
+        return os.memfd_create("ftray-errors")
+    except (AttributeError, OSError):
+        from ftray.store.arena import memory_file  # has fallbacks, but is slower to import
+
+        return memory_file("ftray-errors")
+
+
+def _no_process(error: OSError) -> Exception:
+    from ftray.exceptions import FtrayError
+    from ftray.wire.threads import explained
+
+    return FtrayError(f"the node process can't be started: {explained(error)}")
+
+
+def _forget() -> None:
+    """In a forked child: detaches the parent's nodes."""
+    for node in list(_started):
+        node.let_go()

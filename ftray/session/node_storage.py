@@ -1,0 +1,71 @@
+"""The directories of a node: its session folder and, on a head, the files of the GCS journal.
+
+Role: shell. These use file locks, /proc and other sessions' folders, so the simulator supplies its own `NodeStorage`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from ftray.gcs.files import OS_FILES, Files
+from ftray.session import dir_lock as claims
+from ftray.session import folders as session
+from ftray.session import scratch
+
+
+class NodeStorage(Protocol):
+    """What a node needs from the file system, apart from logs and spilled objects."""
+
+    files: Files
+    """For the GCS journal."""
+
+    def open_session(self, root: str | None, token: bytes) -> str:
+        """Creates the session folder and returns its path. Raises SessionError."""
+
+    def announce(self, description: dict[str, Any]) -> None:
+        """Lets drivers and commands on this machine find the node. Raises OSError."""
+
+    def keep(self, directory: str) -> None:
+        """Protects a directory from cleaners of temporary files while the node runs."""
+
+    def touch(self) -> None:
+        """Shows other machines that share the folder that the node is alive."""
+
+    def close_session(self) -> None:
+        """Removes everything but the logs."""
+
+
+class LocalStorage:
+    """`NodeStorage` on this machine's file system."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.files: Files = OS_FILES
+        self._environ = environ
+        self._session_dir = ""
+
+    def open_session(self, root: str | None, token: bytes) -> str:
+        root = root or self._environ.get("FTRAY_SESSION_ROOT") or session.default_root()
+        session.clean_dead_sessions(session.checked_root(root))
+        scratch.sweep()
+        self._session_dir = session.create_session(root)
+        try:
+            if spill_directory := self._environ.get("FTRAY_SPILL_DIRECTORY"):
+                session.spill_elsewhere(self._session_dir, spill_directory)
+            session.write_token(self._session_dir, token)
+        except BaseException:
+            self.close_session()
+            raise
+        return self._session_dir
+
+    def announce(self, description: dict[str, Any]) -> None:
+        session.write_node_json(self._session_dir, description)
+
+    def keep(self, directory: str) -> None:
+        claims.spare(directory)
+
+    def touch(self) -> None:
+        claims.show_life()
+
+    def close_session(self) -> None:
+        session.clean_session(self._session_dir)

@@ -1,0 +1,207 @@
+"""A node's start specification: parsing, validation and defaults.
+
+Role: defaults come from this process's machine limits (`machine.py`). The specification is one line of JSON on the
+standard input of `python -m ftray.raylet.main`. `NodeSpec` lists its fields; docs/internals/processes.md describes the
+node process.
+
+Rejected: command-line arguments (`ps` would show the token to all users).
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.exceptions import FtrayError
+from ftray.raylet.workers.fork_client import WORKER_ENTRY, WORKER_START
+from ftray.scheduling.resources import parse_resources
+from ftray.session.gpus import NO_GPUS, Gpus, find_gpus
+from ftray.session.machine import mapping_limit, memory_limit, usable_cpus
+from ftray.wire.endpoints import split_advertised
+from ftray.wire.paths import received
+
+TOKEN_BYTES = 32
+STORE_SHARE = 0.3
+"""The fraction of memory for the object store."""
+STORE_BYTES_MIN = 1 << 20
+HEAP_SHARE = 0.6
+"""The fraction of memory that tasks may request."""
+
+
+class SpecError(FtrayError):
+    """The node's specification is invalid."""
+
+
+class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A node's start options. A field that is None is detected or gets a default."""
+
+    head: bool = True
+    address: str | None = None
+    """The GCS endpoints of the cluster to join, `host:port`, separated by commas."""
+    num_cpus: float | None = None
+    num_gpus: float | None = None
+    memory: float | None = None
+    """Bytes that tasks may ask for."""
+    resources: dict[str, float] | None = None
+    labels: dict[str, str] | None = None
+    object_store_bytes: int | None = None
+    session_root: str | None = None
+    host: str | None = "127.0.0.1"
+    """The listen address. None, for a joining node: the address at which the other members reach this machine."""
+    advertise: str | None = None
+    """The `HOST` or `HOST:PORT` that others use, if it differs from the listen address."""
+    port: int | None = None
+    """The TCP port of the node, and of a head's GCS; 0 for any. None: no port for a head, any port for other nodes."""
+    heads: list[str] = []
+    """All heads of a replicated cluster, as `tcp:host:port`, including this one; with `join`, the existing heads. Empty
+    for a head that takes them from its `gcs_dir`."""
+    head_endpoint: str | None = None
+    """Which of the heads this one is; None for the only head of its cluster."""
+    join: bool = False
+    """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
+    gcs_dir: str | None = None
+    """The GCS journal's directory. By default it is in the session, and ends with the node."""
+    join_timeout_ms: float | None = None
+    """How long the node may take to join its cluster."""
+    lifeline: bool = False
+    """Stop when standard input closes, without a grace period for workers."""
+    token: str | None = None
+    """Hex."""
+    config: dict[str, Any] = {}
+    fsync: bool | None = None
+    """Whether GCS writes survive a power cut; by default, if others can join."""
+    worker_entry: str = WORKER_ENTRY
+    worker_start: str = WORKER_START
+    """A forked worker's entry function and argument struct; tests substitute their own."""
+    hooks: list[tuple[str, str]] = []
+    """Pairs of `module:name` and a text argument, called before the node is built. The chaos harness uses them to
+    inject network and disk faults. Workers inherit their effects."""
+
+
+def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
+    """Calls the functions of `NodeSpec.hooks`. Raises SpecError if one cannot be imported."""
+    for name, text in hooks:
+        module, _, function = name.partition(":")
+        try:
+            hook = getattr(importlib.import_module(module), function)
+        except (ImportError, AttributeError, ValueError) as error:
+            raise SpecError(f"the hook {name!r} can't be called: {error}") from None
+        hook(text)
+
+
+def goes_on(data: bytes) -> bool:
+    """Whether the specification continues after this line: programs write one line, people several."""
+    if b"\0" in data:
+        return True  # UTF-16, which no program writes here: it is a file, so read to its end
+    text = data.decode("utf-8-sig", "replace")
+    try:
+        json.loads(text)
+    except json.JSONDecodeError as error:
+        return bool(text.strip()) and not text[error.pos :].strip()
+    except (ValueError, RecursionError):
+        pass
+    return False
+
+
+def parse_spec(line: bytes) -> NodeSpec:
+    """Parses a line of JSON, or a hand-written file. Raises SpecError."""
+    try:
+        spec = msgspec.json.decode(line, type=NodeSpec)
+    except (ValueError, RecursionError):
+        from ftray.wire.user_files import Document, UserFileError
+
+        try:
+            spec = Document(line).read_as(NodeSpec)
+        except UserFileError as error:
+            raise SpecError(f"the specification of the node is wrong: {error}") from None
+    spec.session_root = received(spec.session_root) if spec.session_root else None
+    spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None
+    if not spec.head and not spec.address:
+        raise SpecError("a node that is no head needs the address of one: host:port")
+    if spec.address:
+        endpoints_of(spec.address)
+    if spec.advertise:
+        try:
+            split_advertised(spec.advertise)
+        except ValueError as error:
+            raise SpecError(f"advertise: {error}") from None
+    if (spec.heads or spec.join) and spec.head_endpoint is None:
+        raise SpecError("one of several heads must be told which one it is: head_endpoint")
+    if not spec.head and spec.head_endpoint is not None:
+        raise SpecError("a node that is no head can't be one of several")
+    for endpoint in (*spec.heads, *([spec.head_endpoint] if spec.head_endpoint is not None else [])):
+        if endpoints_of(endpoint) != [endpoint] or not endpoint.startswith("tcp:"):
+            raise SpecError(f"{endpoint!r} is not the endpoint of a head: it must be tcp:host:port")
+    if spec.head_endpoint is not None and spec.heads and not spec.join and spec.head_endpoint not in spec.heads:
+        raise SpecError(f"this head, {spec.head_endpoint}, is not among the heads: {', '.join(spec.heads)}")
+    return spec
+
+
+def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
+    """The cluster token: given, from FTRAY_TOKEN, or, for a head, a new one. Raises SpecError."""
+    text = spec.token or environ.get("FTRAY_TOKEN", "")
+    if not text:
+        if spec.head:
+            return system.urandom(TOKEN_BYTES)
+        raise SpecError("joining a cluster needs its token: set FTRAY_TOKEN to what is in the head's token file")
+    try:
+        return bytes.fromhex(text.strip())
+    except ValueError:
+        raise SpecError("the cluster token must be hexadecimal, as in the head's token file") from None
+
+
+def endpoints_of(address: str) -> list[str]:
+    """Converts `host:port,host:port` to endpoints; endpoints pass unchanged. Raises SpecError."""
+    found = []
+    for part in address.split(","):
+        part = part.strip()
+        if part.startswith(("tcp:", "unix:")):
+            found.append(part)
+            continue
+        host, _, port = part.rpartition(":")
+        if not host or not port.isdigit() or int(port) > 65535:
+            raise SpecError(f"{part!r} is not the address of a head: it must be host:port")
+        found.append(f"tcp:{host}:{port}")
+    return found
+
+
+def store_bytes_of(spec: NodeSpec) -> int:
+    """The size of the object store. Raises SpecError."""
+    if spec.object_store_bytes is None:
+        return max(int(mapping_limit().limit_bytes * STORE_SHARE), STORE_BYTES_MIN)
+    if spec.object_store_bytes < STORE_BYTES_MIN:
+        raise SpecError(f"object_store_memory={spec.object_store_bytes}: the least is {STORE_BYTES_MIN}")
+    limit = mapping_limit()
+    if spec.object_store_bytes > limit.limit_bytes:
+        raise SpecError(
+            f"object_store_memory={spec.object_store_bytes}: {limit.where} has {limit.limit_bytes} bytes in all; "
+            "writing beyond them would end the writer"
+        )
+    return spec.object_store_bytes
+
+
+def gpus_of(spec: NodeSpec, environ: Mapping[str, str]) -> Gpus:
+    """The GPUs of the node. Raises SpecError."""
+    try:
+        return find_gpus(environ, spec.num_gpus)
+    except ValueError as error:
+        raise SpecError(str(error)) from None
+
+
+def resources_of(spec: NodeSpec, gpus: Gpus = NO_GPUS) -> dict[str, float]:
+    """The node's total resources. Raises SpecError."""
+    cpus = spec.num_cpus if spec.num_cpus is not None else usable_cpus()
+    memory = spec.memory if spec.memory is not None else int(memory_limit().limit_bytes * HEAP_SHARE)
+    try:
+        num_gpus = spec.num_gpus if spec.num_gpus is not None else len(gpus.ids) or None
+        resources = dict(spec.resources or {})
+        if num_gpus and gpus.model:
+            resources.setdefault(f"accelerator_type:{gpus.model}", 1)
+        return parse_resources(cpus, num_gpus, memory, resources)
+    except (TypeError, ValueError) as error:
+        raise SpecError(f"the resources of the node are wrong: {error}") from None
