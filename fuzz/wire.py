@@ -17,12 +17,12 @@ from ftray.gcs.raft import messages as raft_messages
 from ftray.raylet.objects import chunk_protocol as p
 from ftray.raylet.objects import transfers as t
 from ftray.raylet.objects.partial_object import Arriving
-from ftray.store.neighbour import PLACE
+from ftray.store.same_machine import PLACE
 from ftray.wire import frames as f
 from ftray.wire import handshake as h
 from ftray.wire import messages as m
 from ftray.wire.handover import Arrivals
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 
 
 def pieces(data: bytes, sizes: bytes) -> Iterator[bytes]:

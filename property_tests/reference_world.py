@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ftray.ownership.outbox import Outbox
+from ftray.ownership.ownership_transfer import estate_of, inherit, let_go
 from ftray.ownership.references import (
     REGISTERED,
     AckReturns,
@@ -35,7 +36,6 @@ from ftray.ownership.references import (
     RemoveBorrower,
     TaskMayReply,
 )
-from ftray.ownership.succession import estate_of, inherit, let_go
 
 Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")

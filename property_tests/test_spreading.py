@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from ftray.store.spreading import SENT_ON_MAX, Arrival, Takers
+from ftray.store.broadcast import SENT_ON_MAX, Arrival, Takers
 
 SIZE = 7
 VALUE = bytes(range(1, SIZE + 1))

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.ownership.lineage import Lineage
-from ftray.ownership.rebuilds import Rebuilds
+from ftray.ownership.lineage_references import Rebuilds
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import Visitors
 from ftray.raylet.leasing.leases import Leases

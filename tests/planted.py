@@ -19,11 +19,11 @@ from ftray.gcs.journal import FRAME_HEAD_BYTES, Journal, decode_frame_head, plac
 from ftray.gcs.journal_format import META, decode_records, encode_record
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.elections import Elections
+from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.raft.leading import Leading
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.replica import RaftReplica
-from ftray.gcs.raft.window import Window
 from ftray.gcs.serving import Serving
 from ftray.gcs.state import group_repair, groups
 from ftray.gcs.state import state as state_module

@@ -25,7 +25,7 @@ from ftray.gcs.state.commands import AnyCommand
 from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_TASK, ROLE_TOOL
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Link, Reactor
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -18,7 +18,7 @@ from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource, plain_resource
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids

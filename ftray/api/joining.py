@@ -23,10 +23,10 @@ from ftray.wire.descriptors import fetch_memory
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
 from ftray.wire.messages import RegisterClient, Unregister
-from ftray.wire.names import NAMES
 from ftray.wire.paths import sendable
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Handler, Link
+from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble

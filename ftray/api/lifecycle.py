@@ -281,7 +281,7 @@ def _in_child() -> None:
 
 
 def _session_of_worker() -> Session:
-    from ftray.wire.places import place_of
+    from ftray.wire.process_endpoints import place_of
     from ftray.worker.core import get_core
 
     core = get_core()

@@ -22,7 +22,7 @@ from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, actor_group_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.serialization.codec import serialize
-from ftray.wire.where import LabelRule
+from ftray.wire.placement import LabelRule
 from ftray.worker.core import Core
 from ftray.worker.objects.access import Answer
 from ftray.worker.objects.refs import ObjectRef

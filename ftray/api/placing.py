@@ -16,7 +16,7 @@ from ftray.api.strategies import (
     rules_of_selector,
 )
 from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource
-from ftray.wire.where import Where
+from ftray.wire.placement import Where
 
 PLACE = 0.001
 """The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ftray.wire.where import ABSENT, EXISTS, IN, NOT_IN, LabelRule
+from ftray.wire.placement import ABSENT, EXISTS, IN, NOT_IN, LabelRule
 
 if TYPE_CHECKING:
     from ftray.api.placement_groups import PlacementGroup

@@ -17,12 +17,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from ftray.chaos.fault_log import FaultLog, LoggedFault
+from ftray.chaos.injector import Made
 from ftray.chaos.kinds import HITS
-from ftray.chaos.making import Made
 from ftray.chaos.nemeses import NEMESES
 from ftray.chaos.record import Fault
-from ftray.chaos.scene import Scene
 from ftray.chaos.suite import Planned
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import clock_ms
 
 FELT_MS_MAX = 10_000.0

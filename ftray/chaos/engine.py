@@ -24,7 +24,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import examining, judging, leftovers, machines, marks, signals
+from ftray.chaos import final_checks as examining
+from ftray.chaos import judging, machines, signals
+from ftray.chaos import node_leaks as leftovers
+from ftray.chaos import task_marks as marks
 from ftray.chaos.against import Target
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import Beat
@@ -34,8 +37,8 @@ from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
 from ftray.chaos.program import Orders, Program
 from ftray.chaos.record import OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
-from ftray.chaos.scene import Scene
 from ftray.chaos.suite import Suite, plan
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError

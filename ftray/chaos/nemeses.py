@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Any
 
-from ftray.chaos.making import (
+from ftray.chaos.injector import (
     Made,
     Nemesis,
     Recovered,
@@ -24,8 +24,8 @@ from ftray.chaos.making import (
     written_again,
 )
 from ftray.chaos.network import NETWORK
-from ftray.chaos.scene import Scene, name_of
-from ftray.chaos.spoiling import SPOILING
+from ftray.chaos.resource_faults import SPOILING
+from ftray.chaos.target import Scene, name_of
 from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.state.tables import ActorState

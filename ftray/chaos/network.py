@@ -14,8 +14,8 @@ from functools import partial
 
 from ftray.chaos.conditions import Condition
 from ftray.chaos.firewall import ICMP_ERRORS
-from ftray.chaos.making import Made, Nemesis, begun_again, busy_node, head_of, other_nodes, written_again
-from ftray.chaos.scene import Scene
+from ftray.chaos.injector import Made, Nemesis, begun_again, busy_node, head_of, other_nodes, written_again
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import NodeProcess
 

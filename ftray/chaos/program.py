@@ -240,8 +240,8 @@ def main() -> None:
             tell("wrong", number, str(error), list(error.details), check=error.check)
         del workload
         if ftray.is_initialized():
-            from ftray.chaos.holding import held
-            from ftray.chaos.leftovers import waited
+            from ftray.chaos.driver_leaks import held
+            from ftray.chaos.node_leaks import waited
 
             tell("left", details=waited(held, HELD_S))
             while said.get():

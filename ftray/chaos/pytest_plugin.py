@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from ftray.chaos.by_hand import Chaos
+    from ftray.chaos.manual import Chaos
     from ftray.cluster_utils import Cluster
 
 MARKER = "ftray_cluster"
@@ -48,8 +48,8 @@ def ftray_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.fixture
 def chaos(ftray_cluster: Cluster) -> Iterator[Chaos]:
-    """Injects faults into that cluster; see `ftray.chaos.by_hand`."""
-    from ftray.chaos.by_hand import Chaos
+    """Injects faults into that cluster; see `ftray.chaos.manual`."""
+    from ftray.chaos.manual import Chaos
 
     made = Chaos(ftray_cluster)
     yield made

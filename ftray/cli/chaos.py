@@ -119,7 +119,7 @@ def run(
     """
     from ftray.chaos.engine import Engine
     from ftray.chaos.record import EXIT_CODES, encode
-    from ftray.chaos.shown import Lines
+    from ftray.chaos.terminal import Lines
     from ftray.cli.tables import console
 
     if against is not None and not against.strip():  # for example, an unset shell variable

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from ftray.chaos.record import Event, Run, Watcher
-from ftray.chaos.shown import Lines, state
+from ftray.chaos.terminal import Lines, state
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType

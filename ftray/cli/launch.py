@@ -20,7 +20,7 @@ from ftray.session.launcher import FOLDERS, NodeProcess, NotStartedError
 from ftray.session.own_address import listen_address
 from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
 from ftray.wire.handshake import ROLE_GCS
-from ftray.wire.names import look_up
+from ftray.wire.resolver import look_up
 from ftray.wire.text import is_text
 
 READY_TIMEOUT_S = 90.0

@@ -21,7 +21,7 @@ from ftray.session.folders import default_root
 from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, interface_addresses, towards
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
-from ftray.wire.names import NAMES
+from ftray.wire.resolver import NAMES
 
 DEFAULT_PORT = 6380
 WAIT_S = 45

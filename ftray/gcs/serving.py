@@ -18,7 +18,7 @@ from typing import Any
 
 from ftray.exceptions import ProtocolError
 from ftray.gcs.codec import encode_changes
-from ftray.gcs.held import HELD_MAX, Held
+from ftray.gcs.deferred_requests import HELD_MAX, Held
 from ftray.gcs.replica import Replica
 from ftray.gcs.state.tables import Change, Code, Table
 from ftray.gcs.watchers import Item, Watcher, WatchHub

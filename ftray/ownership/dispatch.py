@@ -35,9 +35,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ftray.ownership.finding import QueueIndex
+from ftray.ownership.task_index import QueueIndex
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.wire.where import NODE_ID_LABELS, NOT_IN, LabelRule, Where
+from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 
 OVERHEAD_US = 10.0
 """The overhead of a task beyond its own run time."""

@@ -16,7 +16,7 @@ from ftray.ownership.calls import ActorCalls
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.lineage import Lineage, Remembered, Yielded
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.wire.where import Where
+from ftray.wire.placement import Where
 
 
 class _Class(msgspec.Struct, array_like=True):

@@ -32,8 +32,8 @@ from typing import NamedTuple
 from ftray.exceptions import FtrayError
 from ftray.ids import short
 from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
+from ftray.ownership.lineage_references import Rebuilds, Rerun
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
-from ftray.ownership.rebuilds import Rebuilds, Rerun
 from ftray.ownership.recovery_effects import (
     Abandon,
     CopyToOwner,

@@ -49,8 +49,8 @@ from ftray.wire.handshake import (
     cluster_id_of,
 )
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
-from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link, Reactor
+from ftray.wire.resolver import NAMES
 from ftray.wire.termination import SIGTERM_SPREAD_S
 from ftray.wire.text import shown
 

@@ -58,7 +58,7 @@ from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.messages import Message
 from ftray.wire.node_messages import AvoidNode
-from ftray.wire.places import Place, endpoint_at, place_of
+from ftray.wire.process_endpoints import Place, endpoint_at, place_of
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.store_messages import PrefetchObjects, SpareCopies
 

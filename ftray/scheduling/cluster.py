@@ -26,7 +26,7 @@ from collections.abc import Collection, Hashable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
-from ftray.wire.where import Where, labels_of
+from ftray.wire.placement import Where, labels_of
 
 HALF = 2
 """Nodes are packed until 1/HALF of their resources is used."""

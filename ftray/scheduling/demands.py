@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.where import Where
+from ftray.wire.placement import Where
 
 Key = tuple[bytes, int]
 """A client and its scheduling class."""

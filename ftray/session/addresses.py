@@ -19,7 +19,7 @@ from ftray.session.dir_lock import State
 from ftray.session.folders import find_sessions, read_session
 from ftray.session.own_address import is_local
 from ftray.wire.endpoints import split_address
-from ftray.wire.names import NAMES
+from ftray.wire.resolver import NAMES
 
 AUTO = "auto"
 FORMS = "'auto', 'host:port' (of each head, with commas), or a session's folder"

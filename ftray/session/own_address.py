@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 from ftray import system
 from ftray.wire.endpoints import family_of, is_name
-from ftray.wire.names import look_up
+from ftray.wire.resolver import look_up
 
 ANYWHERE = ("0.0.0.0", "::", "")
 LOOPBACK = "127.0.0.1"

@@ -18,7 +18,7 @@ import socket
 
 from ftray import system
 from ftray.wire.endpoints import family_of
-from ftray.wire.names import NAMES, Names
+from ftray.wire.resolver import NAMES, Names
 from ftray.wire.tcp import tcp_info
 
 ATTEMPT_INTERVAL_S = 0.25

@@ -5,9 +5,9 @@ Role: pure data, a part of the union in `messages.py`, which re-exports these na
 
 from __future__ import annotations
 
+from ftray.wire.placement import Where
 from ftray.wire.store_messages import Whereabouts
 from ftray.wire.values import Message
-from ftray.wire.where import Where
 
 
 class LeaseDemand(Message, tag=21):

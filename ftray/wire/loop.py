@@ -19,9 +19,9 @@ from collections import deque
 from collections.abc import Callable
 
 from ftray import system
-from ftray.wire.bell import Bell
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
+from ftray.wire.wakeup import Bell
 
 SLEEP_MAX_S = 3600.0
 STOP_TIMEOUT_S = 5.0

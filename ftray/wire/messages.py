@@ -45,9 +45,9 @@ from ftray.wire.lease_messages import WorkerFree as WorkerFree
 from ftray.wire.lease_messages import WorkerKeeps as WorkerKeeps
 from ftray.wire.lease_messages import WorkerOwns as WorkerOwns
 from ftray.wire.lease_messages import WorkerUnblocked as WorkerUnblocked
-from ftray.wire.life_messages import AskLife as AskLife
-from ftray.wire.life_messages import LifeKnown as LifeKnown
-from ftray.wire.life_messages import LifeMessage
+from ftray.wire.liveness_messages import AskLife as AskLife
+from ftray.wire.liveness_messages import LifeKnown as LifeKnown
+from ftray.wire.liveness_messages import LifeMessage
 from ftray.wire.node_messages import NodeMessage
 from ftray.wire.peer_messages import AddBorrowers as AddBorrowers
 from ftray.wire.peer_messages import BorrowersAdded as BorrowersAdded
@@ -61,6 +61,7 @@ from ftray.wire.peer_messages import PinForever as PinForever
 from ftray.wire.peer_messages import RemoveBorrowers as RemoveBorrowers
 from ftray.wire.peer_messages import ResolveObjects as ResolveObjects
 from ftray.wire.peer_messages import ReturnsHeld as ReturnsHeld
+from ftray.wire.placement import Where
 from ftray.wire.store_messages import AbortObject as AbortObject
 from ftray.wire.store_messages import CopiesFound as CopiesFound
 from ftray.wire.store_messages import CreateObject as CreateObject
@@ -101,7 +102,6 @@ from ftray.wire.values import Dependency as Dependency
 from ftray.wire.values import Message as Message
 from ftray.wire.values import Ref as Ref
 from ftray.wire.values import Value as Value
-from ftray.wire.where import Where
 
 # --- driver or worker -> raylet -------------------------------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
 from ftray.wire import tcp
+from ftray.wire.busy_poll import Spinner
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import parse_endpoint as parse_endpoint
 from ftray.wire.endpoints import tcp_endpoint
@@ -46,8 +47,7 @@ from ftray.wire.handshake import (
     ServerHandshake,
 )
 from ftray.wire.messages import Message, decode, encode
-from ftray.wire.spinning import Spinner
-from ftray.wire.strangers import Strangers
+from ftray.wire.unauthenticated import Strangers
 
 log = logging.getLogger("ftray.wire")
 

@@ -15,8 +15,8 @@ from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
 from ftray.wire.messages import RegisterClient
-from ftray.wire.names import NAMES
 from ftray.wire.reactor import Handler, Link
+from ftray.wire.resolver import NAMES
 from ftray.worker import core as core_module
 from ftray.worker.actor_host.modes import leaves
 from ftray.worker.assembly import assemble

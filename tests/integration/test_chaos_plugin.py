@@ -19,7 +19,7 @@ import time
 import pytest
 
 import ftray
-from ftray.chaos.by_hand import NotHitError
+from ftray.chaos.manual import NotHitError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 

@@ -31,8 +31,8 @@ def members():
 """
 
 FRAGILE = """
-from ftray.chaos.holding import held
-from ftray.chaos.leftovers import waited
+from ftray.chaos.driver_leaks import held
+from ftray.chaos.node_leaks import waited
 from ftray.chaos.workloads import base, fragile
 
 before = members()

@@ -15,7 +15,7 @@ from integration.harness import freeze, wait_for_file, wait_for_none, wait_for_t
 
 import ftray
 from ftray.chaos.conditions import Condition
-from ftray.chaos.holding import held
+from ftray.chaos.driver_leaks import held
 from ftray.chaos.layered import LayeredCluster
 from ftray.cli.tool import ToolClient
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError

@@ -20,9 +20,9 @@ from wire_hosts import Clock, RawPeer, install_clock, make_reactor
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
-from ftray.gcs.raft.memory import BOOTS_KEPT, Memory
-from ftray.wire import strangers
-from ftray.wire.strangers import Strangers
+from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, Memory
+from ftray.wire import unauthenticated as strangers
+from ftray.wire.unauthenticated import Strangers
 
 
 def made(heads: int = 3) -> World:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ftray.wire.bell import PIPE_BYTES, Bell
+from ftray.wire.wakeup import PIPE_BYTES, Bell
 
 
 def refused(*_: object) -> int:

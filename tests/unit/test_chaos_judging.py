@@ -7,8 +7,8 @@ import pytest
 from ftray.chaos import judging
 from ftray.chaos.control import ended_in_order, how_it_died
 from ftray.chaos.record import OVER, Check, Death, Event, Fault, Outcome, Phase, Run, Sample, decode, encode, verdict_of
-from ftray.chaos.shown import Lines, line_of, state
 from ftray.chaos.suite import read
+from ftray.chaos.terminal import Lines, line_of, state
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.raylet.leasing.leases import OWNER_GONE
 

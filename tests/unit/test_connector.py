@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator
 import pytest
 from wire_hosts import Recorder, make_reactor
 
-from ftray.wire import names as names_module
+from ftray.wire import resolver as names_module
 from ftray.wire import tcp
 from ftray.wire.connector import connect_blocking
 from ftray.wire.handshake import ROLE_GCS, ROLE_PEER, ROLE_TASK, ROLE_TOOL, ROLE_TRANSFER
 from ftray.wire.messages import WorkerBlocked
-from ftray.wire.names import NAMES, Names
 from ftray.wire.reactor import Reactor
+from ftray.wire.resolver import NAMES, Names
 
 LIMIT_S = 20.0
 

@@ -9,7 +9,7 @@ from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import STARVED_MS, Demands
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.where import IN, NODE_ID_LABELS, LabelRule, Where
+from ftray.wire.placement import IN, NODE_ID_LABELS, LabelRule, Where
 
 OWN, OTHER = b"own" + bytes(13), b"other" + bytes(11)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.wire.where import labels_of
+from ftray.wire.placement import labels_of
 
 
 class Setup:

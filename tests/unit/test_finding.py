@@ -7,7 +7,7 @@ from collections import deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.ownership.finding import QueueIndex
+from ftray.ownership.task_index import QueueIndex
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 
 INFO = FunctionInfo(b"", "f")

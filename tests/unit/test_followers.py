@@ -11,10 +11,10 @@ from gcs_world import JOB, NODE, WORKER, Events, put, register_actor
 from heads_world import Head, HeadsWorld
 from wire_hosts import Recorder, install_clock, make_reactor
 
-from ftray.gcs import held as held_module
+from ftray.gcs import deferred_requests as held_module
 from ftray.gcs.client import NO_LEADER_MS, GcsClient
 from ftray.gcs.codec import decode_changes
-from ftray.gcs.held import Held
+from ftray.gcs.deferred_requests import Held
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key

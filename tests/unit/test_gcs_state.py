@@ -14,7 +14,7 @@ from ftray.gcs.state.errors import CommandError, CommandVersionError, UnknownCom
 from ftray.gcs.state.lifecycle import TRANSITIONS, ActorEvent
 from ftray.gcs.state.state import admit
 from ftray.gcs.state.tables import ActorState, Code, DeathKind, JobState, NodeState
-from ftray.wire.where import EXISTS, IN, LabelRule, Where
+from ftray.wire.placement import EXISTS, IN, LabelRule, Where
 
 EXAMPLES: list[Any] = [
     register_node(N1),

@@ -38,20 +38,20 @@ LOGIC = (
     "ftray.wire.frames",
     "ftray.wire.group_messages",
     "ftray.wire.lease_messages",
-    "ftray.wire.life_messages",
+    "ftray.wire.liveness_messages",
     "ftray.wire.node_messages",
     "ftray.wire.peer_messages",
-    "ftray.wire.places",
+    "ftray.wire.process_endpoints",
     "ftray.wire.store_messages",
     "ftray.wire.task_messages",
     "ftray.wire.handshake",
     "ftray.wire.head_messages",
     "ftray.wire.messages",
     "ftray.wire.values",
-    "ftray.wire.where",
+    "ftray.wire.placement",
     "ftray.chaos.checkers",
 )
-SHELLS_IN_LOGIC_ROOMS = ("ftray.store.arena", "ftray.store.neighbour", "ftray.store.spill_io")
+SHELLS_IN_LOGIC_ROOMS = ("ftray.store.arena", "ftray.store.same_machine", "ftray.store.spill_io")
 
 LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions")
 SYSTEM = "ftray.system"
@@ -72,11 +72,11 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.runtime_env": ("ftray.ids", "ftray.exceptions"),
     SYSTEM: (),
     "ftray.wire": (*LEAVES, SYSTEM),
-    "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.where"),
-    "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.where"),
+    "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement"),
+    "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.placement"),
     "ftray.store": (*LEAVES, SYSTEM),
     "ftray.gcs.state": (
-        *LEAVES, "ftray.wire.messages", "ftray.wire.group_messages", "ftray.wire.values", "ftray.wire.where",
+        *LEAVES, "ftray.wire.messages", "ftray.wire.group_messages", "ftray.wire.values", "ftray.wire.placement",
     ),
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
     "ftray.raylet": CORE,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.ownership.lives import (
+from ftray.ownership.failure_detector import (
     DEAD_MAX,
     REFUSALS_MAX,
     AskNode,

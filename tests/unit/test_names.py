@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from ftray.wire import names as names_module
-from ftray.wire.names import Names, look_up
+from ftray.wire import resolver as names_module
+from ftray.wire.resolver import Names, look_up
 
 LIMIT_S = 20.0
 

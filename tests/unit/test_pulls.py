@@ -17,7 +17,7 @@ from ftray.raylet.objects.pull_manager import Pulls
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
 from ftray.store.arena import Arena
-from ftray.store.spreading import SPREAD_BYTES
+from ftray.store.broadcast import SPREAD_BYTES
 from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import Whereabouts

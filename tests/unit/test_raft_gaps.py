@@ -325,7 +325,7 @@ def test_a_callback_that_fails_hurts_nobody(caplog: pytest.LogCaptureFixture) ->
 
 
 def desk() -> Any:
-    from ftray.gcs.raft.desk import Desk
+    from ftray.gcs.raft.pending_requests import Desk
 
     return Desk(lambda: 7)
 

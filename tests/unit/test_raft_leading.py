@@ -10,11 +10,11 @@ import pytest
 from raft_steps import behind, followers, learner_of, made, short_logs, tell
 from raft_world import Disk, Host, World
 
-from ftray.gcs.raft import hand_over as hand_over_module
+from ftray.gcs.raft import leadership_transfer as hand_over_module
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import ReplicaRemovedError
-from ftray.gcs.raft.hand_over import HandOver
+from ftray.gcs.raft.leadership_transfer import HandOver
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.membership import Member
 from ftray.gcs.raft.messages import MEMBERSHIP

@@ -12,7 +12,7 @@ from raft_world import Host, World
 from ftray.gcs.compaction import Whole
 from ftray.gcs.raft import snapshots
 from ftray.gcs.raft.messages import SnapshotAck, SnapshotPart
-from ftray.gcs.raft.saving import Saving
+from ftray.gcs.raft.snapshot_writer import Saving
 from ftray.gcs.raft.snapshots import REFUSED_MAX, RESEND_MS, Made, Receiver, Sender, part_of
 from ftray.gcs.state.errors import JournalWriteError
 

@@ -11,10 +11,10 @@ from heads_world import HeadsWorld
 from raft_steps import followers, made
 from wire_hosts import install_clock, make_reactor
 
+from ftray.gcs.raft import flow_control as window_module
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft import window as window_module
-from ftray.gcs.raft.window import Window
+from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.state.tables import Result
 from ftray.wire.reactor import Reactor
 

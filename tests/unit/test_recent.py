@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ftray.wire.node_messages import Numbered
-from ftray.wire.recent import Recent
+from ftray.wire.resend_buffer import Recent
 
 
 def test_what_is_said_again_is_as_young_as_its_link() -> None:

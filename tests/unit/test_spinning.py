@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from ftray import system
-from ftray.wire.spinning import PAUSE_MAX, Spinner
+from ftray.wire.busy_poll import PAUSE_MAX, Spinner
 
 
 class Epoll:

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftray.raylet.objects.chunk_protocol import PIECE_BYTES
-from ftray.store.spreading import Arrival, Takers
+from ftray.store.broadcast import Arrival, Takers
 
 SIZE = 100_000_000
 BYTES_PER_MS = 1_250_000

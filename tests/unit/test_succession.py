@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ftray.ownership.ownership_transfer import Need, estate_of, inherit, is_needed, let_go
 from ftray.ownership.reference_types import REGISTERING
 from ftray.ownership.references import ReferenceTable
-from ftray.ownership.succession import Need, estate_of, inherit, is_needed, let_go
 
 FATES = {b"lives": Need.SURE, b"ends": Need.OPEN, b"gone": Need.NONE}
 

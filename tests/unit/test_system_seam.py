@@ -42,7 +42,7 @@ ALLOWED = {
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "raylet/base/logs.py": {"open", "os.scandir"},  # `ftray logs`
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
-    "wire/names.py": {"open", "socket.getaddrinfo"},  # DNS
+    "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # made for each executor, after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset"},  # runtime environments

@@ -24,7 +24,7 @@ from ftray.raylet.objects import transfers
 from ftray.raylet.objects.chunk_protocol import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
 from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.arena import Arena
-from ftray.store.neighbour import PLACE, Place
+from ftray.store.same_machine import PLACE, Place
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
 
 TOKEN = b"token" * 8

@@ -15,16 +15,16 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from ftray.chaos import leftovers
+from ftray.chaos import node_leaks as leftovers
 from ftray.chaos.control import Beat
-from ftray.chaos.holding import held
+from ftray.chaos.driver_leaks import held
 from ftray.chaos.nemeses import DRAIN_S, DRAINED_S
 from ftray.chaos.programs.probe import Probe
 from ftray.chaos.programs.records import FaultSummary
 from ftray.chaos.programs.steps import Program, Shape
 from ftray.chaos.programs.verdict import judge
 from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.desk import Desk
 from ftray.gcs.raft.elections import Elections
 from ftray.gcs.raft.leading import Leading
+from ftray.gcs.raft.pending_requests import Desk
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.library import Engine

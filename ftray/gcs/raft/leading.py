@@ -20,9 +20,9 @@ import msgspec
 
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.desk import UNKNOWN, Desk
-from ftray.gcs.raft.hand_over import RETRY_MS, HandOver
+from ftray.gcs.raft.leadership_transfer import RETRY_MS, HandOver
 from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
+from ftray.gcs.raft.pending_requests import UNKNOWN, Desk
 from ftray.gcs.raft.snapshots import Sender
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.state.commands import AnyCommand, decode_command, edition_of

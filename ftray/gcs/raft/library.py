@@ -30,9 +30,9 @@ from typing import Any, Protocol
 
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import LibraryMovedError
+from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.timeouts import Timeouts
-from ftray.gcs.raft.window import Window
 
 VERSION_MIN = (0, 3, 16)
 """Earlier versions lose term and vote on restart."""

@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import Member, Table, find, show
-from ftray.gcs.raft.memory import Memory
 from ftray.gcs.raft.messages import PEER_VERSION, Hello, PeerMessage, Refused, TermMessage
+from ftray.gcs.raft.rollback_detection import Memory
 from ftray.gcs.state import commands
 
 if TYPE_CHECKING:

@@ -32,7 +32,6 @@ import msgspec
 from ftray.gcs.compaction import Source
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.desk import Confirmed, Desk, register
 from ftray.gcs.raft.elections import NEVER_MS, Elections
 from ftray.gcs.raft.errors import NewerCommandError, ReplicaRemovedError
 from ftray.gcs.raft.idle import Idle
@@ -42,8 +41,9 @@ from ftray.gcs.raft.log import JournalLike, RaftLog
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP, REGULAR
 from ftray.gcs.raft.outbox import Item, Outbox
 from ftray.gcs.raft.peers import Link, Peers, check_heads
-from ftray.gcs.raft.saving import Saving, restore, sent
+from ftray.gcs.raft.pending_requests import Confirmed, Desk, register
 from ftray.gcs.raft.shell import Closed, Opened, PeerTransport, Timing
+from ftray.gcs.raft.snapshot_writer import Saving, restore, sent
 from ftray.gcs.raft.snapshots import Made, Receiver, part_of
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.replica import COMPACT_BYTES, ChangeCallback, ReplicaClosedError, ReplyCallback, Request

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from ftray.gcs.state.errors import CommandError, CommandVersionError, UnknownCommandError
-from ftray.wire.where import LabelRule, Where
+from ftray.wire.placement import LabelRule, Where
 
 COMMAND_VERSION = 1
 EDITION = 3

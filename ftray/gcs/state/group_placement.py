@@ -35,7 +35,7 @@ from math import inf
 
 from ftray.gcs.state.placement import Placement, show_units, to_units
 from ftray.gcs.state.tables import BundleState, GroupRecord, Strategy
-from ftray.wire.where import LabelRule
+from ftray.wire.placement import LabelRule
 
 CONDITION = "\0"
 PLENTY = 1 << 40

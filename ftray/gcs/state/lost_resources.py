@@ -11,7 +11,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from ftray.gcs.state.placement import show_units, to_units
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.ids import short
-from ftray.wire.where import Where, labels_of
+from ftray.wire.placement import Where, labels_of
 
 KINDS_MAX = 1_000
 """Distinct combinations of resources and labels that are remembered."""

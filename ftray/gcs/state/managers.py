@@ -37,7 +37,7 @@ from ftray.gcs.state.tables import (
 )
 from ftray.ids import group_among
 from ftray.wire.messages import JobEnded, StartActor, StopActor
-from ftray.wire.where import Where
+from ftray.wire.placement import Where
 
 INFEASIBLE_AFTER_MS = 2_000
 SHORT_LIFE_MS = 300

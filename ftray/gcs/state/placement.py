@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
 
-from ftray.wire.where import LabelRule, Where, labels_of
+from ftray.wire.placement import LabelRule, Where, labels_of
 
 UNITS = 10_000
 CPU = "CPU"

@@ -14,7 +14,7 @@ from typing import TypeAlias
 import msgspec
 
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.wire.where import LabelRule, Where
+from ftray.wire.placement import LabelRule, Where
 
 
 class Table(enum.StrEnum):

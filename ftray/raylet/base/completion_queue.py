@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Generic, TypeVar
 
-from ftray.wire.bell import Bell
+from ftray.wire.wakeup import Bell
 
 T = TypeVar("T")
 

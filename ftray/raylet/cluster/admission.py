@@ -14,8 +14,8 @@ from ftray.raylet.cluster.python_check import PythonCheck
 from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
-from ftray.wire.names import NAMES
 from ftray.wire.reactor import Reactor
+from ftray.wire.resolver import NAMES
 
 HEADS_ANSWER_MS = 5_000.0
 NODES_ANSWER_MS = 2_000.0

@@ -29,7 +29,7 @@ from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
-from ftray.ownership.lives import Word, pause_ms
+from ftray.ownership.failure_detector import Word, pause_ms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.leasing.cluster_demand import Dividing
 from ftray.raylet.objects.copy_search import Copy, CopySearches
@@ -71,9 +71,9 @@ from ftray.wire.node_messages import (
     OwnerHosted,
     PeerStates,
 )
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Link
-from ftray.wire.recent import Recent
+from ftray.wire.resend_buffer import Recent
 from ftray.wire.store_messages import ObjectsPrefetched, Whereabouts
 
 if TYPE_CHECKING:

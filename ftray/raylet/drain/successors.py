@@ -28,12 +28,12 @@ from typing import TYPE_CHECKING
 from ftray.gcs.state.commands import DeathCauseRecord, OwnerMoved, WorkerDied
 from ftray.gcs.state.tables import Result
 from ftray.ids import short
-from ftray.ownership.succession import Need, is_needed
+from ftray.ownership.ownership_transfer import Need, is_needed
 from ftray.raylet.base.clients import Client
 from ftray.scheduling.draining import OWNERS_STUCK_MS
 from ftray.wire.messages import Bequeath, Inherit
 from ftray.wire.node_messages import ClientGone, HostOwner, OwnerHere, OwnerHosted
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 
 if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet

@@ -4,7 +4,7 @@ Role: shell. `transfers.py` runs the protocol.
 
     -> requester: its node id (16)                               once, after the handshake
     -> QUESTION: object, bytes already received (`start`) and their XXH3, the origin and the position in its
-       order (`store/spreading.py`), and the ids of nodes already tried
+       order (`store/broadcast.py`), and the ids of nodes already tried
                                         <- ANSWER: reply kind, object size, position in the order
                                         ABSENT     nothing
                                         ELSEWHERE  the id of a node that has part of it: ask there

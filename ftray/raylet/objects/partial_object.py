@@ -1,6 +1,6 @@
 """An object being received: its destination, its progress, and the nodes that wait for more of it.
 
-Role: shell, in the thread of `transfers.py`; `store/spreading.py` decides. Data goes to shared memory or a new file.
+Role: shell, in the thread of `transfers.py`; `store/broadcast.py` decides. Data goes to shared memory or a new file.
 Chunks in memory can be forwarded (`feed`) with their original checksums before the rest arrives.
 
 Rules: a chunk counts once its checksum matches. A forwarded transfer completes only when the object is verified here,
@@ -19,7 +19,7 @@ from ftray import system
 from ftray.raylet.objects.chunk_protocol import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, disk_errors, send_piece
 from ftray.raylet.objects.socket_stream import Stream
 from ftray.store.arena import Arena
-from ftray.store.spreading import Arrival
+from ftray.store.broadcast import Arrival
 
 if TYPE_CHECKING:
     from ftray.raylet.objects.transfers import Fetch

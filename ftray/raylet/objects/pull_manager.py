@@ -9,7 +9,7 @@ Rules
 - Space for the whole object is allocated before the transfer. If memory has none, it goes to a file.
 - A fetched object is an evictable copy, since the primary stays in place. It is held until all waiters have pinned it.
   So are a request's copies that were already here, since fetching the others would evict them.
-- In a broadcast of a large object, each machine forwards chunks while the rest arrives (`store/spreading.py`). If a
+- In a broadcast of a large object, each machine forwards chunks while the rest arrives (`store/broadcast.py`). If a
   sender dies, the transfer resumes from any node with a complete copy.
 - A node remembers which nodes fetched an object from it, and forwards the owner's free to them. So the owner need not
   track copies.
@@ -34,9 +34,9 @@ from ftray.raylet.base.clients import Client
 from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.store_service import PullFailure
 from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
+from ftray.store.broadcast import SPREAD_BYTES, Takers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
-from ftray.store.spreading import SPREAD_BYTES, Takers
 from ftray.wire.messages import (
     AbortObject,
     CopiesFound,

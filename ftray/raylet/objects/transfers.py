@@ -2,7 +2,7 @@
 
 Role: shell. The raylet's loop submits fetches and sends, and collects the results (`take_done`, `fileno`). The thread
 runs trio: each fetch and each served connection is a cancellable task, with a deadline on every wait. It accesses
-shared memory and files, never the raylet's tables. `pieces.py` has the wire format, and `store/spreading.py` chooses
+shared memory and files, never the raylet's tables. `pieces.py` has the wire format, and `store/broadcast.py` chooses
 the sources.
 
 Nodes on one machine copy from memory to memory, which takes a fraction of a socket's time and costs the source nothing.
@@ -38,7 +38,7 @@ from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER
 from ftray.raylet.objects.partial_object import Arriving
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
-from ftray.store.neighbour import PLACE, Neighbour, Place, place_in
+from ftray.store.same_machine import PLACE, Neighbour, Place, place_in
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
 from ftray.wire.threads import start_thread
 

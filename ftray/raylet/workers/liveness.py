@@ -10,11 +10,11 @@ import os
 from typing import TYPE_CHECKING
 
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ownership.lives import Word
+from ftray.ownership.failure_detector import Word
 from ftray.raylet.base.clients import Client
 from ftray.raylet.workers.exit_records import how
 from ftray.wire.messages import AskLife, LifeKnown
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 
 if TYPE_CHECKING:
     from ftray.raylet.raylet import Raylet

@@ -33,8 +33,8 @@ from ftray.serialization.codec import serialize
 from ftray.util.arrivals import Arrivals
 from ftray.util.multiprocessing.crew import Batch, Crew, Effect, Function, Hire, Kill, Leave, Run
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
-from ftray.wire.bell import Bell
 from ftray.wire.threads import start_thread
+from ftray.wire.wakeup import Bell
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 

@@ -32,7 +32,7 @@ from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.worker.core import current_task, get_core
 
 if TYPE_CHECKING:

@@ -24,7 +24,6 @@ from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
-from ftray.wire.bell import Bell
 from ftray.wire.messages import (
     ERROR,
     INLINE,
@@ -41,6 +40,7 @@ from ftray.wire.messages import (
     WorkerUnblocked,
 )
 from ftray.wire.reactor import Link, Reactor
+from ftray.wire.wakeup import Bell
 from ftray.worker.actor_host.migration import Moving
 from ftray.worker.actor_host.modes import TERMINATE
 from ftray.worker.actor_host.startup import become_actor

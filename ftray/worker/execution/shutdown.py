@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from ftray import system
 from ftray.wire.messages import Unregister
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.termination import termination_flags
 from ftray.worker.runtime import interrupts
 from ftray.worker.runtime.flushing import flush_before_exit

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.exceptions import OwnerDiedError
-from ftray.ownership.lives import Word
+from ftray.ownership.failure_detector import Word
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.ownership.outbox import Outbox
 from ftray.ownership.references import REGISTERED, Entry

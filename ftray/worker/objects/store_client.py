@@ -35,7 +35,7 @@ from ftray.wire.messages import (
     ReleaseObjects,
     SealObject,
 )
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, UNREACHABLE, Whereabouts
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Connections to other drivers and workers, retried until the peer dies, and death notifications.
 
-Role: shell around `ownership/lives.py`, which decides. All outgoing links to other processes are dialled here. A failed
+Role: shell around `ownership/failure_detector.py`, which decides. All outgoing links to other processes are dialled here. A failed
 dial is retried while the peer lives, and its messages stay queued. A component that loses an open link calls `lost`. If
 the peer is dead, `Peers.died` handles owned and borrowed objects, and links still dialling are closed.
 
@@ -15,9 +15,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray import system
-from ftray.ownership.lives import AskNode, AskService, Died, Lives, TryAgain, Word, pause_ms
+from ftray.ownership.failure_detector import AskNode, AskService, Died, Lives, TryAgain, Word, pause_ms
 from ftray.wire.messages import AskLife, LifeKnown
-from ftray.wire.places import place_of
+from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Handler, Link
 from ftray.worker.rpc.node_losses import log_summary
 

@@ -31,9 +31,9 @@ from typing import TYPE_CHECKING
 from ftray import system
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import PUT_INDEX, RETURN_INDEX, children_prefix
-from ftray.ownership.finding import QueueIndex
 from ftray.ownership.objects import PENDING
 from ftray.ownership.streams import DROPPED
+from ftray.ownership.task_index import QueueIndex
 from ftray.wire.messages import (
     CancelObject,
     CancelTask,

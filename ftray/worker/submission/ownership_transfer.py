@@ -1,6 +1,6 @@
 """Transfers ownership to a successor when a driver or worker exits gracefully while others hold its objects.
 
-Role: shell around `ownership/succession.py`, which explains why this suffices. The exiting process packs its state and
+Role: shell around `ownership/ownership_transfer.py`, which explains why this suffices. The exiting process packs its state and
 sends it to its node (`Bequeath`). The successor is a new worker with the same id. It unpacks the state, reconnects, and
 stays until none of its objects is held (`owning.py`).
 
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
-from ftray.ownership.succession import Estate, estate_of, inherit, let_go
+from ftray.ownership.ownership_transfer import Estate, estate_of, inherit, let_go
 from ftray.serialization.errors import error_payload
 from ftray.wire.messages import Bequeath, ExitWorker, Inherited, decode, encode
 from ftray.wire.reactor import Link

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from ftray.chaos import judging, leftovers
+from ftray.chaos import judging
+from ftray.chaos import node_leaks as leftovers
 from ftray.chaos.control import NoAnswerError
 from ftray.chaos.program import Program
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 
 ANSWER_S = 60.0
 LEFT_S = 10.0

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ftray.gcs.raft.desk import Desk
 from ftray.gcs.raft.elections import NEVER_MS
 from ftray.gcs.raft.membership import find, show
+from ftray.gcs.raft.pending_requests import Desk
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.state.tables import Code
 

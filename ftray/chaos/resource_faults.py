@@ -14,9 +14,9 @@ import sys
 from pathlib import Path
 
 from ftray.chaos.conditions import Condition, What
-from ftray.chaos.making import Made, Nemesis, begun_again, busy_node, head_of, written_again
+from ftray.chaos.injector import Made, Nemesis, begun_again, busy_node, head_of, written_again
 from ftray.chaos.network import NO_BOARD
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.raft_host import HEADS_JOURNAL_NAME

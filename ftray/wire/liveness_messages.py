@@ -18,7 +18,7 @@ class AskLife(Message, tag=86):
 
 
 class LifeKnown(Message, tag=87):
-    """`word` is a state from `ownership/lives.py`; `why` is the cause of death."""
+    """`word` is a state from `ownership/failure_detector.py`; `why` is the cause of death."""
 
     worker_id: bytes
     word: int

@@ -16,7 +16,7 @@ from typing import Any
 from ftray.chaos.trace import goes_on
 from ftray.ids import TASK_ID_BYTES
 
-HOOK = "ftray.chaos.marks:install"
+HOOK = "ftray.chaos.task_marks:install"
 _IDLE = bytes(TASK_ID_BYTES)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ftray.chaos import signals
 from ftray.chaos.judging import Usage
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 from ftray.session import dir_lock as claims
 
 MARK = "FTRAY_CHAOS_RUN"

@@ -20,10 +20,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from ftray.chaos.control import Beat
+from ftray.chaos.injector import Made
 from ftray.chaos.kinds import HITS, KINDS, targets_of
-from ftray.chaos.making import Made
 from ftray.chaos.nemeses import NEMESES
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError

@@ -15,7 +15,8 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray.chaos import marks, signals
+from ftray.chaos import signals
+from ftray.chaos import task_marks as marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import Beat
 from ftray.chaos.logs import Logs

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from ftray.chaos.scene import Scene
+from ftray.chaos.target import Scene
 from ftray.cluster_utils import NodeProcess
 
 Recovered = Callable[[], "tuple[float, str] | None"]
