@@ -33,7 +33,7 @@ from typing import Any
 
 from ftray.chaos import signals
 from ftray.exceptions import FtrayError
-from ftray.session import launcher as starting
+from ftray.session import launcher
 from ftray.session import scratch
 
 READY_TIMEOUT_S = 60.0
@@ -58,7 +58,7 @@ class NodeProcess:
         self.name = name
         """"head 0", "node 3". Unique in the cluster, except that a restarted head keeps its name."""
         self.ready: dict[str, Any] = {}
-        self._node = starting.NodeProcess()
+        self._node = launcher.NodeProcess()
         self.process = self._node.process
         self._node.begin(spec)
 
@@ -84,7 +84,7 @@ class NodeProcess:
         if not self.ready:
             try:
                 self.ready = self._node.ready(timeout_s)
-            except starting.NotStartedError as error:
+            except launcher.NotStartedError as error:
                 raise ClusterError(str(error)) from None
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:

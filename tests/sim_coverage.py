@@ -15,12 +15,13 @@ import coverage
 ROOT = Path(__file__).resolve().parents[1]
 AREAS = {
     "recovery": (
-        "worker/submission/recovery.py", "worker/submission/resubmission.py", "ownership/reconstruction.py", "ownership/lineage_references.py",
+        "worker/submission/recovery.py", "worker/submission/resubmission.py", "ownership/reconstruction.py",
         "ownership/lineage*.py", "ownership/objects.py",
     ),
     "ownership": ("ownership/*.py",),
     "pulls": (
-        "raylet/objects/pull_manager.py", "raylet/objects/transfers.py", "raylet/objects/copy_search.py", "raylet/objects/partial_object.py", "store/pull_queue.py",
+        "raylet/objects/pull_manager.py", "raylet/objects/transfers.py", "raylet/objects/copy_search.py",
+        "raylet/objects/partial_object.py", "store/pull_queue.py",
     ),
 }  # fmt: skip
 """Patterns under ftray/. A file belongs to the first area that names it."""

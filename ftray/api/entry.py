@@ -17,7 +17,7 @@ from ftray import system
 from ftray.exceptions import NotInitializedError
 from ftray.worker import core as core_module
 from ftray.worker.core import Core, core_or_none
-from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime import fork_guard
 
 OWN_THREADS = "ftray-"
 """Name prefix of the runtime's own threads."""
@@ -42,7 +42,7 @@ def _begin(given: Any) -> Core:
     for each in given if isinstance(given, list | tuple) else (given,):
         if isinstance(getattr(each, "_core", None), Core):
             return running_core()  # raises NotInitializedError
-    if inheritance.forked:
+    if fork_guard.forked:
         raise NotInitializedError(
             "a child made by os.fork has no part in its parent's session: call ftray.init() first to have its own"
         )

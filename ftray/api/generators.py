@@ -1,7 +1,7 @@
 """`ObjectRefGenerator`: the iterator that a generator task returns to its caller.
 
-Role: shell around `worker/submission/streams.py`. Each step waits for the next item, as `get` does for an object, and returns a
-reference to it. Values are not fetched until they are requested.
+Role: shell around `worker/submission/streams.py`. Each step waits for the next item, as `get` does for an object, and
+returns a reference to it. Values are not fetched until they are requested.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble
 from ftray.worker.core import Core, TaskContext
 from ftray.worker.rpc import import_paths
-from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime import interrupts
 from ftray.worker.runtime.flushing import flush_before_exit
 from ftray.worker.runtime.waiting import block
@@ -122,7 +122,7 @@ def join(
             core.trace_sink = trace.write
             Tracer(core, trace.write).begin()
         if system.owns_interpreter:
-            inheritance.install()
+            fork_guard.install()
         interrupts.install(core.ask_loop)
         core.start_loop()
         if not own_node:

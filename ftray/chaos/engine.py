@@ -24,10 +24,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import final_checks as examining
+from ftray.chaos import final_checks
 from ftray.chaos import judging, machines, signals
-from ftray.chaos import node_leaks as leftovers
-from ftray.chaos import task_marks as marks
+from ftray.chaos import node_leaks
+from ftray.chaos import task_marks
 from ftray.chaos.against import Target
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import Beat
@@ -42,7 +42,7 @@ from ftray.chaos.target import Scene
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 from ftray.session import scratch
 from ftray.session.machine import usable_cpus
 
@@ -123,8 +123,8 @@ class Engine:
     def go(self) -> Run:
         """Executes the run and returns its record."""
         run = self.run
-        former = os.environ.get(leftovers.MARK)
-        os.environ[leftovers.MARK] = self._mark
+        former = os.environ.get(node_leaks.MARK)
+        os.environ[node_leaks.MARK] = self._mark
         try:
             try:
                 ended = signals.sweep()
@@ -134,9 +134,9 @@ class Engine:
                 self._with_cluster()
             finally:
                 if former is None:
-                    del os.environ[leftovers.MARK]
+                    del os.environ[node_leaks.MARK]
                 else:
-                    os.environ[leftovers.MARK] = former
+                    os.environ[node_leaks.MARK] = former
                 self._clean()
             run.outcome = verdict_of(run.checks)
         except KeyboardInterrupt:
@@ -185,7 +185,7 @@ class Engine:
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }  # fmt: skip
-        hooks = self._hooks if self.suite.workload.traced else [*self._hooks, (marks.HOOK, trace)]
+        hooks = self._hooks if self.suite.workload.traced else [*self._hooks, (task_marks.HOOK, trace)]
         if any(HITS[fault.kind, fault.target].layered for fault in self.suite.fault):
             return LayeredCluster(spec.heads, spec.nodes, hooks=hooks, machines=self._machines(), **more)
         return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
@@ -208,7 +208,7 @@ class Engine:
         orders = Orders(
             spec.name, number, self.run.seed, scene.trace.path, scene.folder,
             scene.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
-            [hook for hook in scene.cluster.hooks_of(scene.home.name) if hook[0] != marks.HOOK],
+            [hook for hook in scene.cluster.hooks_of(scene.home.name) if hook[0] != task_marks.HOOK],
         )  # fmt: skip
         home = scene.home.session_dir
         environ = {**scene.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
@@ -273,9 +273,9 @@ class Engine:
     def _check(self, scene: Scene) -> None:
         suite, run, drivers = self.suite, self.run, [*self._drivers, *self._killed]
         self._add(judging.hits(suite, run))
-        for check in examining.results(drivers, self._converge_s):
+        for check in final_checks.results(drivers, self._converge_s):
             self._add(check)
-        self._add(examining.writes(scene))
+        self._add(final_checks.writes(scene))
         self._hear_of_deaths(scene)
         self._add(judging.deaths(suite, run))
         if scene.failed:
@@ -290,7 +290,7 @@ class Engine:
         pace = judging.pace(suite, rounds_ms, faults.begin_ms, faults.end_ms)
         if pace is not None:
             self._add(pace)
-        self._add(examining.leaks(scene, in_nodes=not self._against))
+        self._add(final_checks.leaks(scene, in_nodes=not self._against))
         self._measure(scene)
         self._add(judging.memory(suite, self._used))
         self._add(judging.descriptors(self._used))
@@ -302,8 +302,8 @@ class Engine:
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
-        left = leftovers.waited(lambda: list(leftovers.processes(self._mark).values()), GONE_S)
-        leftovers.end_processes(self._mark)
+        left = node_leaks.waited(lambda: list(node_leaks.processes(self._mark).values()), GONE_S)
+        node_leaks.end_processes(self._mark)
         if self.run.phases and self.run.phases[-1].name == "check":
             self._add(judging.checked("processes", "no process remains", "processes outlived the cluster", left))
 
@@ -324,7 +324,7 @@ class Engine:
                 scene.logs.exceptions()
             self._campaign.step()
         if now_ms - self._forgotten_ms > FORGET_MS:
-            self._history.forget(self._forgotten_ms, lambda pid: bool(claims.start_ticks(pid)))
+            self._history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
             self._forgotten_ms = now_ms
         self._hear_of_deaths(scene)
         samples = self.run.samples
@@ -341,7 +341,7 @@ class Engine:
         first, self._used_ms = not self._used, clock_ms()
         for pid, name in scene.roots().items():
             key = f"{name} (process {pid})"
-            if (first or key in self._used) and (usage := leftovers.usage(pid)) is not None:
+            if (first or key in self._used) and (usage := node_leaks.usage(pid)) is not None:
                 self._used.setdefault(key, []).append(usage)
 
     def _hear_of_deaths(self, scene: Scene) -> None:

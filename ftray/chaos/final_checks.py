@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from ftray.chaos import judging
-from ftray.chaos import node_leaks as leftovers
+from ftray.chaos import node_leaks
 from ftray.chaos.control import NoAnswerError
 from ftray.chaos.program import Program
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
@@ -63,5 +63,5 @@ def leaks(scene: Scene, in_nodes: bool) -> Check:
         return Check("leaks", "undecided", "not checked: the workload did not finish")
     held = [f"driver {driver.orders.driver}: {line}" for driver in scene.drivers for line in driver.left or ()]
     if in_nodes:
-        held += leftovers.waited(lambda: leftovers.in_nodes(scene), LEFT_S)
+        held += node_leaks.waited(lambda: node_leaks.in_nodes(scene), LEFT_S)
     return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)

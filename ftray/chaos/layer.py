@@ -122,7 +122,7 @@ def _patch_ways(layer: Layer) -> None:
 
 def _patch_transfers(layer: Layer) -> None:
     """Objects are transferred over the network, and transfers wait during a cut."""
-    from ftray.raylet.objects import socket_stream as streams
+    from ftray.raylet.objects import socket_stream
     from ftray.raylet.objects import transfers
 
     serve = transfers.Transfers.serve
@@ -143,7 +143,7 @@ def _patch_transfers(layer: Layer) -> None:
             there = layer.board.member_at(sock.getpeername()[:2])
         except OSError:
             return  # the call itself will report the error
-        deadline = trio.current_time() + streams.SILENCE_S
+        deadline = trio.current_time() + socket_stream.SILENCE_S
         while any(conditions.way(*ends).cut for ends in ((layer.member, there), (there, layer.member))):
             if trio.current_time() > deadline:
                 raise OSError(f"nothing arrived for {streams.SILENCE_S:g} s")
@@ -161,7 +161,7 @@ def _patch_transfers(layer: Layer) -> None:
 
         return patched
 
-    _patch(streams.Stream, **{name: waiting(getattr(streams.Stream, name)) for name in ("fill", "give", "copy")})
+    _patch(socket_stream.Stream, **{name: waiting(getattr(socket_stream.Stream, name)) for name in ("fill", "give", "copy")})
 
 
 def _patch_disk(layer: Layer) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from ftray.chaos import signals
 from ftray.chaos.judging import Usage
 from ftray.chaos.target import Scene
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 
 MARK = "FTRAY_CHAOS_RUN"
 """An environment variable that all processes of a run have."""
@@ -69,7 +69,7 @@ def processes(mark: str) -> dict[int, str]:
         if not name.isdecimal() or int(name) == os.getpid():
             continue
         try:
-            if wanted in Path("/proc", name, "environ").read_bytes().split(b"\0") and claims.start_ticks(int(name)):
+            if wanted in Path("/proc", name, "environ").read_bytes().split(b"\0") and dir_lock.start_ticks(int(name)):
                 command = Path("/proc", name, "cmdline").read_bytes().replace(b"\0", b" ")
                 found[int(name)] = command.decode("utf-8", "replace")[:100].strip()
         except OSError:

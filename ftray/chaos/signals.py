@@ -21,7 +21,7 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 from ftray.session.dir_lock import State
 
 STOPPED = "stopped"
@@ -43,7 +43,7 @@ def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
     except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
         pidfd = -1
     try:
-        if (roots and not is_below(pid, roots)) or not claims.start_ticks(pid):
+        if (roots and not is_below(pid, roots)) or not dir_lock.start_ticks(pid):
             return False
         if pidfd >= 0:
             signal.pidfd_send_signal(pidfd, signum)
@@ -79,7 +79,7 @@ def stop(pid: int, folder: str, below: Iterable[int] = ()) -> bool:
     """SIGSTOP; see `send`. `folder` is the run's. Waits until the process has stopped: one thread receives the signal,
     and the others keep running until that thread is scheduled."""
     with open(os.path.join(folder, STOPPED), "a", encoding="utf-8") as file:
-        print(json.dumps({"pid": pid, "start_ticks": claims.start_ticks(pid)}), file=file)
+        print(json.dumps({"pid": pid, "start_ticks": dir_lock.start_ticks(pid)}), file=file)
     if not send(pid, signal.SIGSTOP, below):
         return False
     deadline = time.monotonic() + _STILL_S
@@ -117,11 +117,11 @@ def tied(signum: int) -> Callable[[], None]:
 def sweep() -> list[int]:
     """Kills only the processes that dead runs left stopped, and returns their pids. Their folders are then cleaned up
     like any driver's."""
-    from ftray.session import folders as session
+    from ftray.session import folders
 
     ended = []
-    for folder in session.folders(session.default_root(), _PREFIX):
-        if claims.state_of(folder) is not State.OVER:
+    for folder in folders.folders(folders.default_root(), _PREFIX):
+        if dir_lock.state_of(folder) is not State.OVER:
             continue
         try:
             with open(os.path.join(folder, STOPPED), encoding="utf-8") as file:
@@ -133,6 +133,6 @@ def sweep() -> list[int]:
                 process = json.loads(line)
             except ValueError:  # the run was killed while writing
                 continue
-            if process.get("start_ticks") and claims.lives(process) and send(process["pid"], signal.SIGKILL):
+            if process.get("start_ticks") and dir_lock.lives(process) and send(process["pid"], signal.SIGKILL):
                 ended.append(process["pid"])
     return ended

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ftray.chaos import signals
-from ftray.chaos import task_marks as marks
+from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import Beat
 from ftray.chaos.logs import Logs
@@ -96,7 +96,7 @@ class Scene:
     def tasks_of(self, pids: Iterable[int]) -> dict[int, str]:
         """The task that each of these processes is running or died in. Idle ones are omitted."""
         if not self.traced:
-            return marks.tasks_of(self.trace.path, pids)
+            return task_marks.tasks_of(self.trace.path, pids)
         running = self.history.running()
         return {pid: running[pid] for pid in pids if pid in running}
 

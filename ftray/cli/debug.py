@@ -1,7 +1,7 @@
 """`ftray debug`: a terminal for tasks and actors that wait at a breakpoint.
 
-Role: shell. `worker/diagnostics/debugging.py` is the server and defines the protocol. If stdin is a terminal, the command keeps
-running and attaches to each new breakpoint.
+Role: shell. `worker/diagnostics/debugging.py` is the server and defines the protocol. If stdin is a terminal, the
+command keeps running and attaches to each new breakpoint.
 """
 
 from __future__ import annotations

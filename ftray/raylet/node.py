@@ -33,7 +33,7 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import Hosting
 from ftray.raylet.workers.fork_client import TemplateSpec, fork_template
 from ftray.raylet.workers.fork_server import Terminating
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 from ftray.session.node_storage import LocalStorage, NodeStorage
 from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
 from ftray.session.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
@@ -68,7 +68,7 @@ LEAVE_TIMEOUT_MS = 100.0
 GRACE_MS = 300
 """How long workers may take to exit by themselves when the node stops."""
 TIDY_PERIOD_MS = 1_000
-SIGN_PERIOD_MS = claims.SIGN_PERIOD_S * 1_000
+SIGN_PERIOD_MS = dir_lock.SIGN_PERIOD_S * 1_000
 HEAD_BEAT_SHARE = 0.4
 """The heartbeat period of a head's own node, as a fraction of `node_late_ms`."""
 HEADS_BEAT_SHARE = 0.2

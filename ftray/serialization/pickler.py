@@ -24,7 +24,7 @@ import cloudpickle
 from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 from ftray.serialization import by_value
-from ftray.serialization import deferred_names as late_names
+from ftray.serialization import deferred_names
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.sources import file_of
@@ -119,7 +119,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             try:
                 parts = super().reducer_override(obj)
             except Exception:
-                readable = late_names.with_text(obj)
+                readable = deferred_names.with_text(obj)
                 if readable is None:
                     raise
                 parts = self._dynamic_function_reduce(readable)
@@ -153,7 +153,7 @@ _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
 """Formats that `cast` can restore. Other memoryviews load as bytes."""
 
 _CLOUDPICKLE_TABLE: dict[type, Any] = {
-    **cloudpickle.Pickler.dispatch_table.maps[0], **by_value.TABLE, **late_names.TABLE,
+    **cloudpickle.Pickler.dispatch_table.maps[0], **by_value.TABLE, **deferred_names.TABLE,
 }  # fmt: skip
 _reduce_code_nameless = _CLOUDPICKLE_TABLE[CodeType]
 

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock as claims
-from ftray.session import legacy as unclaimed
+from ftray.session import dir_lock
+from ftray.session import legacy
 from ftray.session.dir_lock import State
 from ftray.wire.text import is_text
 
@@ -44,7 +44,7 @@ def default_root() -> str:
 
 def state_of(session_dir: str) -> State:
     """Whether the session's node is alive, and whether it is local."""
-    return claims.state_of(session_dir) or unclaimed.state_of(session_dir)
+    return dir_lock.state_of(session_dir) or legacy.state_of(session_dir)
 
 
 def create_session(root: str) -> str:
@@ -57,7 +57,7 @@ def create_session(root: str) -> str:
     name = f"{_PREFIX}{time.strftime('%Y%m%d-%H%M%S')}_{os.getpid()}"
     _check_length(os.path.join(root, name))
     try:
-        path = claims.make(root, name)
+        path = dir_lock.make(root, name)
         _check_length(path)
         for sub in ("sockets", "logs", "gcs"):
             os.mkdir(os.path.join(path, sub), 0o700)
@@ -146,7 +146,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
     except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
         pidfd = -1
     try:
-        ticks = claims.start_ticks(pid)
+        ticks = dir_lock.start_ticks(pid)
         if state_of(session["session_dir"]) is not State.HERE:  # if HERE, it has had this pid throughout
             raise ProcessLookupError(f"process {pid} is not the node any more")
         if pidfd >= 0:
@@ -156,12 +156,12 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
     finally:
         if pidfd >= 0:
             os.close(pidfd)
-    return lambda: claims.start_ticks(pid) != ticks
+    return lambda: dir_lock.start_ticks(pid) != ticks
 
 
 def clean_session(session_dir: str) -> None:
     """Removes everything but the logs. Never raises."""
-    for name in ("node.json", "node.json.new", "token", claims.HOLDER):
+    for name in ("node.json", "node.json.new", "token", dir_lock.HOLDER):
         _unlink(os.path.join(session_dir, name))
     for name in ("sockets", "gcs", "environments"):
         remove_tree(os.path.join(session_dir, name))
@@ -186,7 +186,7 @@ def spill_elsewhere(session_dir: str, parent: str) -> None:
         os.mkdir(target, 0o700)
     except OSError as error:
         raise SessionError(f"cannot spill objects to {parent!r} (FTRAY_SPILL_DIRECTORY): {error.strerror}") from error
-    claims.spare(target)
+    dir_lock.spare(target)
 
 
 def clean_dead_sessions(root: str, kept: int = SESSIONS_KEPT) -> None:
@@ -194,7 +194,7 @@ def clean_dead_sessions(root: str, kept: int = SESSIONS_KEPT) -> None:
     dead = [path for path in folders(root) if state_of(path) is State.OVER]
     for path in dead:
         clean_session(path)
-    unmade = [path for path in folders(root, claims.NEW) if claims.is_silent(path, root)]
+    unmade = [path for path in folders(root, dir_lock.NEW) if dir_lock.is_silent(path, root)]
     for path in (*dead[kept:], *unmade):
         remove_tree(path)
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 from ftray.gcs.files import OS_FILES, Files
-from ftray.session import dir_lock as claims
-from ftray.session import folders as session
+from ftray.session import dir_lock
+from ftray.session import folders
 from ftray.session import scratch
 
 
@@ -45,27 +45,27 @@ class LocalStorage:
         self._session_dir = ""
 
     def open_session(self, root: str | None, token: bytes) -> str:
-        root = root or self._environ.get("FTRAY_SESSION_ROOT") or session.default_root()
-        session.clean_dead_sessions(session.checked_root(root))
+        root = root or self._environ.get("FTRAY_SESSION_ROOT") or folders.default_root()
+        folders.clean_dead_sessions(folders.checked_root(root))
         scratch.sweep()
-        self._session_dir = session.create_session(root)
+        self._session_dir = folders.create_session(root)
         try:
             if spill_directory := self._environ.get("FTRAY_SPILL_DIRECTORY"):
-                session.spill_elsewhere(self._session_dir, spill_directory)
-            session.write_token(self._session_dir, token)
+                folders.spill_elsewhere(self._session_dir, spill_directory)
+            folders.write_token(self._session_dir, token)
         except BaseException:
             self.close_session()
             raise
         return self._session_dir
 
     def announce(self, description: dict[str, Any]) -> None:
-        session.write_node_json(self._session_dir, description)
+        folders.write_node_json(self._session_dir, description)
 
     def keep(self, directory: str) -> None:
-        claims.spare(directory)
+        dir_lock.spare(directory)
 
     def touch(self) -> None:
-        claims.show_life()
+        dir_lock.show_life()
 
     def close_session(self) -> None:
-        session.clean_session(self._session_dir)
+        folders.clean_session(self._session_dir)

@@ -12,8 +12,8 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from ftray.session import dir_lock as claims
-from ftray.session import folders as session
+from ftray.session import dir_lock
+from ftray.session import folders
 from ftray.session.dir_lock import State
 
 _PREFIX = "program_"
@@ -21,18 +21,18 @@ _PREFIX = "program_"
 
 def make() -> str:
     """Creates a folder for this program, usable as a session root; returns its path. Raises SessionError."""
-    root = session.checked_root(session.default_root())
+    root = folders.checked_root(folders.default_root())
     sweep()
     try:
-        return claims.make(root, f"{_PREFIX}{os.getpid()}")
+        return dir_lock.make(root, f"{_PREFIX}{os.getpid()}")
     except OSError as error:
-        raise session.SessionError(f"cannot make a folder in {root}: {error.strerror}") from error
+        raise folders.SessionError(f"cannot make a folder in {root}: {error.strerror}") from error
 
 
 def remove(made: str) -> None:
     """Removes a folder that `make` created. Never raises."""
-    session.remove_tree(made)
-    claims.release(made)
+    folders.remove_tree(made)
+    dir_lock.release(made)
 
 
 @contextlib.contextmanager
@@ -47,10 +47,10 @@ def folder() -> Iterator[str]:
 
 def sweep() -> None:
     """Removes the folders of dead programs. Never raises."""
-    for path in session.folders(session.default_root(), _PREFIX):
-        over = claims.state_of(path) in (State.OVER, None)  # no holder: its removal has begun
-        sessions = session.folders(path)
-        if over and all(session.state_of(each) is State.OVER for each in sessions):
+    for path in folders.folders(folders.default_root(), _PREFIX):
+        over = dir_lock.state_of(path) in (State.OVER, None)  # no holder: its removal has begun
+        sessions = folders.folders(path)
+        if over and all(folders.state_of(each) is State.OVER for each in sessions):
             for each in sessions:
-                session.clean_session(each)  # which may have spilled objects elsewhere
-            session.remove_tree(path)
+                folders.clean_session(each)  # which may have spilled objects elsewhere
+            folders.remove_tree(path)

@@ -21,7 +21,7 @@ from types import ModuleType
 from ftray.config import Config
 from ftray.gcs import compaction
 from ftray.gcs.client import GcsClient
-from ftray.gcs.raft import flow_control as window
+from ftray.gcs.raft import flow_control
 from ftray.gcs.raft import library, snapshots
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.errors import ReplicaRefusedError, ReplicaRemovedError
@@ -107,7 +107,7 @@ class World:
         if options.small:
             compact_bytes = 4_000
             self.tuning = {key: min(value, small) for (key, value), small in zip(self.tuning.items(), SMALL)}
-            self.tuning[window, "WINDOW_BYTES"] = SMALL_WINDOW_BYTES
+            self.tuning[flow_control, "WINDOW_BYTES"] = SMALL_WINDOW_BYTES
         hooks = hooks_kind(Timing(), compact_bytes, self.checks)
         config = Config(infeasible_timeout_ms=10**9)
         names = [f"tcp:head{number}:1" for number in range(options.heads)]

@@ -26,7 +26,7 @@ from ftray.worker.diagnostics.stacks import install_stack_signal
 from ftray.worker.execution.executor import Executor
 from ftray.worker.execution.printing import TaskStream, wrap_streams
 from ftray.worker.rpc import import_paths
-from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.start import WorkerStart
 from ftray.worker.runtime.waiting import block
 
@@ -58,7 +58,7 @@ def worker_main(start: WorkerStart) -> None:
     if system.owns_interpreter:
         _log_to(prints.streams[1])
         _first_to_go()
-        inheritance.install()
+        fork_guard.install()
         debugging.install()
         install_stack_signal()
     config: Config = start.config

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from machines import NAMESPACES, ROOT, Container, container, why_not
 
-from ftray.session import folders as session
+from ftray.session import folders
 from ftray.session.dir_lock import State
 
 WHY_NOT = why_not()
@@ -66,9 +66,9 @@ def test_a_node_of_another_container_is_left_alone_and_swept_when_it_is_dead(roo
     assert "Stopped head node" in here("stop")
     assert other.ftray("status")["node"]["node_id"] == theirs["node_id"]
     other.stop()
-    [dead] = [path for path in map(str, root.glob("session_*")) if session.state_of(path) is State.OVER and files(path)]
+    [dead] = [path for path in map(str, root.glob("session_*")) if folders.state_of(path) is State.OVER and files(path)]
     assert dead == theirs["session_dir"]
-    session.clean_dead_sessions(str(root))
+    folders.clean_dead_sessions(str(root))
     assert not files(dead)
 
 

@@ -21,7 +21,7 @@ from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, Memory
-from ftray.wire import unauthenticated as strangers
+from ftray.wire import unauthenticated
 from ftray.wire.unauthenticated import Strangers
 
 
@@ -256,7 +256,7 @@ def heads(tmp_path: Path, clock: Clock) -> Iterator[HeadsWorld]:
 def test_strangers_at_a_heads_port_change_nothing(
     heads: HeadsWorld, said: bytes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(strangers, "STRANGERS_MAX", 20)
+    monkeypatch.setattr(unauthenticated, "STRANGERS_MAX", 20)
     leader = heads.leader()
     assert leader.reactor is not None and leader.host is not None
     term = leader.host.replica.status()["term"]
@@ -284,7 +284,7 @@ def test_what_was_not_written_of_strangers_is_counted() -> None:
         known.came(number)
     assert known.closed(0, "no token", 1.0) == "no token"
     assert [known.closed(number, "no token", 2.0) for number in range(1, 5)] == [""] * 4
-    later_ms = 1.0 + strangers.LOG_PAUSE_MS
+    later_ms = 1.0 + unauthenticated.LOG_PAUSE_MS
     assert known.closed(5, "no token", later_ms) == "no token (4 more since the last such line)"
     known.known(6)
     assert known.closed(6, "the program has ended", later_ms) == "the program has ended"  # no stranger: always written
@@ -292,7 +292,7 @@ def test_what_was_not_written_of_strangers_is_counted() -> None:
 
 
 def test_the_oldest_stranger_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strangers, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(unauthenticated, "STRANGERS_MAX", 3)
     known = Strangers()
     assert [known.came(each) for each in "abc"] == [None] * 3
     known.known("a")

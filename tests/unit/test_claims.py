@@ -18,12 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 from ftray.session.dir_lock import State, state_of
 
 HOLD = """
 import os, sys
-from ftray.session import dir_lock as claims
+from ftray.session import dir_lock
 os.write(1, claims.make(sys.argv[1], "claimed").encode() + b"\\n")
 if "fork" in sys.argv and os.fork() == 0:
     os.write(1, b"forked\\n")
@@ -62,7 +62,7 @@ def holder(tmp_path: Path) -> Iterator[Holder]:
 @pytest.fixture
 def elsewhere(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """From its call on, this process is in another container."""
-    return lambda: monkeypatch.setattr(claims, "processes", lambda: "another container")
+    return lambda: monkeypatch.setattr(dir_lock, "processes", lambda: "another container")
 
 
 def no_locks(fd: int, how: int) -> None:
@@ -72,7 +72,7 @@ def no_locks(fd: int, how: int) -> None:
 def age(folder: str, seconds: float) -> None:
     """The holder has been silent for so long."""
     then = time.time() - seconds
-    os.utime(os.path.join(folder, claims.HOLDER), (then, then))
+    os.utime(os.path.join(folder, dir_lock.HOLDER), (then, then))
 
 
 def test_a_folder_is_its_holders_until_that_ends(holder: Holder) -> None:
@@ -90,13 +90,13 @@ def test_another_container_knows_it_by_the_lock(holder: Holder, elsewhere: Calla
 
 
 def test_a_recycled_process_id_holds_nothing(tmp_path: Path) -> None:
-    folder = claims.make(str(tmp_path), "mine")
+    folder = dir_lock.make(str(tmp_path), "mine")
     assert state_of(folder) is State.HERE
-    path = Path(folder, claims.HOLDER)
+    path = Path(folder, dir_lock.HOLDER)
     said = json.loads(path.read_text())
     path.write_text(json.dumps({**said, "start_ticks": said["start_ticks"] + 1}))
     assert state_of(folder) is State.OVER
-    claims.release(folder)
+    dir_lock.release(folder)
 
 
 def test_what_is_forked_from_the_holder_holds_nothing(tmp_path: Path, elsewhere: Callable[[], None]) -> None:
@@ -119,37 +119,37 @@ def test_on_a_share_signs_of_life_count(
         monkeypatch.setattr(fcntl, "flock", no_locks)
     else:
         holder.kill()  # a free lock is all that another machine sees of a holder that lives
-        monkeypatch.setattr(claims, "is_local", lambda folder: False)
+        monkeypatch.setattr(dir_lock, "is_local", lambda folder: False)
     assert state_of(holder.folder) is State.ELSEWHERE
-    age(holder.folder, claims.SILENCE_S + 60)
+    age(holder.folder, dir_lock.SILENCE_S + 60)
     assert state_of(holder.folder) is State.OVER
 
 
 def test_a_holder_gives_signs_of_life(tmp_path: Path) -> None:
-    folder = claims.make(str(tmp_path), "mine")
+    folder = dir_lock.make(str(tmp_path), "mine")
     age(folder, 1000)
-    claims.show_life()
-    assert time.time() - os.stat(os.path.join(folder, claims.HOLDER)).st_mtime < 900
-    claims.release(folder)
+    dir_lock.show_life()
+    assert time.time() - os.stat(os.path.join(folder, dir_lock.HOLDER)).st_mtime < 900
+    dir_lock.release(folder)
 
 
 def test_where_no_locks_can_be_had_a_session_begins_all_the_same(
     tmp_path: Path, elsewhere: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fcntl, "flock", no_locks)
-    folder = claims.make(str(tmp_path), "mine")
+    folder = dir_lock.make(str(tmp_path), "mine")
     assert state_of(folder) is State.HERE
     monkeypatch.undo()
     elsewhere()
     assert state_of(folder) is State.ELSEWHERE, "its lock is free because it could not be taken"
-    claims.release(folder)
+    dir_lock.release(folder)
 
 
 def test_names_that_are_taken_get_a_number(tmp_path: Path) -> None:
-    folders = [claims.make(str(tmp_path), "same") for _ in range(3)]
+    folders = [dir_lock.make(str(tmp_path), "same") for _ in range(3)]
     assert [os.path.basename(folder) for folder in folders] == ["same", "same.1", "same.2"]
     for folder in folders:
-        claims.release(folder)
+        dir_lock.release(folder)
     assert len(os.listdir(tmp_path)) == 3
 
 
@@ -158,17 +158,17 @@ def test_what_cleans_up_old_files_spares_folders_that_are_held(tmp_path: Path) -
     if tool is None:
         pytest.skip("this machine has no systemd-tmpfiles")
     (tmp_path / "root").mkdir()
-    folder = claims.make(str(tmp_path / "root"), "mine")
+    folder = dir_lock.make(str(tmp_path / "root"), "mine")
     spared, left = tmp_path / "root" / "spared", tmp_path / "root" / "left"
     for path in (Path(folder, "logs"), spared, left):
         path.mkdir()
         (path / "file").touch()
-    claims.spare(str(spared))
+    dir_lock.spare(str(spared))
     rules = tmp_path / "rules"
     rules.write_text(f"e {tmp_path}/root - - - 0\n")
     subprocess.run([tool, "--clean", str(rules)], check=True)
     assert (Path(folder) / "logs" / "file").exists() and (spared / "file").exists() and not left.exists()
     for each in (folder, str(spared)):
-        claims.release(each)
+        dir_lock.release(each)
     subprocess.run([tool, "--clean", str(rules)], check=True)
     assert not os.listdir(tmp_path / "root")

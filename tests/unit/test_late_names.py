@@ -15,7 +15,7 @@ from cloudpickle import cloudpickle
 from ftray.api.actor_facts import ClassFacts
 from ftray.api.signatures import Arity, signature_of
 from ftray.runtime_env import RuntimeEnv
-from ftray.serialization import deferred_names as late_names
+from ftray.serialization import deferred_names
 from ftray.serialization.codec import deserialize, serialize
 
 PROGRAM = """
@@ -87,7 +87,7 @@ def unreadable(monkeypatch: pytest.MonkeyPatch) -> FunctionType:
     library.Format = types.SimpleNamespace(STRING=4)
     library.get_annotations = lambda function, format: {"a": "Unknown"}
     monkeypatch.setitem(sys.modules, "annotationlib", library)
-    monkeypatch.setattr(late_names, "_evaluated", read)
+    monkeypatch.setattr(deferred_names, "_evaluated", read)
     monkeypatch.setattr(cloudpickle, "_function_getstate", state_of)
     return add
 
@@ -132,7 +132,7 @@ def test_names_that_only_type_checkers_know(program: Any) -> None:
 
 
 def test_what_a_lazy_import_imports_takes_its_place() -> None:
-    rebuild, arguments = late_names._reduce_lazy_import(types.SimpleNamespace(resolve=lambda: math))
+    rebuild, arguments = deferred_names._reduce_lazy_import(types.SimpleNamespace(resolve=lambda: math))
     assert rebuild(*arguments) is math
 
 

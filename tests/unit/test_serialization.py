@@ -21,7 +21,7 @@ import numpy as np
 import pytest
 
 from ftray.exceptions import ForeignRefError, NotInitializedError, SerializationError
-from ftray.serialization import diagnostics as values
+from ftray.serialization import diagnostics
 from ftray.serialization.codec import (
     EMPTY_ARGS,
     LARGE_BYTES,
@@ -501,12 +501,12 @@ def test_too_deep_is_said_so() -> None:
 
 
 def test_a_search_that_is_too_long_gives_the_path_so_far(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(values, "TRIES_MAX", 6)
+    monkeypatch.setattr(diagnostics, "TRIES_MAX", 6)
     error = failing({"a": [1, [2, [3, [LOCK]]]]})
     assert error.path.startswith("value['a']")
     assert "cannot pickle" in str(error)
-    monkeypatch.setattr(values, "DEPTH_MAX", 1)
-    monkeypatch.setattr(values, "TRIES_MAX", 1000)
+    monkeypatch.setattr(diagnostics, "DEPTH_MAX", 1)
+    monkeypatch.setattr(diagnostics, "TRIES_MAX", 1000)
     assert failing([[[[LOCK]]]]).path == "value[0]"
 
 

@@ -16,7 +16,7 @@ import pytest
 from ftray import system
 from ftray.raylet.objects import spill_files
 from ftray.raylet.objects.spill_files import Done, SpillFiles
-from ftray.session import folders as session
+from ftray.session import folders
 from ftray.store.arena import Arena
 from ftray.store.spill_io import (
     CHUNK_BYTES,
@@ -273,18 +273,18 @@ def test_files_elsewhere_go_with_the_session(tmp_path: Path, data: memoryview) -
     disk, folder = tmp_path / "disk", str(tmp_path / "session")
     disk.mkdir()
     os.mkdir(folder)
-    session.spill_elsewhere(folder, str(disk))
+    folders.spill_elsewhere(folder, str(disk))
     checksum = write_file(os.path.join(folder, "spill", "1"), [data], never)
     (target,) = disk.iterdir()
     assert os.listdir(target) == ["1"]
     read_file(os.path.join(folder, "spill", "1"), checksum, memoryview(bytearray(SIZE)))
-    session.clean_session(folder)
+    folders.clean_session(folder)
     assert not list(disk.iterdir())
     assert not os.path.lexists(os.path.join(folder, "spill"))
     # A link that is not of our making loses nothing but itself.
     (disk / "mine").mkdir()
     os.symlink(disk / "mine", os.path.join(folder, "spill"))
-    session.clean_session(folder)
+    folders.clean_session(folder)
     assert (disk / "mine").is_dir()
-    with pytest.raises(session.SessionError, match="cannot spill objects to .*FTRAY_SPILL_DIRECTORY"):
-        session.spill_elsewhere(folder, str(tmp_path / "nowhere"))
+    with pytest.raises(folders.SessionError, match="cannot spill objects to .*FTRAY_SPILL_DIRECTORY"):
+        folders.spill_elsewhere(folder, str(tmp_path / "nowhere"))

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from ftray.session import launcher as starting
+from ftray.session import launcher
 from ftray.session.launcher import NodeProcess, NotStartedError
 
 
@@ -25,7 +25,7 @@ from ftray.session.launcher import NodeProcess, NotStartedError
 def test_why_there_is_no_node(
     program: str, said: str, last_words: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(starting, "_CODE", program)
+    monkeypatch.setattr(launcher, "_CODE", program)
     node = NodeProcess()
     node.begin({"lifeline": True})
     with pytest.raises(NotStartedError) as raised:
@@ -38,7 +38,7 @@ def test_why_there_is_no_node(
 
 @pytest.mark.parametrize("lifeline", [True, False])
 def test_what_does_not_answer_is_ended(lifeline: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(starting, "_CODE", "import signal; signal.pause()")
+    monkeypatch.setattr(launcher, "_CODE", "import signal; signal.pause()")
     node = NodeProcess()
     node.begin({"lifeline": lifeline})
     with pytest.raises(NotStartedError, match=r"not ready within 0.01 s"):

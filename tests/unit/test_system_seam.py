@@ -14,7 +14,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2] / "ftray"
-CHECKED = ("worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "store/spill_io.py")
+CHECKED = (
+    "worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "serialization/*.py", "session/*.py",
+    "store/spill_io.py",
+)  # fmt: skip
 SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
     "selectors", "shutil", "signal", "socket", "subprocess", "tempfile", "threading", "time", "uuid",
@@ -31,8 +34,13 @@ NOT_SIMULATED = {
     ),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py", "session/legacy.py"),
     "measuring the machine": ("session/machine.py", "raylet/leasing/memory_usage.py"),
-    "runtime environments": ("api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py"),
-    "debugging tools": ("api/trace_files.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py"),
+    "runtime environments": (
+        "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
+    ),
+    "debugging tools": (
+        "api/trace_files.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
+        "worker/diagnostics/stacks.py",
+    ),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""
 
@@ -44,11 +52,11 @@ ALLOWED = {
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
-    "worker/execution/shutdown.py": {"threading.local"},  # made for each executor, after the simulator has replaced the class
+    "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset"},  # runtime environments
-    "worker/runtime/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # wraps them if it owns the interpreter
+    "worker/runtime/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # if it owns the interpreter
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
-    "serialization/package_versions.py": {"open", "os.listdir"},  # installed packages, which all simulated processes share
+    "serialization/package_versions.py": {"open", "os.listdir"},  # all simulated processes share the packages
     "serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
     "serialization/codec.py": {"global"},  # facts about numpy, which are the same for all
     "serialization/sources.py": {"os.path.exists"},  # source files, which are real

@@ -1,7 +1,8 @@
 """Local-mode actors: each is an object constructed at `.remote()`, whose methods run when called.
 
-Role: shell around `worker/submission/actor_submitter.py`. An actor's record passes through the same states as on a cluster, because the
-same state machine holds it (`control.py`). This module does the node's part: it starts the actor and reports its death.
+Role: shell around `worker/submission/actor_submitter.py`. An actor's record passes through the same states as on a
+cluster, because the same state machine holds it (`control.py`). This module does the node's part: it starts the actor
+and reports its death.
 
 Rules: an actor's methods run one at a time, from any thread; an actor may call itself. A `core.callbacks` thread
 releases the instance, because its `__del__` may call anything.

@@ -30,7 +30,7 @@ from ftray.worker.objects.borrowing import Peers
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.function_table import fetch
 from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime import fork_guard as inheritance
+from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.waiting import Waiter, wait_lock
 from ftray.worker.submission.placement_groups import Groups
 from ftray.worker.submission.task_manager import Outcomes
@@ -207,7 +207,7 @@ def begin(
             core.gcs.command(command, lambda result: None)
     set_default_ref_loader(core.peers.ref_loader(None))
     core_module.set_core(core)
-    inheritance.install()
+    fork_guard.install()
     core.start_loop()
     if runtime_env:
         from ftray.api.packaging import environment_of

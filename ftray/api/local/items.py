@@ -1,8 +1,8 @@
 """Local-mode generators: they run to their first item when called, and then advance as they are read.
 
-Role: shell around `worker/submission/streams.py`, supplying the items in place of a worker. An infinite generator is therefore
-harmless, and its code runs between the steps of the consuming loop. Generators of async actors run in the actor's loop
-and may suspend; the consumer then waits for the item as for any object.
+Role: shell around `worker/submission/streams.py`, supplying the items in place of a worker. An infinite generator is
+therefore harmless, and its code runs between the steps of the consuming loop. Generators of async actors run in the
+actor's loop and may suspend; the consumer then waits for the item as for any object.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from ftray.chaos import node_leaks as leftovers
+from ftray.chaos import node_leaks
 from ftray.chaos.control import Beat
 from ftray.chaos.driver_leaks import held
 from ftray.chaos.nemeses import DRAIN_S, DRAINED_S
@@ -105,7 +105,7 @@ class Trials:
         while self._threads:
             self._threads.pop().join()
         if finished:
-            problems = leftovers.waited(lambda: held() or leftovers.in_nodes(self._scene), LEFT_S)
+            problems = node_leaks.waited(lambda: held() or node_leaks.in_nodes(self._scene), LEFT_S)
             problems = [f"left at the end: {line}" for line in problems]
         else:
             problems = [f"no end after {hang_s:g} s, {probe.where()}"]

@@ -1,7 +1,8 @@
 """Gets the stacks of a worker whose interpreter is blocked in C code, by a signal.
 
 Role: shell, under the reactor's lock. The worker's signal handler writes its threads' stacks to a memory file, without
-the interpreter (`worker/diagnostics/introspection.py`). The node finds that file by name among the worker's descriptors.
+the interpreter (`worker/diagnostics/introspection.py`). The node finds that file by name among the worker's
+descriptors.
 
 Rejected: `ptrace` (needs privileges, stops the process); queries alone (the hung process is the interesting one).
 """

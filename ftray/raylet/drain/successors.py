@@ -1,8 +1,8 @@
 """Starts a successor process that takes over the objects of an owner that exits gracefully.
 
 Role: shell, under the reactor's lock. An exiting driver or worker whose objects are still held sends its state
-(`Bequeath`, `worker/submission/ownership_transfer.py`). After the exit, the node passes that to a new worker with the same id. A draining
-node delegates this to another node, which notifies all others.
+(`Bequeath`, `worker/submission/ownership_transfer.py`). After the exit, the node passes that to a new worker with the
+same id. A draining node delegates this to another node, which notifies all others.
 
     process ──Bequeath──► its node ──(HostOwner──► another node)──► a new worker with its id ──Inherited──► ready
 

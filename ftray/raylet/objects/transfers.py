@@ -33,7 +33,7 @@ from ftray.config import Config
 from ftray.exceptions import FtrayError
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.completion_queue import News
-from ftray.raylet.objects import chunk_protocol as pieces
+from ftray.raylet.objects import chunk_protocol
 from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
 from ftray.raylet.objects.partial_object import Arriving
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
@@ -364,7 +364,7 @@ class Transfers:
                     return Fetched(fetch.number, arriving.checksum)
             except _UselessError as error:
                 return Fetched(fetch.number, error=str(error), cancelled=error.anew)
-            except pieces.DiskError as error:
+            except chunk_protocol.DiskError as error:
                 return Fetched(fetch.number, error=str(error), disk_errno=error.errno or errno.EIO)
             except (OSError, FtrayError) as error:
                 if not plan.lost(for_good=isinstance(error, _NothingThereError)):
@@ -396,7 +396,7 @@ class Transfers:
         try:
             digest = await arriving.digest(plan.have)
             try:
-                what, size, place = await pieces.ask(
+                what, size, place = await chunk_protocol.ask(
                     stream, Question(fetch.object_id, plan.have, digest, plan.origin, plan.place, tuple(plan.tried))
                 )
             except OSError as error:
@@ -491,7 +491,7 @@ class Transfers:
             node_id = await stream.take(NODE_ID_BYTES)
             while True:
                 await self._wait_for_question(stream)
-                await self._answer(stream, await pieces.asked(stream), node_id)
+                await self._answer(stream, await chunk_protocol.asked(stream), node_id)
         except OSError:
             pass  # the requester sees the failure
         except Exception:
@@ -533,7 +533,7 @@ class Transfers:
                 whole = await self._send_file(stream, source, question)
             else:
                 await self._send_memory(stream, source, question, near)
-        except pieces.DiskError as error:
+        except chunk_protocol.DiskError as error:
             # The other node only sees a closed connection, and would retry for ever unless this copy is dropped.
             whole = error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
             raise
@@ -545,7 +545,7 @@ class Transfers:
     async def _send_memory(self, stream: Stream, source: Source, question: Question, near: bool) -> None:
         if question.start:
             view = self._arena.write_view(source.offset, question.start, fresh=True)
-            if await pieces.digest_of(view) != question.digest:
+            if await chunk_protocol.digest_of(view) != question.digest:
                 await stream.give(ANSWER.pack(OTHER, source.size, 0))
                 return
         if near:
@@ -555,7 +555,7 @@ class Transfers:
                 return
         else:
             await stream.give(ANSWER.pack(PRESENT, source.size, source.place))
-        await pieces.send_memory(stream, self._arena, source.offset, question.start, source.size)
+        await chunk_protocol.send_memory(stream, self._arena, source.offset, question.start, source.size)
         await self._sent(stream, source.size - question.start)
 
     async def _feed(self, stream: Stream, arriving: Arriving, question: Question) -> None:
@@ -572,7 +572,7 @@ class Transfers:
 
     async def _send_file(self, stream: Stream, source: Source, question: Question) -> bool:
         """Sends a spill file. Returns whether its checksum matched."""
-        spilled = pieces.SpilledObject(source.path, source.size)
+        spilled = chunk_protocol.SpilledObject(source.path, source.size)
         try:
             if question.start and await spilled.digest(question.start) != question.digest:
                 await stream.give(ANSWER.pack(OTHER, source.size, 0))

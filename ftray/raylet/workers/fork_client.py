@@ -18,7 +18,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ftray import system
-from ftray.raylet.workers import fork_server as template
+from ftray.raylet.workers import fork_server
 from ftray.raylet.workers.fork_server import END_MS, MESSAGE_BYTES_MAX, Report, Request, decode_report, run_template
 from ftray.wire.reactor import Reactor
 
@@ -131,7 +131,7 @@ class Forker:
 
     def send(self, request: Request, fds: tuple[int, ...] = ()) -> None:
         """Sends a request; `fds` are closed here once they are sent."""
-        self._queue.append((template.encode(request), fds))
+        self._queue.append((fork_server.encode(request), fds))
         if not self._resend_due:
             self._flush()
 

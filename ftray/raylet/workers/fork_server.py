@@ -10,8 +10,8 @@ Rules:
 - Of the node's descriptors it holds only its end of the socketpair, the arena and the log.
 - Kills go through here, because only the parent can be sure that a pid has not been reused. Each worker leads a process
   group, which is killed however the worker ends.
-- For a graceful exit a worker gets SIGTERM, and runs the user's `atexit` functions (`worker/execution/shutdown.py`). It is killed
-  unless it begins within `BEGIN_MS` and finishes within `END_MS`.
+- For a graceful exit a worker gets SIGTERM, and runs the user's `atexit` functions (`worker/execution/shutdown.py`). It
+  is killed unless it begins within `BEGIN_MS` and finishes within `END_MS`.
 - It exits with the node, on end-of-file or its parent-death signal (SIGTERM), after ending all workers. It ignores
   SIGTERM while the node lives. If it is killed, the workers' parent-death signal ends them.
 

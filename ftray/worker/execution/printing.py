@@ -1,7 +1,7 @@
 """A worker's stdout and stderr: buffering, and attributing output to tasks and actors.
 
-Role: shell. The node reads both from pipes (`raylet/base/logs.py`). Complete lines are written at once. A partial line, as
-from `print(..., end="")`, is written after `FLUSH_S` by a thread that otherwise sleeps.
+Role: shell. The node reads both from pipes (`raylet/base/logs.py`). Complete lines are written at once. A partial line,
+as from `print(..., end="")`, is written after `FLUSH_S` by a thread that otherwise sleeps.
 
 A marker in the stream names the source of the following output: an actor (all of its output) or a task. Python code
 writes the marker when it prints. Native code and subprocesses cannot, so one is also written when a different function

@@ -1,7 +1,7 @@
 """The requesting side of prefetching objects to nodes.
 
-Role: shell. Waits until each object exists, asks the nodes to fetch it (`raylet/objects/prefetches.py`), and completes a future
-when all have it.
+Role: shell. Waits until each object exists, asks the nodes to fetch it (`raylet/objects/prefetches.py`), and completes
+a future when all have it.
 
 Rules:
 - The references are held until the end, so that no object is freed in transit.

@@ -1,8 +1,8 @@
 """Connections to other drivers and workers, retried until the peer dies, and death notifications.
 
-Role: shell around `ownership/failure_detector.py`, which decides. All outgoing links to other processes are dialled here. A failed
-dial is retried while the peer lives, and its messages stay queued. A component that loses an open link calls `lost`. If
-the peer is dead, `Peers.died` handles owned and borrowed objects, and links still dialling are closed.
+Role: shell around `ownership/failure_detector.py`, which decides. All outgoing links to other processes are dialled
+here. A failed dial is retried while the peer lives, and its messages stay queued. A component that loses an open link
+calls `lost`. If the peer is dead, `Peers.died` handles owned and borrowed objects, and links still dialling are closed.
 
 All under the core's lock.
 """

@@ -1,8 +1,8 @@
 """Transfers ownership to a successor when a driver or worker exits gracefully while others hold its objects.
 
-Role: shell around `ownership/ownership_transfer.py`, which explains why this suffices. The exiting process packs its state and
-sends it to its node (`Bequeath`). The successor is a new worker with the same id. It unpacks the state, reconnects, and
-stays until none of its objects is held (`owning.py`).
+Role: shell around `ownership/ownership_transfer.py`, which explains why this suffices. The exiting process packs its
+state and sends it to its node (`Bequeath`). The successor is a new worker with the same id. It unpacks the state,
+reconnects, and stays until none of its objects is held (`owning.py`).
 
 Rules:
 - Objects still pending when their owner exits fail, since the tasks were the owner's. Workers wait for them first.
