@@ -35,9 +35,7 @@ def dump(
     Pickler(file, buffer_callback).dump(obj)
 
 
-def dumps(
-    obj: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None
-) -> bytes:
+def dumps(obj: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> bytes:
     """Returns the pickle of `obj`. Raises the raw pickling error; `ftray.put` names the part at fault."""
     file = io.BytesIO()
     dump(obj, file, protocol, buffer_callback)

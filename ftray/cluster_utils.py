@@ -33,8 +33,7 @@ from typing import Any
 
 from ftray.chaos import signals
 from ftray.exceptions import FtrayError
-from ftray.session import launcher
-from ftray.session import scratch
+from ftray.session import launcher, scratch
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0

@@ -62,6 +62,7 @@ class FtrayError(Exception):
 
 # --- process deaths -------------------------------------------------------------------------------------------------
 
+
 @dataclass(frozen=True, slots=True)
 class DeathCause:
     """How a process died. `exit_code` and `signal` are None when unknown; `what` is the task or actor method it ran."""
@@ -170,8 +171,12 @@ class TaskError(FtrayError):
     """
 
     def __init__(
-        self, function_name: str = "", traceback_str: str = "", cause: BaseException | None = None,
-        pid: int = 0, node_id: str = "",
+        self,
+        function_name: str = "",
+        traceback_str: str = "",
+        cause: BaseException | None = None,
+        pid: int = 0,
+        node_id: str = "",
     ) -> None:
         super().__init__(f"{function_name or 'a task'} failed")
         self.function_name, self.traceback_str, self.cause = function_name, traceback_str, cause
@@ -485,7 +490,12 @@ class ObjectLostError(FtrayError):
     """
 
     def __init__(
-        self, object_id: str = "", reason: str = "", *, owner: str = "", node_id: str = "",
+        self,
+        object_id: str = "",
+        reason: str = "",
+        *,
+        owner: str = "",
+        node_id: str = "",
         death: DeathCause | None = None,
     ) -> None:
         self.object_id, self.reason, self.owner, self.node_id, self.death = object_id, reason, owner, node_id, death

@@ -211,9 +211,7 @@ class World:
             if process.alive:
                 arguments = [ref for _, refs, _ in process.submitted.values() for ref in refs]
                 returned = [ref for _, message in process.ended.values() for ref in message.ids]
-                roots.update(
-                    ref for ref in (*process.held(), *arguments, *returned) if (at, ref) not in self.exposed
-                )
+                roots.update(ref for ref in (*process.held(), *arguments, *returned) if (at, ref) not in self.exposed)
         for (source, target), messages in self.links.items():
             for message in messages:
                 if message.kind in ("task", "reply", "value") and self.processes[source].alive:
@@ -429,9 +427,7 @@ class World:
                 if result in table.entries:
                     self.contents[result] = message.ids
                     self.arrive(at, message, [(source, None)])
-                table.receive_contained(
-                    result, self.described(message.ids), message.token if message.ids else None
-                )
+                table.receive_contained(result, self.described(message.ids), message.token if message.ids else None)
                 table.remove_submitted(arguments)
             case "ack":
                 table.handed_off(message.token)

@@ -179,9 +179,9 @@ class Cancelling(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_lost(self) -> None:
-        places = Counter(
-            task.task_id for cls in self.classes for task in cls.queue if not task.cancelled
-        ) + Counter(task_id for lease in self.dispatcher.leases.values() for task_id in lease.inflight)
+        places = Counter(task.task_id for cls in self.classes for task in cls.queue if not task.cancelled) + Counter(
+            task_id for lease in self.dispatcher.leases.values() for task_id in lease.inflight
+        )
         assert places == Counter(list(self.tasks))
         assert self.dispatcher.waiting() == len(self.tasks)
 

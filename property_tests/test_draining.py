@@ -51,9 +51,7 @@ class DrainMachine(RuleBasedStateMachine):
         self.look()
 
     def here(self) -> d.Here:
-        return d.Here(
-            tuple(self.tasks), dict(self.actors), dict(self.bundles), dict(self.objects), tuple(self.owners)
-        )
+        return d.Here(tuple(self.tasks), dict(self.actors), dict(self.bundles), dict(self.objects), tuple(self.owners))
 
     @precondition(lambda self: self.lost is None)
     @rule()

@@ -161,9 +161,7 @@ class Twin:
         if not self.jobs[m.job_id][2] and not (m.owner_worker_id == HOST and self.actor_lives):
             return False
         bundles = [TwinBundle() for _ in m.bundles]
-        self.groups[m.group_id] = TwinGroup(
-            m.job_id, m.owner_worker_id, m.name, m.strategy, bundles
-        )
+        self.groups[m.group_id] = TwinGroup(m.job_id, m.owner_worker_id, m.name, m.strategy, bundles)
         return True
 
     def GroupPlacing(self, m: c.GroupPlacing) -> bool:
@@ -272,9 +270,7 @@ class GroupMachine(RuleBasedStateMachine):
         owners = [(WORKERS[0], NODES[1]), (None, b""), (HOST, NODES[0])]
         for number, (strategy, (owner, node)) in enumerate(zip(strategies, owners)):
             bundles = [{"CPU": 1.0}] * 3
-            self.send(
-                c.CreateGroup(self.ids[number], JOBS[0], owner, node, bundles, strategy, detached=owner is None)
-            )
+            self.send(c.CreateGroup(self.ids[number], JOBS[0], owner, node, bundles, strategy, detached=owner is None))
             self.place(number, 1, 0)
             self.answer(number, 4)
 

@@ -160,9 +160,9 @@ def test_explanations_are_true(model: Model, seed: int) -> None:
         if late or tied or len(set(part)) < len(part):
             continue
         assert why.minimal
-        over = sorted(
-            (each for each in part if each.completed_ms is not None), key=lambda each: each.invoked_ms
-        )[: why.quiet]
+        over = sorted((each for each in part if each.completed_ms is not None), key=lambda each: each.invoked_ms)[
+            : why.quiet
+        ]
         seen = [each for each in part if each.invoked_ms <= end_ms]
         known = [each if each in over or each in why.contradiction else forgotten(each) for each in seen]
         assert not is_linearizable(known, model), said
@@ -210,9 +210,7 @@ class _UnansweredAreOver(search.Problem):
         last: dict[Hashable, float] = {}
         for each in operations:
             last[each.process] = each.invoked_ms
-        kept = [
-            each for each in operations if not (each.unknown and last[each.process] > each.invoked_ms)
-        ]
+        kept = [each for each in operations if not (each.unknown and last[each.process] > each.invoked_ms)]
         super().__init__(kept, model)
 
 
@@ -343,5 +341,3 @@ def test_deep_histories_need_no_deep_stack() -> None:
     model = Register()
     history = [Operation(number, 0, 10, "write", (number,)) for number in range(3_000)]
     assert check([*history, Operation("r", 11, 12, "read", (), 2_999)], model, steps_max=10_000).ok
-
-

@@ -135,5 +135,3 @@ class HeadsWorld:
             errors += reactor.handler_errors
             reactor.close()
         assert errors == []
-
-

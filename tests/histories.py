@@ -32,9 +32,7 @@ def _choosers() -> dict[type[Model], Callable[[], Chooser]]:
         return rng.choice([("read", ()), ("write", (rng.randrange(3),))])
 
     def cas(rng: Random, _: str) -> Call:
-        return rng.choice(
-            [("read", ()), ("write", (rng.randrange(3),)), ("cas", (rng.randrange(3), rng.randrange(3)))]
-        )
+        return rng.choice([("read", ()), ("write", (rng.randrange(3),)), ("cas", (rng.randrange(3), rng.randrange(3)))])
 
     def table(rng: Random, _: str) -> Call:
         key, value = rng.choice("xy"), rng.randrange(2)

@@ -338,9 +338,7 @@ def background_sync_not_awaited(patch: Patch) -> None:
     patch.setattr(Journal, "_start", start)
 
 
-def _options(
-    *kinds: str, heads: int = 3, pause_ms: float = 180.0, small: bool = False, nodes: int = 1
-) -> Options:
+def _options(*kinds: str, heads: int = 3, pause_ms: float = 180.0, small: bool = False, nodes: int = 1) -> Options:
     return Options(heads=heads, faults=kinds, pause_ms=pause_ms, small=small, nodes=nodes)
 
 

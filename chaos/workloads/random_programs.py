@@ -56,7 +56,7 @@ def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, susp
 class RandomPrograms:
     def __init__(self, place: Place) -> None:
         self._place = place
-        self._config = get_core().config
+        self._config = get_core().runtime.config
         self._faults = FaultLog(place.folder)
         self._suspicions = Suspicions(os.environ["FTRAY_ADDRESS"])
         cpus = [int(count) for node in ftray.nodes() if node["Alive"] and (count := node["Resources"].get("CPU"))]

@@ -155,7 +155,7 @@ class ActorClass(Makes[T, P]):
         """
         core = get_core()
         options = self._ftray_options
-        place = core.place()
+        place = core.runtime.place()
         if len(place) > GROUP_ID_BYTES and not is_placed(options):
             return self.options(**captured(place)).remote(*args, **kwargs)  # type: ignore[no-any-return]
         definition = self._ftray_definition
@@ -167,23 +167,23 @@ class ActorClass(Makes[T, P]):
         known.arity.check(facts.class_name, args, kwargs)
         info = self._ftray_exported(core)
         packed, deps, holds, kept = pack(core, args, kwargs)
-        context = core.context()
+        context = core.runtime.context()
         name = options.get("name") or ""
-        namespace = options.get("namespace") or core.namespace
+        namespace = options.get("namespace") or core.runtime.namespace
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
             creation, register = self._ftray_specs(core, actor_id, info, packed, facts, known.asynchronous)
             if name:
-                named = msgspec.msgpack.encode(NamedFacts(core.endpoint, facts))
-                with core.lock:
-                    core.gcs.command(JobKvPut(core.job_id, HANDLES, actor_id, named), lambda result: None)
+                named = msgspec.msgpack.encode(NamedFacts(core.runtime.endpoint, facts))
+                with core.runtime.lock:
+                    core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
             made = core.actors.creation.create(creation, register, deps, holds, wait=bool(name))
             handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core)
             if made == actor_id:
                 break
-            with core.lock:
+            with core.runtime.lock:
                 core.actors.creation.not_made(actor_id)
-                core.settle()
+                core.runtime.flush()
             found = _find(core, name, namespace)
             if found is not None:
                 return found
@@ -207,13 +207,13 @@ class ActorClass(Makes[T, P]):
 
     def _ftray_exported(self, core: Core) -> FunctionInfo:
         definition = self._ftray_definition
-        info: FunctionInfo | None = definition.exported.get(core.worker_id)
+        info: FunctionInfo | None = definition.exported.get(core.runtime.worker_id)
         if info is None:
             data, class_id = serialize_function(definition.cls)
             info = FunctionInfo(class_id, definition.cls.__name__)
             export(core, info, data)
             definition.exported.clear()
-            definition.exported[core.worker_id] = info
+            definition.exported[core.runtime.worker_id] = info
         return info
 
     def _ftray_specs(
@@ -224,7 +224,7 @@ class ActorClass(Makes[T, P]):
         detached = options.get("lifetime") == "detached"
         max_restarts = options.get("max_restarts") or 0
         name = options.get("name") or ""
-        environment = core.environment
+        environment = core.runtime.environment
         if options.get("runtime_env"):
             from ftray.api.packaging import environment_of
 
@@ -240,8 +240,8 @@ class ActorClass(Makes[T, P]):
             max_concurrency=(1000 if asynchronous else 1) if concurrency is None else concurrency,
             max_task_retries=facts.max_task_retries,
             asynchronous=(options.get("event_loop") or "asyncio") if asynchronous else "",
-            owner=core.worker_id,
-            owner_endpoint=core.endpoint,
+            owner=core.runtime.worker_id,
+            owner_endpoint=core.runtime.endpoint,
             max_restarts=max_restarts,
             name=name,
             concurrency_groups=dict(options.get("concurrency_groups") or {}),
@@ -251,12 +251,12 @@ class ActorClass(Makes[T, P]):
         )
         registration: dict[str, Any] = dict(  # noqa: C408
             actor_id=actor_id,
-            job_id=core.job_id,
-            owner_worker_id=None if detached else core.worker_id,
-            owner_node_id=core.node_id,
+            job_id=core.runtime.job_id,
+            owner_worker_id=None if detached else core.runtime.worker_id,
+            owner_node_id=core.runtime.node_id,
             class_name=facts.class_name,
             name=name,
-            namespace=options.get("namespace") or core.namespace,
+            namespace=options.get("namespace") or core.runtime.namespace,
             max_restarts=max_restarts,
             detached=detached,
             resources=placing.needs,
@@ -374,7 +374,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     core = get_core()
     if not isinstance(name, str) or not name:
         raise ValueError("get_actor takes the name of an actor")
-    wanted = core.namespace if namespace is None else namespace
+    wanted = core.runtime.namespace if namespace is None else namespace
     check_text("the name of an actor", name)
     check_text("namespace", str(wanted))
     found = _find(core, name, wanted)
@@ -386,21 +386,21 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
 def _find(core: Core, name: str, namespace: str) -> ActorHandle | None:
     """Returns the live actor with that name. None also if it has just died, or is dying because it has no handles."""
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.named_actor(namespace, name, answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, f"looking for actor {name!r}")
-    core.check_open()
+    core.runtime.check_open()
     return None if answer.message is None else _handle_of(core, answer.message)
 
 
 def _handle_of(core: Core, record: ActorRecord) -> ActorHandle | None:
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.read_kv(HANDLES, record.actor_id, answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, f"looking for actor {record.name!r}")
-    core.check_open()
+    core.runtime.check_open()
     if answer.message is None:
         return None
     named = msgspec.msgpack.decode(answer.message, type=NamedFacts)
@@ -415,21 +415,21 @@ def _is_held(core: Core, ref: ObjectRef[Any]) -> bool:
         core.objects.wait_ready((ref,), HELD_WAIT_S)
     except GetTimeoutError:
         return True
-    entry = core.entries.get(ref._id)
+    entry = core.runtime.entries.get(ref._id)
     return entry is not None and entry.state is not FAILED
 
 
 def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: HandleFacts) -> ActorHandle:
     object_id = record.actor_id + INDEX0
-    with core.lock:
-        if record.owner_worker_id is None or record.owner_worker_id == core.worker_id:
-            entry = core.table.add_owned(object_id)
+    with core.runtime.lock:
+        if record.owner_worker_id is None or record.owner_worker_id == core.runtime.worker_id:
+            entry = core.runtime.table.add_owned(object_id)
             if entry.state is PENDING:
-                core.states.resolve(object_id, entry, NONE_PICKLED)
+                core.runtime.states.resolve(object_id, entry, NONE_PICKLED)
         else:
-            core.table.add_borrowed(object_id, record.owner_worker_id, owner_endpoint).local += 1
-            core.table.register(object_id)
-        core.settle()
+            core.runtime.table.add_borrowed(object_id, record.owner_worker_id, owner_endpoint).local += 1
+            core.runtime.table.register(object_id)
+        core.runtime.flush()
     return ActorHandle(ObjectRef(object_id, core), facts)
 
 
@@ -444,11 +444,11 @@ def current_actor(core: Core) -> ActorHandle:
         groups=tuple(creation.concurrency_groups), out_of_order=creation.out_of_order,
     )  # fmt: skip
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.actor(executor.actor_id, answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, "current_actor")
-    core.check_open()
+    core.runtime.check_open()
     if answer.message is None:
         raise RuntimeError("the GCS does not know this actor any more")
     return _new_handle(core, answer.message, creation.owner_endpoint, facts)
@@ -460,16 +460,16 @@ def list_named_actors(all_namespaces: bool = False) -> list[Any]:
     live = [r for r in _actor_records(core) if r.name and r.state != ActorState.DEAD]
     if all_namespaces:
         return [{"name": r.name, "namespace": r.namespace} for r in live]
-    return [r.name for r in live if r.namespace == core.namespace]
+    return [r.name for r in live if r.namespace == core.runtime.namespace]
 
 
 def _actor_records(core: Core) -> list[ActorRecord]:
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.actors(answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, "list_named_actors()")
-    core.check_open()
+    core.runtime.check_open()
     if answer.message is None:
         raise ActorDiedError("no GCS answers")
     return list(answer.message)

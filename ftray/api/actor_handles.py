@@ -26,8 +26,9 @@ from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.ids import return_ids
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.worker.core import Core, core_or_none, current_task
+from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class _Method:
         self.retry_exceptions: Any = facts.retry_exceptions
         self.group = facts.group
         self.arity = arity_from(facts.takes)
-        ahead_max = handle._ftray_core.config.generator_ahead_max
+        ahead_max = handle._ftray_core.runtime.config.generator_ahead_max
         self.ahead_max = ahead_max if facts.ahead_max is None else facts.ahead_max
 
     def with_options(self, options: dict[str, Any]) -> _Method:
@@ -113,11 +114,11 @@ class ActorHandle(Of[T_co]):
         core = ref._core
         self._ftray_core = core
         self._ftray_methods = {}
-        with core.lock:
+        with core.runtime.lock:
             self._ftray_calls: ActorCalls = core.actors.watch(ref._id[:16], facts.class_name)
             self._ftray_calls.out_of_order = facts.out_of_order
             self._ftray_calls.pending_max = facts.max_pending_calls
-            core.settle()
+            core.runtime.flush()
 
     @property
     def _actor_id(self) -> str:
@@ -154,7 +155,7 @@ class ActorHandle(Of[T_co]):
 
     def __repr__(self) -> str:
         state = ""
-        if self._ftray_core.closed:
+        if self._ftray_core.runtime.closed:
             state = ", of a session that has ended"
         elif self._ftray_calls.state == DEAD:
             state = ", dead"
@@ -231,7 +232,7 @@ class ActorMethod(Method[P, R]):
         arity = method.arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(method.info.name, args, kwargs)
-        context = current_task.get() or core.root_context
+        context = current_task.get() or core.runtime.root_context
         data, deps, holds, kept = pack(core, args, kwargs)
         count = method.num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")

@@ -23,7 +23,7 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
     Raises SerializationError naming the argument, ForeignRefError, ObjectStoreFullError, or ValueError if the inline
     arguments together exceed the message size limit.
     """
-    packed = serialize_args(args, kwargs, ObjectRef, core.config.inline_bytes_max)
+    packed = serialize_args(args, kwargs, ObjectRef, core.runtime.config.inline_bytes_max)
     if packed is EMPTY_ARGS:
         return NOTHING
     payload = packed.payload
@@ -34,10 +34,10 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
         kept.append(ref)
         deps.append((position, ref._id))
     data = payload.to_bytes()
-    if len(data) > core.config.frame_bytes_max:
+    if len(data) > core.runtime.config.frame_bytes_max:
         raise ValueError(
             f"the small arguments of this call have {len(data):,} bytes in all, more than a message may have "
-            f"(frame_bytes_max is {core.config.frame_bytes_max:,}): pass them as one list, or by ftray.put"
+            f"(frame_bytes_max is {core.runtime.config.frame_bytes_max:,}): pass them as one list, or by ftray.put"
         )
     if not kept and not packed.deps and not payload.refs:
         return data, (), (), kept

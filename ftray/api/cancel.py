@@ -45,10 +45,10 @@ def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, rec
     checked: list[Any] = [each._generator_ref if isinstance(each, ObjectRefGenerator) else each for each in refs]
     for each in checked:
         check_current(each)
-    core.check_entry()
+    core.runtime.check_entry()
     errors: list[Exception] = []
-    with core.lock:
-        core.drain()
+    with core.runtime.lock:
+        core.runtime.process_releases()
         try:
             for each in checked:
                 try:
@@ -56,7 +56,7 @@ def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, rec
                 except (TypeError, ValueError) as error:
                     errors.append(error)
         finally:
-            core.settle()
+            core.runtime.flush()
     if errors:
         raise errors[0]
 
@@ -72,13 +72,13 @@ def cancel_all(*, force: bool = False) -> None:
     core = core_or_none()
     if core is None:
         return
-    core.check_entry()
-    with core.lock:
-        core.drain()
+    core.runtime.check_entry()
+    with core.runtime.lock:
+        core.runtime.process_releases()
         try:
             core.canceller.cancel_all(force)
         finally:
-            core.settle()
+            core.runtime.flush()
 
 
 def _is_many(ref: object) -> bool:

@@ -52,17 +52,17 @@ class RuntimeContext:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._context = core.context()
-        self._place = core.place()
+        self._context = core.runtime.context()
+        self._place = core.runtime.place()
 
     def get_job_id(self) -> str:
-        return self._core.job_id.hex()
+        return self._core.runtime.job_id.hex()
 
     def get_node_id(self) -> str:
-        return self._core.node_id.hex()
+        return self._core.runtime.node_id.hex()
 
     def get_worker_id(self) -> str:
-        return self._core.worker_id.hex()
+        return self._core.runtime.worker_id.hex()
 
     def get_task_id(self) -> str | None:
         """The id of the running task or actor call; None in a driver."""
@@ -126,7 +126,7 @@ class RuntimeContext:
         core = self._core
         if core.executor is None:
             raise RuntimeError("get_assigned_resources is for tasks and actors: a program has no resources of its own")
-        worker_id, actor_id = core.worker_id.hex(), core.executor.actor_id.hex()
+        worker_id, actor_id = core.runtime.worker_id.hex(), core.executor.actor_id.hex()
         for lease in ask_raylet("node")["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
                 held, places = lease["resources"].items(), group_resource(BUNDLE, b"")
@@ -183,21 +183,21 @@ class RuntimeContext:
 
     @property
     def namespace(self) -> str:
-        return self._core.namespace
+        return self._core.runtime.namespace
 
     @property
     def runtime_env(self) -> RuntimeEnv:
         """The runtime environment that children of this task, actor or driver inherit, with local paths replaced by
         cluster packages. In a driver it is the job's environment, which does not apply to the driver itself."""
-        return decode(self._core.environment)
+        return decode(self._core.runtime.environment)
 
     def get_runtime_env_string(self) -> str:
         """`runtime_env` as JSON."""
-        return self._core.environment or "{}"
+        return self._core.runtime.environment or "{}"
 
     def get_session_name(self) -> str:
         """The name of the session directory."""
-        return os.path.basename(os.path.dirname(os.path.dirname(place_of(self._core.endpoint).socket)))
+        return os.path.basename(os.path.dirname(os.path.dirname(place_of(self._core.runtime.endpoint).socket)))
 
     @property
     def gcs_address(self) -> str:
@@ -226,14 +226,14 @@ class _ToolLink:
 def ask_raylet(what: str, **arguments: Any) -> Any:
     """Sends a CLI query to the local raylet and returns the decoded reply. Raises FtrayError."""
     core = running_core()
-    if not core.raylet_endpoint:  # local mode
+    if not core.runtime.raylet_endpoint:  # local mode
         return core.ask_node(what, arguments)
     answer = Answer()
-    with core.lock:
-        link = core.reactor.connect(core.raylet_endpoint, ROLE_TOOL, _ToolLink(answer))
+    with core.runtime.lock:
+        link = core.runtime.reactor.connect(core.runtime.raylet_endpoint, ROLE_TOOL, _ToolLink(answer))
         link.send(ToolQuery(1, what, arguments))
-        core.settle()
-    block(core.reactor, answer.waiter, 10.0)
+        core.runtime.flush()
+    block(core.runtime.reactor, answer.waiter, 10.0)
     if answer.error is not None:
         raise answer.error
     if answer.message is None:
@@ -247,11 +247,11 @@ def nodes() -> list[dict[str, Any]]:
     """The nodes of the cluster, dead ones included, with ids, addresses, resources and labels."""
     core = running_core()
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.nodes(answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, "ftray.nodes()")
-    core.check_open()
+    core.runtime.check_open()
     return [
         {
             "NodeID": record.node_id.hex(),
@@ -281,20 +281,20 @@ def available_resources() -> dict[str, float]:
     actor's once it is killed or its last handle is released."""
     core = running_core()
     _tell_ends(core)
-    answer = ask_raylet("resources", asker=core.worker_id.hex())
+    answer = ask_raylet("resources", asker=core.runtime.worker_id.hex())
     return {name: max(0.0, amount) for name, amount in answer["available"].items()}
 
 
 def _tell_ends(core: Core) -> None:
     """Waits until the GCS knows of the actors whose last handle this process has released."""
-    core.check_entry()
+    core.runtime.check_entry()
     answer = Answer()
-    with core.lock:
-        core.drain()
-        core.settle()
+    with core.runtime.lock:
+        core.runtime.process_releases()
+        core.runtime.flush()
         if not core.gcs.client.waits():
             return
         # Commands are applied in order, so this no-op completes after all pending ones.
         core.gcs.command(KvDelete(HANDLES, b""), answer.give)
-        core.settle()
-    block(core.reactor, answer.waiter, ENDS_TOLD_S)
+        core.runtime.flush()
+    block(core.runtime.reactor, answer.waiter, ENDS_TOLD_S)

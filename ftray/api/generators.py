@@ -54,7 +54,7 @@ class ObjectRefGenerator(Generic[R]):
 
     def __del__(self) -> None:
         try:
-            self._core.released.append(self._handle_id)
+            self._core.runtime.released.append(self._handle_id)
         except AttributeError:
             pass  # created without __init__
 
@@ -84,7 +84,7 @@ class ObjectRefGenerator(Generic[R]):
     def _wait(self, waiter: Waiter, head_id: bytes) -> None:
         check_current(self._generator_ref)
         core = self._core
-        warning_s = core.config.wait_warning_ms / 1000.0
+        warning_s = core.runtime.config.wait_warning_ms / 1000.0
         done = False
         try:
             done = core.objects.block(waiter, warning_s)
@@ -139,7 +139,7 @@ class ObjectRefGenerator(Generic[R]):
         """Returns the item that `wait` watches for this generator."""
         core = self._core
         record = self._record
-        with core.lock:
+        with core.runtime.lock:
             state = record.state
             if state.read < state.arrived:
                 return NextItem(record.item_id(state.read), self._core)

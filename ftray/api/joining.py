@@ -30,11 +30,12 @@ from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble
-from ftray.worker.core import Core, TaskContext
+from ftray.worker.core import Core
 from ftray.worker.rpc import import_paths
-from ftray.worker.runtime import fork_guard
-from ftray.worker.runtime import interrupts
+from ftray.worker.runtime import fork_guard, interrupts
+from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.flushing import flush_before_exit
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
 from ftray.worker.submission.runtime_envs import prepare
 
@@ -63,9 +64,16 @@ def join(
     session_dir: str = info["session_dir"]
     endpoint = f"unix:{session_dir}/sockets/d-{worker_id.hex()[:12]}.sock"
     core = Core(
-        Config(), bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"]), worker_id, endpoint, is_driver=True
+        Runtime(
+            Config(),
+            bytes.fromhex(info["token"]),
+            bytes.fromhex(info["cluster_id"]),
+            worker_id,
+            endpoint,
+            is_driver=True,
+        )
     )
-    core.raylet_endpoint = info["raylet_endpoint"]
+    core.runtime.raylet_endpoint = info["raylet_endpoint"]
     NAMES.share(session_dir)
     assemble(core, session_dir)
     printer = OutputPrinter() if log_to_driver else None
@@ -75,7 +83,7 @@ def join(
         return core.peers if link.role == ROLE_PEER else None
 
     try:
-        core.reactor.listen(endpoint, Arrivals(core.reactor, accept).accept)
+        core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept).accept)
         core.raylet.connect(
             info["raylet_endpoint"],
             RegisterClient(
@@ -83,10 +91,10 @@ def join(
                 log_to_driver, *_places(), trace is not None,
             ),
         )  # fmt: skip
-        with core.lock:
-            core.settle()
+        with core.runtime.lock:
+            core.runtime.flush()
         answer = core.raylet.registered
-        if not block(core.reactor, answer.waiter, timeout_s):
+        if not block(core.runtime.reactor, answer.waiter, timeout_s):
             raise FtrayError(f"the node at {info['raylet_endpoint']} did not answer within {timeout_s:.0f} s")
         if answer.error is not None:
             raise answer.error
@@ -95,23 +103,23 @@ def join(
             kind = GcsUnavailableError if registered.gcs_away else FtrayError
             raise kind(f"the node refused this driver: {registered.error}")
     except BaseException as error:
-        core.closed = True
+        core.runtime.closed = True
         set_default_ref_loader(None)
-        with core.lock:
-            core.reactor.close()
+        with core.runtime.lock:
+            core.runtime.reactor.close()
         _unlink(endpoint)
         gone = isinstance(error, OSError) and not isinstance(error, FtrayError)
         if not own_node and (gone or isinstance(error, LocalRayletDiedError)):
             raise ClusterNotFoundError(f"the session in {session_dir} is ending, or has just ended") from error
         raise
     if answer.payload is not None:
-        core.reactor.config = answer.payload
+        core.runtime.reactor.config = answer.payload
         core.adopt_config(answer.payload)
-    core.node_id = registered.node_id
-    core.endpoint = registered.endpoint
-    core.job_id = registered.job_id
-    core.namespace = registered.namespace or namespace
-    core.root_context = TaskContext(driver_prefix(core.job_id, worker_id), b"")
+    core.runtime.node_id = registered.node_id
+    core.runtime.endpoint = registered.endpoint
+    core.runtime.job_id = registered.job_id
+    core.runtime.namespace = registered.namespace or namespace
+    core.runtime.root_context = TaskContext(driver_prefix(core.runtime.job_id, worker_id), b"")
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     try:
         core.objects.arena = _arena(core, registered.arena_bytes, timeout_s)
@@ -123,16 +131,18 @@ def join(
             Tracer(core, trace.write).begin()
         if system.owns_interpreter:
             fork_guard.install()
-        interrupts.install(core.ask_loop)
-        core.start_loop()
+        interrupts.install(core.runtime.ask_loop)
+        core.runtime.start_loop()
         if not own_node:
             runtime_env = _with_thread_counts(runtime_env)
         if runtime_env:
             from ftray.api.packaging import environment_of
 
-            core.environment = environment_of(core, runtime_env)
-            if core.environment and decode(core.environment).get("config", {}).get("eager_install", True):
-                prepare(core, core.environment)
+            core.runtime.environment = environment_of(core, runtime_env)
+            if core.runtime.environment and decode(core.runtime.environment).get("config", {}).get(
+                "eager_install", True
+            ):
+                prepare(core, core.runtime.environment)
     except BaseException:
         leave(core)
         raise
@@ -141,7 +151,9 @@ def join(
 
 def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
     """Maps the node's shared memory."""
-    fd = fetch_memory(core.raylet_endpoint, core.reactor.token, core.reactor.cluster_id, timeout_s)
+    fd = fetch_memory(
+        core.runtime.raylet_endpoint, core.runtime.reactor.token, core.runtime.reactor.cluster_id, timeout_s
+    )
     try:
         return Arena(fd, size_bytes)
     except BaseException:
@@ -171,30 +183,30 @@ def leave(core: Core, node_ends: bool = True) -> None:
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available."""
     core_module.set_core(None)
-    if not (node_ends or core.closed) and (core.table.holders() or core.actors.creation.may_repeat()):
+    if not (node_ends or core.runtime.closed) and (core.runtime.table.holders() or core.actors.creation.may_repeat()):
         from ftray.worker.submission.ownership_transfer import hand_over
 
         hand_over(core)
-    with core.lock:
-        goodbye = not core.closed
+    with core.runtime.lock:
+        goodbye = not core.runtime.closed
         if goodbye:
             core.raylet.send(Unregister("shutdown"))
-            core.settle()
+            core.runtime.flush()
     if goodbye:
         flush_before_exit(core)
     if goodbye and (core.log_sink is not None or core.trace_sink is not None):
-        block(core.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
-    with core.lock:
-        if not core.closed:
+        block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
+    with core.runtime.lock:
+        if not core.runtime.closed:
             core.fail_all(FtrayError("ftray.shutdown() was called"))
         core.gcs.close()
-        core.settle()
+        core.runtime.flush()
     core.stop_loop()
     interrupts.uninstall()
     set_default_ref_loader(None)
     if core.objects.arena is not None:
         core.objects.arena.close()
-    _unlink(place_of(core.endpoint).socket)
+    _unlink(place_of(core.runtime.endpoint).socket)
 
 
 def _unlink(endpoint: str) -> None:

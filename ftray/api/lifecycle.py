@@ -81,7 +81,7 @@ class Session:
 
     def __repr__(self) -> str:
         where = f"node {self.node_id[:12]}, logs in {self.session_dir}/logs" if self.session_dir else "in this process"
-        return f"<ftray session{' that has ended' if self._core.closed else ''}, {where}>"
+        return f"<ftray session{' that has ended' if self._core.runtime.closed else ''}, {where}>"
 
 
 def init(
@@ -286,8 +286,8 @@ def _session_of_worker() -> Session:
 
     core = get_core()
     info = {
-        "node_id": core.node_id.hex(),
-        "session_dir": os.path.dirname(os.path.dirname(place_of(core.endpoint).socket.partition(":")[2])),
+        "node_id": core.runtime.node_id.hex(),
+        "session_dir": os.path.dirname(os.path.dirname(place_of(core.runtime.endpoint).socket.partition(":")[2])),
         "gcs_endpoints": list(core.gcs.client.endpoints),
     }
     return Session(core, info, None)

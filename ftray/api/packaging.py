@@ -94,9 +94,9 @@ def environment_of(core: Core, own: Mapping[str, Any] | None) -> str:
     Call without the lock. Raises as `pack_environment` does.
     """
     if not own:
-        return core.environment
+        return core.runtime.environment
     packed = pack_environment(core, own)
-    return encode(merge(decode(core.environment), packed))
+    return encode(merge(decode(core.runtime.environment), packed))
 
 
 def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
@@ -316,9 +316,9 @@ def _is_dir(entry: os.DirEntry[str]) -> bool:
 
 def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple[str, ...]) -> str:
     gitignore = os.environ.get(NO_GITIGNORE, "") in ("", "0")
-    key = (core.worker_id, prefix, full, excludes, gitignore)
+    key = (core.runtime.worker_id, prefix, full, excludes, gitignore)
     began_ns = time.time_ns()
-    walk = _Walk(field, full, core.config.package_bytes_max, excludes, gitignore)
+    walk = _Walk(field, full, core.runtime.config.package_bytes_max, excludes, gitignore)
     if walk.unreadable:
         raise _unreadable(field, full, walk.unreadable)
     members = tuple(walk.members)
@@ -328,12 +328,12 @@ def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple
     if walk.odd:
         more = f" and {len(walk.odd) - _NAMED_MAX} more" if len(walk.odd) > _NAMED_MAX else ""
         log.warning("%s: left out of %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
-    uri = _upload(core, field, full, _zip(field, full, prefix, members, core.config.package_bytes_max), "zip")
+    uri = _upload(core, field, full, _zip(field, full, prefix, members, core.runtime.config.package_bytes_max), "zip")
     newest_ns = max((member.mtime_ns for member in members), default=0)
     if newest_ns + _SETTLED_S * 1e9 < began_ns:
-        for other in [other for other in _packed if other[0] != core.worker_id]:
+        for other in [other for other in _packed if other[0] != core.runtime.worker_id]:
             del _packed[other]  # from an earlier session
-        _used.difference_update([other for other in _used if other[0] != core.worker_id])
+        _used.difference_update([other for other in _used if other[0] != core.runtime.worker_id])
         _packed[key] = (members, uri)
     return uri
 
@@ -341,7 +341,7 @@ def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple
 def _pack_file(core: Core, field: str, full: str) -> str:
     status = os.stat(full)
     member = Member(os.path.basename(full), full, False, False, status.st_size, 0, 0)
-    bytes_max = core.config.package_bytes_max
+    bytes_max = core.runtime.config.package_bytes_max
     return _upload(core, field, full, _zip(field, full, "", (member,), bytes_max), "zip")
 
 
@@ -399,7 +399,7 @@ def _unreadable(field: str, full: str, names: list[str]) -> RuntimeEnvSetupError
 
 def _upload_archive(core: Core, field: str, full: str) -> str:
     """Uploads a .zip or .whl file unchanged."""
-    bytes_max = core.config.package_bytes_max
+    bytes_max = core.runtime.config.package_bytes_max
     try:
         with open(full, "rb") as file:
             data = file.read(bytes_max + 1)
@@ -422,13 +422,13 @@ def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:
     digest = content_hash(data)
     _use(core, digest)
     there = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.read_kv(PACKAGES, digest, there.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, there, "uploading a runtime_env")
     if there.message is None:
         log.info("%s: uploading %s (%d bytes)", field, full, len(data))
-        chunk_bytes = min(CHUNK_BYTES, core.config.value_bytes_max)
+        chunk_bytes = min(CHUNK_BYTES, core.runtime.config.value_bytes_max)
         manifest = Manifest(len(data), chunk_bytes)
         for number in range(manifest.chunks):
             part = data[number * chunk_bytes : (number + 1) * chunk_bytes]
@@ -439,21 +439,21 @@ def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:
 
 def _use(core: Core, digest: bytes) -> None:
     """Registers this job as a user of a package before looking it up, so that it is kept until the job ends."""
-    if (core.worker_id, digest) not in _used:
-        for key in (core.job_id, core.job_id + digest):
+    if (core.runtime.worker_id, digest) not in _used:
+        for key in (core.runtime.job_id, core.runtime.job_id + digest):
             _put(core, f"package {digest.hex()}", USERS, key, b"")
-        _used.add((core.worker_id, digest))
+        _used.add((core.runtime.worker_id, digest))
 
 
 def _put(core: Core, what: str, namespace: str, key: bytes, value: bytes) -> None:
     stored = Answer()
-    with core.lock:
-        core.check_open()
+    with core.runtime.lock:
+        core.runtime.check_open()
         core.gcs.command(KvPut(namespace, key, value), stored.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, stored, "uploading a runtime_env")
     result = stored.message
-    core.check_open()
+    core.runtime.check_open()
     if result is None:
         raise GcsUnavailableError(f"runtime_env: {what} could not be uploaded: no GCS answers")
     if result.code:

@@ -76,25 +76,25 @@ class PlacementGroup:
         """Returns a reference that resolves to this handle once all bundles are reserved. If the group is removed
         first, `get` raises TaskPlacementGroupRemoved."""
         core = get_core()
-        context = core.context()
+        context = core.runtime.context()
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
         value = serialize(self, "placement group").to_bytes()
 
         def told(there: bool) -> None:
-            entry = core.entries.get(object_id)
+            entry = core.runtime.entries.get(object_id)
             if entry is None or entry.state is not PENDING:
                 return
             if there:
-                core.states.resolve(object_id, entry, value)
+                core.runtime.states.resolve(object_id, entry, value)
             else:
                 error = TaskPlacementGroupRemoved(f"placement group {self._id.hex()} was removed before it was ready")
-                core.states.fail(object_id, entry, error)
+                core.runtime.states.fail(object_id, entry, error)
 
-        with core.lock:
-            core.drain()
-            core.table.add_owned(object_id)
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            core.runtime.table.add_owned(object_id)
             core.groups.when_settled(self._id, told)
-            core.settle()
+            core.runtime.flush()
         return ObjectRef(object_id, core)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
@@ -149,7 +149,8 @@ def placement_group(
     if not detached and executor is not None and executor.actor_id:
         group_id = actor_group_id(group_id, executor.actor_id, executor.incarnation)
     command = CreateGroup(
-        group_id, core.job_id, None if detached else core.worker_id, core.node_id, specs, chosen, name, core.namespace,
+        group_id, core.runtime.job_id, None if detached else core.runtime.worker_id, core.runtime.node_id,
+        specs, chosen, name, core.runtime.namespace,
         detached,
     )  # fmt: skip
     if any(where):
@@ -175,20 +176,22 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
         raise ValueError("the name of a placement group is a non-empty string")
     core = running_core()
     answer = Answer()
-    with core.lock:
-        core.gcs.named_group(core.namespace, placement_group_name, answer.give)
-        core.settle()
+    with core.runtime.lock:
+        core.gcs.named_group(core.runtime.namespace, placement_group_name, answer.give)
+        core.runtime.flush()
     wait_for_gcs(core, answer, "get_placement_group")
-    core.check_open()
+    core.runtime.check_open()
     if answer.message is None:
-        raise ValueError(f"no placement group has the name {placement_group_name!r} in namespace {core.namespace!r}")
+        raise ValueError(
+            f"no placement group has the name {placement_group_name!r} in namespace {core.runtime.namespace!r}"
+        )
     return _handle(answer.message)
 
 
 def get_current_placement_group() -> PlacementGroup | None:
     """Returns the group that the calling task or actor runs in; None outside a group and in a driver."""
     core = running_core()
-    place = core.place()
+    place = core.runtime.place()
     return PlacementGroup(place[:GROUP_ID_BYTES]) if place else None
 
 
@@ -199,11 +202,11 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
         record = _record(core, placement_group.binary())
         return {} if record is None else _row(record)
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.groups(answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, "placement_group_table")
-    core.check_open()
+    core.runtime.check_open()
     return {record.group_id.hex(): _row(record) for record in answer.message or ()}
 
 
@@ -255,22 +258,22 @@ def _conditions(selectors: Any, bundles: int) -> list[tuple[LabelRule, ...]]:
 
 def _told(core: Core, command: Any, what: str) -> Result:
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.command(command, answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, what)
-    core.check_open()
+    core.runtime.check_open()
     result: Result = answer.message
     return result
 
 
 def _record(core: Core, group_id: bytes) -> GroupRecord | None:
     answer = Answer()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.group(group_id, answer.give)
-        core.settle()
+        core.runtime.flush()
     wait_for_gcs(core, answer, "the placement group")
-    core.check_open()
+    core.runtime.check_open()
     record: GroupRecord | None = answer.message
     return record
 

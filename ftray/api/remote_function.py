@@ -32,9 +32,10 @@ from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import STREAMING
-from ftray.worker.core import Core, core_or_none, current_task
+from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.function_table import export
+from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
@@ -107,13 +108,13 @@ class RemoteFunction(Runs[F]):
 
     def _bind(self, core: Core) -> None:
         """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
-        info: FunctionInfo | None = self._shared.get(core.worker_id)
+        info: FunctionInfo | None = self._shared.get(core.runtime.worker_id)
         if info is None:
             data, function_id = serialize_function(self._function)
             info = FunctionInfo(function_id, self._function.__qualname__)
             export(core, info, data)
             self._shared.clear()
-            self._shared[core.worker_id] = info
+            self._shared[core.runtime.worker_id] = info
         name = self._options.get("name")
         placing = self._placing
         speculative = self._options.get("speculative")
@@ -125,13 +126,15 @@ class RemoteFunction(Runs[F]):
         self._arity = Arity(signature_of(self._function))
         self._num_returns = return_count(self._options, self._function)
         retries = self._options.get("max_retries")
-        self._max_retries = core.config.task_max_retries if retries is None else retries
-        self._node_retries = core.config.task_node_retries if retries is None and self._max_retries > 0 else None
+        self._max_retries = core.runtime.config.task_max_retries if retries is None else retries
+        self._node_retries = (
+            core.runtime.config.task_node_retries if retries is None and self._max_retries > 0 else None
+        )
         if self._num_returns == STREAMING:
-            self._ahead_max = items_ahead(self._options, core.config.generator_ahead_max)
+            self._ahead_max = items_ahead(self._options, core.runtime.config.generator_ahead_max)
         retriable = self._max_retries != 0
         info.speculative = info.speculative and retriable
-        environment = core.environment
+        environment = core.runtime.environment
         if self._options.get("runtime_env"):
             from ftray.api.packaging import environment_of
 
@@ -141,7 +144,7 @@ class RemoteFunction(Runs[F]):
             key = (*key, environment)
         if placing.spread or placing.where is not None:
             key = (*key, placing.spread, placing.where)
-        with core.lock:
+        with core.runtime.lock:
             self._class = core.submitter.dispatcher.class_for(key, self._needs, info.name, retriable)
             self._class.environment = environment
             self._class.spread, self._class.where = placing.spread, placing.where
@@ -162,8 +165,8 @@ class RemoteFunction(Runs[F]):
         if core is not self._core or core is None:
             core = get_core()
             self._bind(core)
-        context = current_task.get() or core.root_context
-        place = context.place or core.actor_place
+        context = current_task.get() or core.runtime.root_context
+        place = context.place or core.runtime.actor_place
         if len(place) > GROUP_ID_BYTES and not is_placed(self._options):
             inside = self._inside.get(place) or self._inside.setdefault(place, self.options(**captured(place)))
             return inside.remote(*args, **kwargs)

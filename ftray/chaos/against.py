@@ -104,6 +104,5 @@ def _check_consent(address: str, endpoints: list[str], token: str) -> None:
     settings: dict[str, Any] = msgspec.msgpack.decode(found)[1] if found is not None else {}
     if not settings.get("chaos_allowed"):
         raise RefusedError(
-            f"the cluster at {address} does not allow faults. To allow them, start its head with "
-            "FTRAY_CHAOS_ALLOWED=1"
+            f"the cluster at {address} does not allow faults. To allow them, start its head with FTRAY_CHAOS_ALLOWED=1"
         )

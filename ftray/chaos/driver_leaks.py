@@ -14,11 +14,15 @@ def held() -> list[str]:
     """One line for each kind of leak."""
     core = get_core()
     gc.collect()
-    with core.lock:
-        core.drain()
-        core.settle()
+    with core.runtime.lock:
+        core.runtime.process_releases()
+        core.runtime.flush()
         # Objects pickled out of band are pinned permanently and are not leaks.
-        entries = [row.object_id.hex() for row in core.table.snapshot() if not core.entries[row.object_id].pinned]
+        entries = [
+            row.object_id.hex()
+            for row in core.runtime.table.snapshot()
+            if not core.runtime.entries[row.object_id].pinned
+        ]
         pins = len(core.objects.pins)
         unfinished = len(core.submitter.unfinished)
     found = []

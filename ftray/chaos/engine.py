@@ -24,10 +24,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import final_checks
-from ftray.chaos import judging, machines, signals
-from ftray.chaos import node_leaks
-from ftray.chaos import task_marks
+from ftray.chaos import final_checks, judging, machines, node_leaks, signals, task_marks
 from ftray.chaos.against import Target
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import Beat
@@ -42,8 +39,7 @@ from ftray.chaos.target import Scene
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock
-from ftray.session import scratch
+from ftray.session import dir_lock, scratch
 from ftray.session.machine import usable_cpus
 
 STEP_S = 0.005

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from ftray.chaos import judging
-from ftray.chaos import node_leaks
+from ftray.chaos import judging, node_leaks
 from ftray.chaos.control import NoAnswerError
 from ftray.chaos.program import Program
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check

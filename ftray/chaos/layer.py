@@ -122,8 +122,7 @@ def _patch_ways(layer: Layer) -> None:
 
 def _patch_transfers(layer: Layer) -> None:
     """Objects are transferred over the network, and transfers wait during a cut."""
-    from ftray.raylet.objects import socket_stream
-    from ftray.raylet.objects import transfers
+    from ftray.raylet.objects import socket_stream, transfers
 
     serve = transfers.Transfers.serve
 
@@ -146,7 +145,7 @@ def _patch_transfers(layer: Layer) -> None:
         deadline = trio.current_time() + socket_stream.SILENCE_S
         while any(conditions.way(*ends).cut for ends in ((layer.member, there), (there, layer.member))):
             if trio.current_time() > deadline:
-                raise OSError(f"nothing arrived for {streams.SILENCE_S:g} s")
+                raise OSError(f"nothing arrived for {socket_stream.SILENCE_S:g} s")
             await trio.sleep(LOOK_S)
             conditions = layer.board.conditions()
         late_ms = conditions.way(layer.member, there).late_ms
@@ -161,7 +160,10 @@ def _patch_transfers(layer: Layer) -> None:
 
         return patched
 
-    _patch(socket_stream.Stream, **{name: waiting(getattr(socket_stream.Stream, name)) for name in ("fill", "give", "copy")})
+    _patch(
+        socket_stream.Stream,
+        **{name: waiting(getattr(socket_stream.Stream, name)) for name in ("fill", "give", "copy")},
+    )
 
 
 def _patch_disk(layer: Layer) -> None:

@@ -102,9 +102,7 @@ class Chaos:
         pairs = [each.split() for each in faults or [""]]
         for pair in pairs:
             if len(pair) != 2 or (pair[0], pair[1]) not in HITS or HITS[pair[0], pair[1]].lasts:
-                raise ValueError(
-                    f"{' '.join(pair)!r} is not a repeatable fault: use, for example, 'kill worker'"
-                )
+                raise ValueError(f"{' '.join(pair)!r} is not a repeatable fault: use, for example, 'kill worker'")
             self._check(*pair)
         before, stop = len(self.made), threading.Event()
 

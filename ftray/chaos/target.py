@@ -15,8 +15,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray.chaos import signals
-from ftray.chaos import task_marks
+from ftray.chaos import signals, task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import Beat
 from ftray.chaos.logs import Logs

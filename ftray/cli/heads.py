@@ -255,9 +255,7 @@ class _Heads:
         deadline = time.monotonic() + DONE_TIMEOUT_S
         while not done(self.statuses()):
             if time.monotonic() > deadline:
-                raise Failure(
-                    f"{what} within {DONE_TIMEOUT_S:g} s; it is still under way", "see `ftray heads list`"
-                )
+                raise Failure(f"{what} within {DONE_TIMEOUT_S:g} s; it is still under way", "see `ftray heads list`")
             time.sleep(POLL_S)
 
 
@@ -342,9 +340,7 @@ def _report(heads: _Heads) -> dict[str, Any]:
             row |= {name: status[name] for name in _SHOWN}
             row |= {"lag": max(0, newest - status["applied_index"]), "disk_full": status["disk_full"]}
         rows.append(row)
-    guests = {
-        guest["replica"]: guest["endpoint"] for status in statuses.values() for guest in status["guests"]
-    }
+    guests = {guest["replica"]: guest["endpoint"] for status in statuses.values() for guest in status["guests"]}
     why = next((status["why_no_leader"] for status in statuses.values() if status["why_no_leader"]), "")
     leads = any(row["role"] == "leader" for row in rows)
     return {

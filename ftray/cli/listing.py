@@ -31,9 +31,7 @@ _ENDED_TASKS_MAX = 10_000
 @address_option
 @session_root_option
 @json_option
-def command(
-    kind: str, limit: int, ended: bool, address: str | None, session_root: str | None, as_json: bool
-) -> None:
+def command(kind: str, limit: int, ended: bool, address: str | None, session_root: str | None, as_json: bool) -> None:
     """List the items of one KIND.
 
     \b

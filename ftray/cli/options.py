@@ -68,7 +68,7 @@ class JsonObject(_ParamType):
         self.numbers = numbers
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> dict[str, Any]:
-        example = '\'{"disk": 2}\'' if self.numbers else '\'{"zone": "b"}\''
+        example = "'{\"disk\": 2}'" if self.numbers else '\'{"zone": "b"}\''
         if not isinstance(value, dict):
             try:
                 value = json.loads(value)

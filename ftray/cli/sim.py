@@ -85,9 +85,7 @@ command.add_command(week)
     "--nodes", type=click.IntRange(1, 20), default=3, show_default=True,
     help="How many nodes register and send heartbeats.",
 )  # fmt: skip
-@click.option(
-    "--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="Duration of faults."
-)
+@click.option("--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="Duration of faults.")
 @click.option(
     "--pause-ms", type=_Finite(1.0, 1_000_000.0), default=180.0, show_default=True,
     help="Mean pause between a client's operations.",

@@ -69,7 +69,7 @@ HEADS_JOURNAL = "heads.journal"
 @click.option("--num-gpus", type=Amount(), help="GPUs to offer.  [default: those found]")
 @click.option("--memory", type=ByteSize(), help="Memory to offer to tasks that request it, such as 8GB.")
 @click.option("--resources", type=JsonObject(numbers=True), metavar="JSON", help="More resources: '{\"disk\": 2}'.")
-@click.option("--labels", type=JsonObject(numbers=False), metavar="JSON", help="Labels: '{\"zone\": \"b\"}'.")
+@click.option("--labels", type=JsonObject(numbers=False), metavar="JSON", help='Labels: \'{"zone": "b"}\'.')
 @click.option("--object-store-memory", type=ByteSize(), help="Size of the object store, such as 2GB or 512MiB.")
 @click.option("--block", is_flag=True, help="Stay in the foreground; Ctrl-C or SIGTERM stops the node.")
 @session_root_option

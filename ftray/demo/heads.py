@@ -65,9 +65,9 @@ class LeaderKiller:
                 self._on_recovery(kill)
             self._answered.set()
 
-        with core.lock:
+        with core.runtime.lock:
             core.gcs.command(KvPut(NAMESPACE, b"beat", str(kill.pid).encode()), answered)
-            core.settle()
+            core.runtime.flush()
 
     def _again(self, index: int) -> None:
         try:

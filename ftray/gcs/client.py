@@ -56,9 +56,7 @@ class Watch:
 
     __slots__ = ("keys", "on_change", "tables")
 
-    def __init__(
-        self, tables: tuple[Table, ...], keys: set[bytes] | None, on_change: Callable[[Change], None]
-    ) -> None:
+    def __init__(self, tables: tuple[Table, ...], keys: set[bytes] | None, on_change: Callable[[Change], None]) -> None:
         self.tables = tables
         self.keys = keys
         self.on_change = on_change

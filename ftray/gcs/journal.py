@@ -168,9 +168,7 @@ class Journal:
         return journal
 
     @classmethod
-    def _open(
-        cls, target: Path, cluster_id: bytes, replica_id: bytes | None, fsync: bool, files: Files
-    ) -> Journal:
+    def _open(cls, target: Path, cluster_id: bytes, replica_id: bytes | None, fsync: bool, files: Files) -> Journal:
         """Raises OSError, too."""
         files.make_directory(target.parent, fsync)
         # Lock a separate file, because compaction replaces the journal.

@@ -149,7 +149,9 @@ class GcsServer:
             "available": {node_id.hex(): dict(load) for node_id, load in self.loads.items()},
             "silent_nodes": [] if leader is None else sorted(node_id.hex() for node_id in leader.health.suspects()),
             "pending_actors": reasons,
-            "pending_placement_groups": {} if leader is None else {
+            "pending_placement_groups": {}
+            if leader is None
+            else {
                 group_id.hex(): reason
                 for group_id in state.store.placement_groups
                 if (reason := leader.groups.pending_reason(group_id))
@@ -472,6 +474,7 @@ class GcsServer:
         """The state was replaced, as on a follower. Discards everything derived from the old one."""
         self._end_leader()
         self.serving.reset()
+
 
 def _says_goodbye(payload: bytes | bytearray, node_id: bytes) -> bool:
     """Whether the command marks the sending raylet's own node as dead."""

@@ -77,9 +77,7 @@ class WatchHub:
 
     # --- watching -----------------------------------------------------------------------------------------------------
 
-    def add(
-        self, state: GcsState, watcher: Watcher, tables: Sequence[Table], keys: Sequence[Item], since: int
-    ) -> None:
+    def add(self, state: GcsState, watcher: Watcher, tables: Sequence[Table], keys: Sequence[Item], since: int) -> None:
         """Watches whole tables, and keys in others. `since` is -1 or the revision to resume from."""
         concerned = {*tables, *(table for table, _ in keys)}
         missed = state.changes_since(since, concerned) if 0 <= since <= state.revision else COMPACTED

@@ -184,9 +184,7 @@ class TaskDispatcher:
         """Cancelled tasks and backup attempts that came back from a lease without having run."""
         self.stragglers: list[tuple[Lease, TaskRecord]] = []
 
-    def class_for(
-        self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True
-    ) -> ClassQueue:
+    def class_for(self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True) -> ClassQueue:
         """The queue of a scheduling class, created on first use."""
         cls = self.classes.get(key)
         if cls is None:

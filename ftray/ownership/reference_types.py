@@ -113,9 +113,7 @@ class TaskMayReply(msgspec.Struct, frozen=True):
     token: Token
 
 
-Effect: TypeAlias = (
-    AddBorrower | RemoveBorrower | PinAtOwner | Freed | Forgot | BorrowLost | AckReturns | TaskMayReply
-)
+Effect: TypeAlias = AddBorrower | RemoveBorrower | PinAtOwner | Freed | Forgot | BorrowLost | AckReturns | TaskMayReply
 
 
 class Wait:

@@ -63,8 +63,24 @@ from ftray.ownership.reference_types import (
 )
 
 __all__ = [
-    "AckReturns", "AddBorrower", "BorrowLost", "COVERED", "Effect", "Entry", "Forgot", "Freed", "LOST", "PinAtOwner",
-    "REGISTERED", "REGISTERING", "ReferenceTable", "RemoveBorrower", "Row", "TaskMayReply", "Token", "is_held",
+    "AckReturns",
+    "AddBorrower",
+    "BorrowLost",
+    "COVERED",
+    "Effect",
+    "Entry",
+    "Forgot",
+    "Freed",
+    "LOST",
+    "PinAtOwner",
+    "REGISTERED",
+    "REGISTERING",
+    "ReferenceTable",
+    "RemoveBorrower",
+    "Row",
+    "TaskMayReply",
+    "Token",
+    "is_held",
 ]
 
 

@@ -27,6 +27,7 @@ from ftray.perf.processes import cpu_ns, descendants, keep, process_name
 PREFIX = "measured: "
 """Marks result lines, since a system may print too."""
 
+
 def run(system_name: str, name: str, count: int, budget_s: float) -> None:
     """Measures, and prints."""
     from ftray.perf.pools import PEERS

@@ -98,9 +98,7 @@ class GrowthRow:
         return [f"one costs {grown:.1f} times as much at {costs[-1].count:,} as at {costs[0].count:,} (≤ {MAY_GROW:g})"]
 
 
-def as_object(
-    rows: Sequence[Row], growth: Sequence[GrowthRow], facts: Mapping[str, str], ok: bool
-) -> dict[str, Any]:
+def as_object(rows: Sequence[Row], growth: Sequence[GrowthRow], facts: Mapping[str, str], ok: bool) -> dict[str, Any]:
     """The results as a JSON object."""
     return {
         "ok": ok,

@@ -176,9 +176,7 @@ class Node:
         self._parts.append(self.raylet.processes.forker.close)
         self.reactor.listen(self.info.raylet_endpoint, self._accept)
         scheduler = self.raylet.leases.scheduler
-        self.membership = Membership(
-            self.reactor, self.gcs, self._about, lambda: scheduler.available, self._beat_share
-        )
+        self.membership = Membership(self.reactor, self.gcs, self._about, lambda: scheduler.available, self._beat_share)
         self.membership.on_registered = self._joined
         self.membership.on_refused = self._refused
         self.membership.on_fenced = self._fenced

@@ -203,9 +203,7 @@ class ClusterView:
         for node_id in excluded:
             if node_id not in able:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends
-        open_ = {
-            node_id: node for node_id, node in able.items() if not node.silent and node_id not in self._leaving
-        }
+        open_ = {node_id: node for node_id, node in able.items() if not node.silent and node_id not in self._leaving}
         promised: dict[bytes, int] = {}
         if turns is not None:
             self._go_round(request, left, open_ or able, asked, turns, promised)

@@ -361,9 +361,7 @@ class LeaseScheduler:
         """The leases that hold any of these resources, oldest first. Scans all leases."""
         if not names:
             return []
-        return [
-            lease.lease_id for lease in self._leases.values() if any(name in names for name in lease.shape.names)
-        ]
+        return [lease.lease_id for lease in self._leases.values() if any(name in names for name in lease.shape.names)]
 
     def leases_over(self, name: str, left_out: Collection[int], spared: Collection[int]) -> list[int]:
         """The newest leases on `name` that must end for the others to fit its total. Ignores `left_out` and never

@@ -75,9 +75,19 @@ _NUMPY_BYTES_MIN = 64
 _NUMPY_SCAN_BYTES = 1024
 
 __all__ = [
-    "EMPTY_ARGS", "ArgsPayload", "Serialized", "deserialize", "deserialize_args", "dump_inband", "serialize",
-    "serialize_args", "serialize_function",
-    "load_ref", "loading_refs", "note_ref", "set_default_ref_loader",
+    "EMPTY_ARGS",
+    "ArgsPayload",
+    "Serialized",
+    "deserialize",
+    "deserialize_args",
+    "dump_inband",
+    "serialize",
+    "serialize_args",
+    "serialize_function",
+    "load_ref",
+    "loading_refs",
+    "note_ref",
+    "set_default_ref_loader",
 ]
 
 
@@ -234,9 +244,7 @@ def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
     elif kind is _ndarray:
         flags = value.flags
         return (
-            value.dtype.kind in _NUMBER_KINDS
-            and (flags.c_contiguous or flags.f_contiguous)
-            and kind not in registered
+            value.dtype.kind in _NUMBER_KINDS and (flags.c_contiguous or flags.f_contiguous) and kind not in registered
         )
     elif kind.__module__ == "numpy" and _ndarray is not kind:
         _learn_numpy(kind)

@@ -23,8 +23,7 @@ import cloudpickle
 
 from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
-from ftray.serialization import by_value
-from ftray.serialization import deferred_names
+from ftray.serialization import by_value, deferred_names
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.sources import file_of

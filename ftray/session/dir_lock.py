@@ -57,8 +57,8 @@ class State(enum.Enum):
 
 
 def make(root: str, name: str) -> str:
-    """Creates a folder, held until exit or `release`. Returns its path, numbered if the name is taken. Raises OSError.
-    """
+    """Creates a folder, held until exit or `release`. Returns its path, numbered if the name is taken. Raises
+    OSError."""
     new = os.path.join(root, NEW + os.urandom(8).hex())
     os.mkdir(new, 0o700)
     fds: list[int] = []

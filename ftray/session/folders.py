@@ -19,8 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock
-from ftray.session import legacy
+from ftray.session import dir_lock, legacy
 from ftray.session.dir_lock import State
 from ftray.wire.text import is_text
 

@@ -9,9 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 from ftray.gcs.files import OS_FILES, Files
-from ftray.session import dir_lock
-from ftray.session import folders
-from ftray.session import scratch
+from ftray.session import dir_lock, folders, scratch
 
 
 class NodeStorage(Protocol):

@@ -12,8 +12,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from ftray.session import dir_lock
-from ftray.session import folders
+from ftray.session import dir_lock, folders
 from ftray.session.dir_lock import State
 
 _PREFIX = "program_"

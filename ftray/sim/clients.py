@@ -33,7 +33,6 @@ NEVER_ROOM = {"nowhere": 1.0}
 """No node has this resource, so these actors stay pending."""
 
 
-
 class Histories:
     """The observations of all clients."""
 

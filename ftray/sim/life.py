@@ -94,7 +94,6 @@ class Machine(Process):
 
         self.gcs.command(command, told)
 
-
     def excused(self, code: Code) -> bool:
         """Whether this error code is acceptable for any command."""
         return False

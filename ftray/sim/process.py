@@ -71,9 +71,7 @@ class SimReactor:
         self.accept = accept_handler
         return endpoint
 
-    def connect(
-        self, endpoint: str, role: int, handler: Any, on_open: Callable[[Any], None] | None = None
-    ) -> SimLink:
+    def connect(self, endpoint: str, role: int, handler: Any, on_open: Callable[[Any], None] | None = None) -> SimLink:
         network = self.process.network
         link = network.new_link(self.process, endpoint, role)
         link.handler = handler

@@ -21,8 +21,7 @@ from types import ModuleType
 from ftray.config import Config
 from ftray.gcs import compaction
 from ftray.gcs.client import GcsClient
-from ftray.gcs.raft import flow_control
-from ftray.gcs.raft import library, snapshots
+from ftray.gcs.raft import flow_control, library, snapshots
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.errors import ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import find

@@ -406,8 +406,10 @@ class SpillingStore:
                         since = creation.asked_ms if creation.has_tried else now_ms
                     creation.stuck_ms = max(creation.asked_ms, since)
                 waited_ms = now_ms - creation.stuck_ms
-                if full.needed <= full.capacity and waited_ms < self.limits.room_wait_ms and (
-                    self._may_ask(now_ms) or (self.table.creating_bytes and waited_ms < WRITERS_PATIENCE_MS)
+                if (
+                    full.needed <= full.capacity
+                    and waited_ms < self.limits.room_wait_ms
+                    and (self._may_ask(now_ms) or (self.table.creating_bytes and waited_ms < WRITERS_PATIENCE_MS))
                 ):
                     return _Lane.BLOCKED
                 outcome = self._try_file(creation, now_ms)

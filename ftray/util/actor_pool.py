@@ -287,7 +287,6 @@ class ActorPool(Generic[V]):
         self._idle.append(actor)
         self._start_queued()
 
-
     def __del__(self) -> None:
         arrivals = getattr(self, "_arrivals", None)  # missing if the arguments were invalid
         if arrivals is not None:
@@ -315,7 +314,7 @@ def _death(result: Any) -> ActorDiedError | None:
     """Returns a finished call's error if it shows that the actor is permanently dead."""
     for ref in result if isinstance(result, list | tuple) else [result]:
         core = ref._core
-        entry = core.entries.get(ref._id)
+        entry = core.runtime.entries.get(ref._id)
         if entry is not None and isinstance(entry.value, ActorDiedError):
             return entry.value
     return None

@@ -52,11 +52,11 @@ class Arrivals:
     def add(self, object_ids: Iterable[bytes]) -> None:
         """Watches objects. Those already ready arrive immediately, in this order. Add each id only once."""
         core = self.core
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             if _closed:
                 _let_go(core)
-            entries, hang = core.entries, core.objects.hang
+            entries, hang = core.runtime.entries, core.objects.hang
             for object_id in object_ids:
                 self.pending.add(object_id)
                 entry = entries.get(object_id)
@@ -64,7 +64,7 @@ class Arrivals:
                     self.ready(object_id, entry)
                 else:
                     hang(object_id, entry, self)
-            core.settle()
+            core.runtime.flush()
 
     def wait(self, timeout_s: float | None, unless: Callable[[], bool] | None = None) -> bool:
         """Waits for an arrival (returns True), a `wake`, or the timeout.
@@ -75,16 +75,16 @@ class Arrivals:
             return True
         core = self.core
         waiter = Waiter(1)
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             if self.arrived or (unless is not None and unless()):
                 return bool(self.arrived)
             self.waiters.append(waiter)
-            core.settle()
+            core.runtime.flush()
         try:
             core.objects.block(waiter, timeout_s, self.pending)
         finally:
-            with core.lock:
+            with core.runtime.lock:
                 self.waiters.remove(waiter)
         return bool(self.arrived)
 
@@ -93,11 +93,11 @@ class Arrivals:
         if self.pending:
             _closed.append(self)
             core = self.core
-            if not core.inside() and core.lock.acquire(blocking=False):
+            if not core.runtime.inside() and core.runtime.lock.acquire(blocking=False):
                 try:
                     _let_go(core)
                 finally:
-                    core.lock.release()
+                    core.runtime.lock.release()
         self.arrived.clear()
 
 
@@ -110,7 +110,7 @@ def _let_go(core: Core) -> None:
             break
         pending, arrivals.pending = arrivals.pending, set()
         for object_id in pending:
-            entry = arrivals.core.entries.get(object_id)
+            entry = arrivals.core.runtime.entries.get(object_id)
             waiters: Any = entry.waiters if entry is not None else None
             if waiters is not None and arrivals in waiters:
                 waiters.remove(arrivals)

@@ -203,7 +203,7 @@ class Completions(Iterator[R]):
     def _read_stored(self) -> None:
         """Maps several stored values with one request to the node."""
         core = self._core
-        entries = core.entries
+        entries = core.runtime.entries
         stored = [x for x in self._batch if (entry := entries.get(x)) is not None and entry.state is IN_STORE]
         if len(stored) > 1:
             try:

@@ -34,6 +34,7 @@ T = TypeVar("T")
 
 __all__ = ["BrokenFtrayExecutor", "CallCrashedError", "Executor", "FtrayExecutor"]
 
+
 class FtrayExecutor(BaseExecutor):
     """Runs calls as ftray tasks, behind the interface of `concurrent.futures`.
 

@@ -19,7 +19,7 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from ftray.serialization.codec import deserialize
-from ftray.worker.core import current_task
+from ftray.worker.runtime.context import current_task
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""

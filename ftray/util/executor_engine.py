@@ -99,7 +99,7 @@ def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, Cl
         spare = kinds.setdefault(kind, [])
         if spare:
             return kind, spare.pop()
-    with core.lock:
+    with core.runtime.lock:
         key = ("executor", os.urandom(8), kind)
         made = core.submitter.dispatcher.class_for(key, like.resources, like.name, like.retriable)
         made.want_max = min(made.want_max, max_workers)
@@ -291,7 +291,7 @@ class Engine:
             self.handing_out = False
         if launched:
             self.arrivals.add(launched)
-        with self.core.lock:
+        with self.core.runtime.lock:
             self.arrivals.wake()
         self.ring()
 
@@ -352,7 +352,7 @@ class Engine:
         """Processes results until the executor is closed and drained."""
         try:
             self.serve()
-            if self.own_class is not None and not self.core.closed:
+            if self.own_class is not None and not self.core.runtime.closed:
                 _leave_class(self.core, *self.own_class)
         except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
@@ -382,7 +382,7 @@ class Engine:
         try:
             return self.arrivals.wait(timeout_s)
         except (OSError, ValueError):
-            if not self.core.closed:
+            if not self.core.runtime.closed:
                 raise
             return bool(self.arrivals.arrived)  # the sockets were closed during the wait
 

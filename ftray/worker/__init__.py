@@ -1,4 +1,5 @@
 """The runtime inside a driver or worker process: objects, task submission and task execution."""
+
 from __future__ import annotations
 
 from ftray.serialization.pickled_names import install_aliases

@@ -35,15 +35,17 @@ def assemble(core: Core, session_dir: str) -> None:
     core.canceller = Canceller(core)
     assemble_recovery(core)
     core.groups = Groups(core)
-    core.gcs = GcsAccess(GcsClient(core.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], core.worker_id))
+    core.gcs = GcsAccess(
+        GcsClient(core.runtime.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], core.runtime.worker_id)
+    )
     set_default_ref_loader(core.peers.ref_loader(None))
 
 
 def assemble_recovery(core: Core) -> None:
     """Adds recovery to a core that has its object and task components."""
     tasks = Resubmitter(core.submitter, core.actors, core.canceller, core.outcomes, core.streams)
-    core.reconstruction = Reconstruction(core.table, core.states, tasks)
+    core.reconstruction = Reconstruction(core.runtime.table, core.runtime.states, tasks)
     core.recovery = Recovery(
-        core.reconstruction, core.states, tasks, core.objects, core.raylet, core.reactor,
-        lambda: core.config.lineage_bytes_max, core.settle,
+        core.reconstruction, core.runtime.states, tasks, core.objects, core.raylet, core.runtime.reactor,
+        lambda: core.runtime.config.lineage_bytes_max, core.runtime.flush,
     )  # fmt: skip

@@ -28,6 +28,7 @@ from ftray.worker.execution.printing import TaskStream, wrap_streams
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.start import WorkerStart
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
 
 OOM_SCORE = "500"
@@ -63,9 +64,9 @@ def worker_main(start: WorkerStart) -> None:
         install_stack_signal()
     config: Config = start.config
     endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
-    core = Core(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False)
-    core.node_id = start.node_id
-    core.raylet_endpoint = start.raylet_endpoint
+    core = Core(Runtime(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False))
+    core.runtime.node_id = start.node_id
+    core.runtime.raylet_endpoint = start.raylet_endpoint
     executor = Executor(core, prints)
     executor.interrupts.install()
     core.executor = executor
@@ -80,7 +81,7 @@ def worker_main(start: WorkerStart) -> None:
             return executor.greeting
         return core.peers if link.role == ROLE_PEER else None
 
-    core.reactor.listen(endpoint, Arrivals(core.reactor, accept).accept)
+    core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept).accept)
     core_module.set_core(core)
     import_paths.install(core)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
@@ -88,12 +89,12 @@ def worker_main(start: WorkerStart) -> None:
         core.raylet.connect(start.raylet_endpoint, hello)
     except (ConnectionError, FileNotFoundError):  # the node has died since it started this worker
         system.exit_now(1)
-    core.start_loop()
-    block(core.reactor, core.raylet.registered.waiter, None)
+    core.runtime.start_loop()
+    block(core.runtime.reactor, core.raylet.registered.waiter, None)
     registered = core.raylet.registered.message
     if registered is None:
         system.exit_now(1)
-    core.endpoint = registered.endpoint
+    core.runtime.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.heir:  # It runs no user code, but owns objects that must survive a drain.
         executor.ending.install()

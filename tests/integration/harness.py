@@ -277,10 +277,14 @@ def entries_left() -> dict[str, Any]:
 
     core = get_core()
     gc.collect()
-    with core.lock:
-        core.drain()
-        core.settle()
-        return {row.object_id.hex(): row for row in core.table.snapshot() if not core.entries[row.object_id].pinned}
+    with core.runtime.lock:
+        core.runtime.process_releases()
+        core.runtime.flush()
+        return {
+            row.object_id.hex(): row
+            for row in core.runtime.table.snapshot()
+            if not core.runtime.entries[row.object_id].pinned
+        }
 
 
 def held() -> dict[str, Any]:

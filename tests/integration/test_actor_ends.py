@@ -175,7 +175,7 @@ def test_more_calls_than_a_channel_holds(tmp_path: Path) -> None:
     slow = Slow.remote()
     refs = [slow.take.remote(bytes(90_000), str(tmp_path / "release")) for _ in range(900)]
     core = get_core()
-    with core.lock:
+    with core.runtime.lock:
         waiting = len(slow._ftray_calls.link.out) if slow._ftray_calls.link is not None else 0
     assert waiting < 20 << 20
     (tmp_path / "release").touch()
@@ -229,8 +229,8 @@ def test_answers_of_the_last_life_count_when_news_of_the_next_come_first(tmp_pat
     core = get_core()
     refs = [actor.data.remote() for _ in range(3)]
     actor.die.remote()
-    with core.lock:  # nothing is read here until the news of the next life has come
-        core.settle()
+    with core.runtime.lock:  # nothing is read here until the news of the next life has come
+        core.runtime.flush()
         channel = actor._ftray_calls.link.sock
         (tmp_path / "go").touch()
         wait_until(lambda: unread_bytes(channel) > 150_000, what="the answers")
@@ -240,12 +240,14 @@ def test_answers_of_the_last_life_count_when_news_of_the_next_come_first(tmp_pat
         news: Any = core.gcs.client._links.link
         wait_until(lambda: endpoint in news.sock.recv(1 << 20, socket.MSG_PEEK))
         record_first = news.fd
-        order = core.reactor.poll_events
-        core.reactor.poll_events = lambda *args: sorted(order(*args), key=lambda event: event[0] != record_first)
+        order = core.runtime.reactor.poll_events
+        core.runtime.reactor.poll_events = lambda *args: sorted(
+            order(*args), key=lambda event: event[0] != record_first
+        )
     try:
         assert {len(data) for data in ftray.get(refs, timeout=20)} == {50_000}
     finally:
-        core.reactor.poll_events = order
+        core.runtime.reactor.poll_events = order
 
 
 def test_no_later_call_is_answered_by_a_killed_actor() -> None:
@@ -439,7 +441,7 @@ def test_exit_actor_is_no_crash_when_output_for_the_raylet_is_queued():
     class Server:
         def close(self):
             core = get_core()
-            with core.lock:  # far more than a socket takes, like the task events of thousands of calls
+            with core.runtime.lock:  # far more than a socket takes, like the task events of thousands of calls
                 core.raylet.link.send(ClientAnswer(1 << 40), bytes(20 << 20))
             ftray.exit_actor()
 

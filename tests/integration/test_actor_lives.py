@@ -336,8 +336,6 @@ def test_actors_take_the_resources_they_ask_for(tmp_path: Path) -> None:
     assert ftray.get(ref, timeout=20) == 1
 
 
-
-
 def test_a_burst_before_the_actor_lives_arrives_whole() -> None:
     """More than one receive buffer travels with the channel's greeting."""
 

@@ -90,15 +90,15 @@ def test_an_object_that_is_lost_before_it_is_read_is_waited_for_again() -> None:
         await asyncio.sleep(0)
         ftray.wait([ref])  # ready, but the one who waits has not had its turn
         core = get_core()
-        entry = core.entries[ref.binary()]
+        entry = core.runtime.entries[ref.binary()]
         known = entry.value
-        with core.lock:
+        with core.runtime.lock:
             entry.state, entry.value = PENDING, None
         for _ in range(5):
             await asyncio.sleep(0)
         assert not waiting.done()
-        with core.lock:
-            core.states.resolve(ref.binary(), entry, known)
+        with core.runtime.lock:
+            core.runtime.states.resolve(ref.binary(), entry, known)
         return await waiting
 
     assert asyncio.run(awaited()) == 7

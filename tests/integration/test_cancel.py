@@ -357,7 +357,7 @@ def test_a_death_that_was_asked_for_spends_no_retry(tmp_path: Path) -> None:
     ref = twice.remote()
     pid = begun(tmp_path)
     core = get_core()
-    with core.lock:
+    with core.runtime.lock:
         lease, task = core.submitter.dispatcher.find_pushed(ref.binary()[:16]) or pytest.fail("it was pushed")
         core.submitter.dispatcher.end_worker(lease)
     os.kill(pid, signal.SIGKILL)

@@ -226,12 +226,12 @@ def test_a_cancellation_that_overtakes_its_call(options: dict[str, Any]) -> None
         wait_until(lambda: ftray.get(actor.looked.remote(task_id), timeout=GET_S) == (0, True))
 
     calls = core.actors.calls[bytes.fromhex(actor._actor_id)]
-    with core.lock:
+    with core.runtime.lock:
         calls.link.writing = True  # as if the socket took nothing more
     ref = actor.begin.remote()
     ftray.cancel(ref)
     ftray.get(look.remote(actor, ref.binary()[:16]), timeout=GET_S)
-    with core.lock:
+    with core.runtime.lock:
         calls.link.writing = False
         calls.link.flush()
     check_cancelled(ref, "Async.begin")
@@ -265,12 +265,12 @@ def test_a_forced_cancellation_that_finds_the_worker_dead(tmp_path: Path) -> Non
     ref = holding.remote(str(tmp_path))
     begun(tmp_path)
     core = get_core()
-    with core.lock:
+    with core.runtime.lock:
         lease, _ = core.submitter.dispatcher.find_pushed(ref.binary()[:16]) or pytest.fail("it was pushed")
         kill_unseen(lease)
         core.canceller.cancel_object(ref.binary(), True, True)
         assert not core.canceller.forced
-        core.settle()
+        core.runtime.flush()
     check_cancelled(ref, "holding")
 
 
@@ -294,12 +294,12 @@ def test_cancelling_the_children_of_a_task_finds_their_worker_dead(tmp_path: Pat
         child._info.mean_us = 1.0
         refs = [child.remote(directory, number) for number in range(1, 5)]
         wait_for_file(Path(directory, "begun-1"))
-        with core.lock:
+        with core.runtime.lock:
             (lease,) = dispatcher.leases.values()
             assert len(lease.inflight) == 4
             kill_unseen(lease)
-            core.canceller.cancel_children(core.context().task_id, 0, False)
-            core.settle()
+            core.canceller.cancel_children(core.runtime.context().task_id, 0, False)
+            core.runtime.flush()
         ended = []
         for ref in refs:
             try:
@@ -327,7 +327,7 @@ def test_what_is_said_to_be_pending(tmp_path: Path) -> None:
         ftray.cancel(ref)
     wanted = sorted(ref.task_id() for ref in (argument, *tasks, *calls, *waits))
     core = get_core()
-    with core.lock:
+    with core.runtime.lock:
         said = answer(core, "pending", {"limit": 100})
     assert sorted(row["task_id"] for row in said["rows"]) == wanted
     assert said["total"] == len(wanted)
@@ -353,16 +353,16 @@ def test_a_named_actor_whose_last_handle_goes_while_another_one_is_made() -> Non
             def release() -> None:
                 for each in kept:
                     send(*each)
-                core.settle()
+                core.runtime.flush()
 
-            with core.lock:
+            with core.runtime.lock:
                 core.gcs.command = lambda *each: kept.append(each)  # type: ignore[method-assign]
                 self.actor = None
                 gc.collect()
-                core.drain()
+                core.runtime.process_releases()
                 core.gcs.command = send  # type: ignore[method-assign]
                 assert ActorOutOfScope in [type(command) for command, _ in kept]
-                core.reactor.call_later(200, release)
+                core.runtime.reactor.call_later(200, release)
 
     class Named:
         def pid(self) -> int:

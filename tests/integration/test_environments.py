@@ -209,10 +209,10 @@ def put_package(data: bytes, manifest: Manifest, chunks: list[bytes]) -> str:
     entries = [(digest, ftray_encode(manifest)), *((chunk_key(digest, n), chunk) for n, chunk in enumerate(chunks))]
     for key, value in entries:
         answer = Answer()
-        with core.lock:
+        with core.runtime.lock:
             core.gcs.command(KvPut(PACKAGES, key, value), answer.give)
-            core.settle()
-        block(core.reactor, answer.waiter, None)
+            core.runtime.flush()
+        block(core.runtime.reactor, answer.waiter, None)
     return package_uri(data, "zip")
 
 

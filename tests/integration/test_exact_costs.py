@@ -122,7 +122,7 @@ def sleep_at_once(reactor: Any) -> None:
 
 def steady(call: Callable[[], Any]) -> None:
     """Leases are there, the function is exported and measured."""
-    sleep_at_once(get_core().reactor)
+    sleep_at_once(get_core().runtime.reactor)
     for _ in range(300):
         ftray.get(call())
     ftray.get([call() for _ in range(1_000)])
@@ -186,7 +186,7 @@ def test_an_idle_session_with_a_reference_reads_nothing() -> None:
     ref = ftray.put(1)
     done = threading.Event()
     with wire() as messages:
-        get_core().reactor.call_later(300, done.set)
+        get_core().runtime.reactor.call_later(300, done.set)
         done.wait()
     # Actors of earlier tests may end meanwhile, which is asked about and told once.
     del messages["LifeKnown"]
@@ -196,7 +196,7 @@ def test_an_idle_session_with_a_reference_reads_nothing() -> None:
 
 def profile_the_loop(profile: Any) -> None:
     done = threading.Event()
-    get_core().reactor.call_later(0, lambda: (sys.setprofile(profile), done.set()))
+    get_core().runtime.reactor.call_later(0, lambda: (sys.setprofile(profile), done.set()))
     done.wait()
 
 
@@ -272,7 +272,7 @@ def test_a_planted_scan_is_caught() -> None:
     original = core.submitter.submit
 
     def scanning(task: Any, payload: bytes) -> None:
-        for entry in list(core.entries.values())[:2_000]:
+        for entry in list(core.runtime.entries.values())[:2_000]:
             _look(entry)
         original(task, payload)
 

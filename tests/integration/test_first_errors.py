@@ -75,7 +75,7 @@ def test_get_raises_the_first_error(gates: Path) -> None:
         ftray.get([slow, later, failing])
     assert time.monotonic() - started < AT_ONCE_S
     # Nothing of all that is left hanging on what still runs.
-    assert slow._core.entries[slow.binary()].waiters in (None, [])
+    assert slow._core.runtime.entries[slow.binary()].waiters in (None, [])
 
 
 def test_a_large_object_that_went_with_its_owner_is_an_error_at_once(gates: Path) -> None:

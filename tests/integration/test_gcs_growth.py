@@ -15,12 +15,14 @@ from ftray.worker.rpc.function_table import FUNCTIONS
 def keys() -> set[str]:
     """The namespaces of all keys, but for what there is of the running program itself."""
     core, found = get_core(), []
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.client.read_all(Table.KV, found.append)
-        core.settle()
+        core.runtime.flush()
     wait_until(lambda: found, what="the keys")
     rows = [row for row in found[0].values() if isinstance(row, KvRecord)]
-    return {row.namespace for row in rows if row.key != core.job_id and not row.key.endswith(core.job_id)}
+    return {
+        row.namespace for row in rows if row.key != core.runtime.job_id and not row.key.endswith(core.runtime.job_id)
+    }
 
 
 def use_it() -> None:

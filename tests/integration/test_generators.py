@@ -94,7 +94,7 @@ def test_backpressure_counts_exactly(tmp_path: Path) -> None:
 
 def test_an_endless_generator_that_nobody_reads_stops_ahead_and_ends_when_it_is_dropped(tmp_path: Path) -> None:
     refs = mark.remote(tmp_path)
-    ahead = refs._core.config.generator_ahead_max
+    ahead = refs._core.runtime.config.generator_ahead_max
     wait_until(lambda: counted(tmp_path) == ahead)
     wait_until(lambda: len(held()["entries"]) == ahead + 3)  # and the next item, the handle, the completion
     del refs
@@ -104,7 +104,7 @@ def test_an_endless_generator_that_nobody_reads_stops_ahead_and_ends_when_it_is_
 
 def test_large_items_are_bounded_by_bytes_and_freed_unread(tmp_path: Path) -> None:
     refs = mark.remote(tmp_path, LARGE)
-    most = refs._core.config.generator_ahead_bytes_max
+    most = refs._core.runtime.config.generator_ahead_bytes_max
     wait_until(lambda: counted(tmp_path) == -(-most // (LARGE + 128)))
     assert [len(ftray.get(next(refs))) for _ in range(100)] == [LARGE] * 100
     kept = next(refs)

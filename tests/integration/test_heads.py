@@ -36,9 +36,9 @@ def cluster() -> Iterator[Cluster]:
 def put(key: str) -> Result:
     """A write to the GCS of the program's own cluster; waits until it is acknowledged."""
     core, results = get_core(), []
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.command(KvPut("test", key.encode(), b"v", False), results.append)
-        core.settle()
+        core.runtime.flush()
     wait_until(lambda: results, what=f"the write of {key}")
     result: Result = results[0]
     return result
@@ -46,9 +46,9 @@ def put(key: str) -> Result:
 
 def read(key: str) -> bytes | None:
     core, found = get_core(), []
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.read_kv("test", key.encode(), found.append)
-        core.settle()
+        core.runtime.flush()
     wait_until(lambda: found, what=f"the value of {key}")
     value: bytes | None = found[0]
     return value
@@ -166,9 +166,9 @@ class Client:
 
     def _ask(self, begin: Any) -> Any:
         core, found, there = get_core(), [], threading.Event()
-        with core.lock:
+        with core.runtime.lock:
             begin(core.gcs, lambda answer: (found.append(answer), there.set()))
-            core.settle()
+            core.runtime.flush()
         return found[0] if there.wait(20.0) else "no answer within 20 s"
 
     def _work(self) -> None:
@@ -242,9 +242,9 @@ def test_a_rolling_restart_costs_no_request(cluster: Cluster) -> None:
         for each in range(count)
     }  # fmt: skip
     core, listed = get_core(), list[dict[bytes, Any]]()
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.client.read_all(Table.KV, listed.append)
-        core.settle()
+        core.runtime.flush()
     wait_until(lambda: listed, what="the table")
     assert {key for key in listed[0] if key.startswith(kv_key("roll", b""))} == written
     assert all(count > 60 for count, _ in answers) and lookups[0] > 60

@@ -19,9 +19,9 @@ KEYS = 10
 
 def put(key: str, value: bytes) -> Result:
     core, results = get_core(), []
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.command(KvPut("large", key.encode(), value), results.append)
-        core.settle()
+        core.runtime.flush()
     wait_until(lambda: results, 20.0, f"the write of {key}")
     result: Result = results[0]
     return result

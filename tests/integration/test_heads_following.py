@@ -72,9 +72,9 @@ def test_the_last_head_serves_what_any_head_can(
         tripled = triple.remote(gate.hold.remote())  # exported now; no worker needs it before the gate is open
         core = get_core()
         client = core.gcs.client
-        with core.lock:
+        with core.runtime.lock:
             client.command(KvPut("test", b"before", b"v", False), results.append)
-            core.settle()
+            core.runtime.flush()
         wait_until(lambda: results, what="an acknowledged write, and so the function")
         commit = cluster.ask_head(leader)["commit_index"]
         wait_until(lambda: cluster.ask_head(last)["applied_index"] >= commit, what="the last head has it all")
@@ -84,11 +84,11 @@ def test_the_last_head_serves_what_any_head_can(
         assert ftray.get(tripled, timeout=20) == 21  # a worker got the function from the last head
 
         key = kv_key("test", b"before")
-        with core.lock:
+        with core.runtime.lock:
             client.watch([Table.KV], [key], told.append)
             client.read(Table.KV, key, found.append, cached=True)
             client.command(KvPut("test", b"without a quorum", b"v", False), results.append)
-            core.settle()
+            core.runtime.flush()
         wait_until(lambda: told and found, what="the last head answers")
         assert isinstance(found[0], KvRecord) and found[0].value == b"v" and told[0].record == found[0]
         assert client.served_by == cluster.endpoints[last]

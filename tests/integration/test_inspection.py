@@ -116,7 +116,7 @@ class TestMemory:
         report = confirmed(report, look())
         assert [each["kind"] for each in report["problems"]] == ["unreachable"]
         assert report["pinned_bytes"] - report["reachable_bytes"] >= 300_000
-        with core.lock:
+        with core.runtime.lock:
             freed(bytes.fromhex(report["problems"][0]["object_id"]))
         wait_until(lambda: not look()["problems"])
 

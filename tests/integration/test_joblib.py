@@ -75,9 +75,7 @@ def test_one_job_runs_here() -> None:
 
 def test_tasks_may_need_something(tmp_path: Path) -> None:
     with parallel_config(backend="ftray", n_jobs=2, remote_args={"resources": {"widget": 1}}):
-        results = Parallel(batch_size=1, return_as="generator")(
-            delayed(meet_and_tell)(tmp_path, 1) for _ in range(4)
-        )
+        results = Parallel(batch_size=1, return_as="generator")(delayed(meet_and_tell)(tmp_path, 1) for _ in range(4))
         assert len(list(results)) == 4
     with parallel_config(backend="ftray", n_jobs=2, remote_args={"resources": {"widget": 2}}):
         with pytest.raises(ftray.exceptions.TaskUnschedulableError):

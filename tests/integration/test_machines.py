@@ -70,7 +70,9 @@ def begin(machines: list[Machine]) -> Begin:
 def test_a_program_uses_all_machines(machines: list[Machine]) -> None:
     start(machines)
     for machine in machines[2:]:
-        out = machine.python(BEGIN + """
+        out = machine.python(
+            BEGIN
+            + """
 spread = {"scheduling_strategy": "SPREAD"}
 print(sorted(set(ftray.get([where.options(**spread).remote() for _ in range(12)]))))
 made = [numbers.options(**at(number)).remote() for number in range(3)]
@@ -90,7 +92,8 @@ class Keeper:
 keepers = [Keeper.options(**at(number)).remote([put]) for number in range(3)]
 print(ftray.get([keeper.look.remote(made[0]) for keeper in keepers]))
 print(ftray.cluster_resources()["CPU"])
-""")
+"""
+        )
         hosts = ["machine-1", "machine-2", "machine-3"]
         assert out.splitlines()[-6:] == [
             str(hosts), str([300_000.0] * 3), str([900_000.0] * 3), "[0.0, 0.0, 0.0]",
@@ -304,7 +307,9 @@ def test_a_machine_whose_clock_is_wrong(machines: list[Machine]) -> None:
     machines[1].environ["PYTHONPATH"] = ":".join(["/tmp/ahead", *filter(None, [os.environ.get("PYTHONPATH")])])
     start(machines)
     for machine in machines[:2]:
-        out = machine.python(BEGIN + """
+        out = machine.python(
+            BEGIN
+            + """
 made = [numbers.options(**at(number)).remote() for number in range(3)]
 print(ftray.get([total.options(**at(number)).remote(*made) for number in range(3)], timeout=20))
 
@@ -314,7 +319,8 @@ def clock():
     return time.time()
 
 print(ftray.get(clock.options(**at(1)).remote()) - ftray.get(clock.options(**at(2)).remote()) > 3000)
-""")
+"""
+        )
         assert out.splitlines()[-2:] == [str([900_000.0] * 3), "True"]
 
 
@@ -378,4 +384,3 @@ def test_nodes_may_be_started_before_their_head(machines: list[Machine]) -> None
     assert early.returncode == 0, said
     out = head.python(BEGIN + "print(ftray.get(where.options(resources={'early': 1}).remote()), ftray.nodes()[1])")
     assert out.splitlines()[-1].startswith("machine-2 ") and f"{node.address}:7001" in out
-

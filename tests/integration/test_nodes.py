@@ -177,7 +177,7 @@ def test_what_no_node_has_is_said(cluster: Cluster) -> None:
 
 def test_a_node_that_joins_gets_what_nobody_could_run(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     core = get_core()
-    monkeypatch.setattr(core, "config", structs.replace(core.config, infeasible_timeout_ms=60_000))
+    monkeypatch.setattr(core, "config", structs.replace(core.runtime.config, infeasible_timeout_ms=60_000))
     early = where.options(resources={"late": 1}).remote()
     assert ftray.wait([early], timeout=0.2)[0] == []
     node = cluster.add_node(1, resources={"late": 1})

@@ -194,7 +194,9 @@ def test_the_word_count_is_right_under_latency_outages_and_reboots(machines: Mac
 
 
 def test_tasks_and_a_detached_actor_wait_for_their_machine_to_reboot(machines: Machines) -> None:
-    program = running(machines, """
+    program = running(
+        machines,
+        """
 import os
 
 @ftray.remote(num_cpus=0, resources={"b": 1}, max_restarts=-1, max_task_retries=-1)
@@ -218,7 +220,8 @@ pending = [on_b(outlast_boot).remote(), service.outlast_boot.remote()]
 ftray.wait([large], fetch_local=False)
 print("running")
 print("results", *ftray.get(pending), len(ftray.get(large)))
-""")
+""",
+    )
     reboot(machines, "b")
     assert program.read("results") == "done done 1000000"
     program.end()

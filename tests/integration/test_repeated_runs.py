@@ -67,9 +67,7 @@ def die() -> None:
 @pytest.mark.parametrize("end", [fail, die])
 @pytest.mark.parametrize("size", [1, LARGE])
 @pytest.mark.parametrize("make", [make_put, make_child, make_call])
-def test_a_repeated_task_makes_new_objects(
-    make: Callable[[int, int], Any], size: int, end: Callable[[], None]
-) -> None:
+def test_a_repeated_task_makes_new_objects(make: Callable[[int, int], Any], size: int, end: Callable[[], None]) -> None:
     @ftray.remote(max_retries=1, retry_exceptions=True)
     def step(reader: Any) -> Any:
         run = ftray.get_runtime_context().get_attempt_number()

@@ -181,7 +181,8 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
         if not (tmp_path / "again").exists():
             (tmp_path / "again").touch()
             from ftray.serialization.codec import serialize
-            from ftray.worker.core import current_task, get_core
+            from ftray.worker.core import get_core
+            from ftray.worker.runtime.context import current_task
 
             # The first return is sealed, and the worker dies before it replies.
             core, context = get_core(), current_task.get()
@@ -194,7 +195,7 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
 
     from ftray.worker.core import get_core
 
-    (tmp_path / "owner").write_text(get_core().worker_id.hex())
+    (tmp_path / "owner").write_text(get_core().runtime.worker_id.hex())
     refs = large_then_small.remote()
     assert ftray.get(refs, timeout=20) == [1, 2]
     wait_for_file(tmp_path / "written")

@@ -38,7 +38,9 @@ def assert_nothing_is_left(cluster):
     for node in cluster.nodes:
         wait_for_none(lambda node=node: ask(cluster, node, "node")["leases"], LIMIT_S, "leases")
         wait_for_none(lambda node=node: ask(cluster, node, "memory")["objects"], LIMIT_S, "objects")
-    assert not core.reactor.handler_errors and not core.recovery.lineage.tasks and not core.submitter.backups.races
+    assert (
+        not core.runtime.reactor.handler_errors and not core.recovery.lineage.tasks and not core.submitter.backups.races
+    )
 
 
 @pytest.fixture

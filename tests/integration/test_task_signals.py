@@ -30,20 +30,20 @@ def alarm_inside_the_reactor():
         if threading.current_thread() is threading.main_thread():
             signal.raise_signal(signal.SIGALRM)
         else:
-            core.reactor.call_later(1, callback)
+            core.runtime.reactor.call_later(1, callback)
 
     previous = signal.signal(signal.SIGALRM, raise_alarm)
     try:
         with pytest.raises(AlarmError):
-            with core.lock:
-                core.reactor.call_later(1, callback)
+            with core.runtime.lock:
+                core.runtime.reactor.call_later(1, callback)
             ftray.get(pending, timeout=10)
         with pytest.raises(AlarmError):  # in the user's own code the handler runs at once
             signal.raise_signal(signal.SIGALRM)
     finally:
         assert signal.signal(signal.SIGALRM, previous) is raise_alarm
         ftray.cancel(pending, force=True)
-    return core.reactor.handler_errors
+    return core.runtime.reactor.handler_errors
 
 
 def test_exception_reaches_a_task():

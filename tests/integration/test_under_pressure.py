@@ -86,7 +86,7 @@ def test_what_is_granted_in_the_last_moment_is_given_back(session: Any, monkeypa
 
     def too_late(reactor: Any, waiter: Any, timeout_s: float | None) -> bool:
         waiting.block(reactor, waiter, None)
-        with core.lock:
+        with core.runtime.lock:
             accounted.extend(introspection.answer(core, "references", {})["pinned"])
         return False
 

@@ -74,6 +74,7 @@ def test_order_and_no_order(tmp_path: Path) -> None:
 def test_other_actors_work_on_behind_a_slow_call(tmp_path: Path) -> None:
     pool = pool_of(2)
     pool.submit(lambda a, v: a.after.remote(tmp_path / "3", v), 0)
+
     def touch(actor: Any, value: int) -> Any:
         (tmp_path / str(value)).touch()
         return actor.double.remote(value)

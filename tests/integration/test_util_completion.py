@@ -38,8 +38,8 @@ def same(value: Any) -> Any:
 def hanging() -> int:
     """Waiters of ours that hang on entries."""
     core = get_core()
-    with core.lock:
-        return sum(isinstance(w, Arrivals) for entry in core.entries.values() for w in entry.waiters or ())
+    with core.runtime.lock:
+        return sum(isinstance(w, Arrivals) for entry in core.runtime.entries.values() for w in entry.waiters or ())
 
 
 def test_results_come_as_they_are_done(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_close_under_the_lock_waits_for_the_next_entry(tmp_path: Path) -> None:
     """As a finaliser that runs while its own thread holds the lock."""
     ref = after.remote(tmp_path / "x", 1)
     results = as_completed([ref])
-    with get_core().lock:
+    with get_core().runtime.lock:
         results.close()
     assert hanging() == 1
     assert list(as_completed([])) == []

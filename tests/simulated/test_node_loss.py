@@ -423,7 +423,7 @@ def test_an_item_that_a_running_generator_has_got_past_comes_back(cluster, of_ac
     stream = source.options(_generator_backpressure_num_objects=2).remote()
     first, core = next(stream), get_core()
     name = first.hex()
-    with core.lock:  # as if its file were damaged
+    with core.runtime.lock:  # as if its file were damaged
         core.objects.free_in_store(first.binary())
     wait_until(lambda: all(row["object_id"] != name for row in cluster.query(doomed.node, "memory")["objects"]))
     assert ftray.get(first, timeout=LIMIT_S)[0] == 0

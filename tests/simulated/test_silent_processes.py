@@ -79,7 +79,7 @@ def test_broken_connections_cost_nothing_while_both_ends_live(cluster):
     ftray.get(borrower.keep.remote([ours]), timeout=TIMEOUT_S)
     assert ftray.get(borrower.look.remote(), timeout=TIMEOUT_S) == "ours"
     for _ in range(3):
-        with core.lock:
+        with core.runtime.lock:
             lines = [line.link for line in core.peers.outgoing.values()]
             channels = [calls.link for calls in core.actors.calls.values()]
             links = [link for link in (*lines, *core.peers.incoming.values(), *channels) if link is not None]
@@ -93,7 +93,7 @@ def test_broken_connections_cost_nothing_while_both_ends_live(cluster):
     assert ftray.get(borrower.look.remote(), timeout=TIMEOUT_S) == "ours"
     assert ftray.get(theirs[0], timeout=TIMEOUT_S) == "made"
     ftray.get(borrower.keep.remote([]), timeout=TIMEOUT_S)
-    wait_until(lambda: object_id not in core.entries, what="the object is freed when its last borrower lets go")
+    wait_until(lambda: object_id not in core.runtime.entries, what="the object is freed when its last borrower lets go")
 
 
 @on_one_node

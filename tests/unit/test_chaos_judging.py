@@ -176,9 +176,11 @@ def test_workers_that_were_asked_to_end_are_no_deaths() -> None:
     [(0.5, "", "failed"), (3, "", "undecided"), (13, "", "failed"), (3, "heartbeat_timeout_ms = 1500", "failed")],
 )
 def test_a_cut_within_the_heartbeat_timeout_cannot_show_a_death(for_s: float, config: str, verdict: str) -> None:
-    suite = read(f"""
+    suite = read(
+        f"""
         cluster.config = {{{config}}}
         fault = [{{kind = "cut", target = "node", for_s = {for_s}}}]
         checks.given_up_min = 1
-    """.encode())
+    """.encode()
+    )
     assert judging.deaths(suite, run_with(Fault(0, 0, "cut", "node", 1.0, at_ms=2.0))).verdict == verdict

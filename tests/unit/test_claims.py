@@ -24,7 +24,7 @@ from ftray.session.dir_lock import State, state_of
 HOLD = """
 import os, sys
 from ftray.session import dir_lock
-os.write(1, claims.make(sys.argv[1], "claimed").encode() + b"\\n")
+os.write(1, dir_lock.make(sys.argv[1], "claimed").encode() + b"\\n")
 if "fork" in sys.argv and os.fork() == 0:
     os.write(1, b"forked\\n")
 sys.stdin.read()

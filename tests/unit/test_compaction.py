@@ -85,7 +85,6 @@ def test_one_read_encodes_a_bounded_number_of_records() -> None:
     assert len(parts) > 5 and max(map(len, parts)) <= snapshot.READ_PIECES * largest < 1 << 20
 
 
-
 MEMBERS: Table = (Member(b"A" * 16, "a:1", True), Member(b"B" * 16, "b:1", True))
 
 

@@ -337,7 +337,9 @@ def test_an_update_moves_its_benchmarks_under_the_facts_of_their_own_run(tmp_pat
 
 
 def test_profiles_go_to_stderr_and_not_to_the_page(
-    asked: list[tuple[str, str, int]], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str],
+    asked: list[tuple[str, str, int]],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:
     profile = Profile((Used(7, "ftray:worker", 0.91),), (Sampled(7, 500, (Hot("ftray/worker/a.py f", 0.4),)),))

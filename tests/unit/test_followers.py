@@ -327,7 +327,7 @@ def test_a_head_that_begins_to_lead_says_so_before_it_asks_anything_of_a_raylet(
     leader.kill()
     world.until(lambda: any(raw.of(m.StartActor) for raw in raylets))
     told = [[type(each) for each in raw.told.messages] for raw in raylets]
-    assert any(kinds[kinds.index(m.GcsHeads):].count(m.StartActor) for kinds in told if m.GcsHeads in kinds)
+    assert any(kinds[kinds.index(m.GcsHeads) :].count(m.StartActor) for kinds in told if m.GcsHeads in kinds)
     assert all(m.StartActor not in kinds[: kinds.index(m.GcsHeads)] for kinds in told if m.GcsHeads in kinds)
 
 

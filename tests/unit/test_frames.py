@@ -69,9 +69,7 @@ def test_a_stream_cut_right_after_the_header_of_a_large_frame_is_unfinished() ->
     assert decoder.pending_bytes > 0
 
 
-@pytest.mark.parametrize(
-    ("header_len", "payload_len"), [(LIMIT + 1, 0), (1, LIMIT + 1), (2**32 - 1, 2**32 - 1)]
-)
+@pytest.mark.parametrize(("header_len", "payload_len"), [(LIMIT + 1, 0), (1, LIMIT + 1), (2**32 - 1, 2**32 - 1)])
 def test_a_length_over_the_limit_is_refused_before_its_bytes_come(header_len: int, payload_len: int) -> None:
     decoder = FrameDecoder(LIMIT)
     with pytest.raises(ProtocolError, match=str(max(header_len, payload_len))):

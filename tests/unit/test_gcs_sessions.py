@@ -199,10 +199,10 @@ def test_a_damaged_or_foreign_snapshot_is_refused() -> None:
 
 
 VERSION_1 = (
-    b'c-nQ4zfQw25Qpuw1(7Ke@4y0LWdRff5)!E5&%lJz#HgXET{#IYOjP0llF|V>xe(fsSFqqVUV)XJN5IrfPWimp(%tXA^X|#f+413a'
-    b'9V3JeR=$?@Ei_{Uj%#4&BMc5Tn5H!BZLHD$vs*v?*wWpoU)(TC#tmFFS)5=j^G6G+m#nc4&W^$2oY1xx($&uO6OAo7_(aPUa6AJY'
-    b'C+9S~ETswI1@+oQCE$1Mw)w5ypc;3GUs0D*D>z+)zxBE`A*J?c82q<ZIlb6Ze<G9-db<Tw!wA$7XwnL!hy)J;sTs4HY|Ldotg1@D'
-    b'Ex=d#um(=gpq#H0L^k!g7dJ_8_d;1f;;c}Dajrclo}VzTUZp)=yNtI8Kfmz8DCOk0#2lI5!-5}$geLY-2wM*3S(*Rv12$dmNd'
+    b"c-nQ4zfQw25Qpuw1(7Ke@4y0LWdRff5)!E5&%lJz#HgXET{#IYOjP0llF|V>xe(fsSFqqVUV)XJN5IrfPWimp(%tXA^X|#f+413a"
+    b"9V3JeR=$?@Ei_{Uj%#4&BMc5Tn5H!BZLHD$vs*v?*wWpoU)(TC#tmFFS)5=j^G6G+m#nc4&W^$2oY1xx($&uO6OAo7_(aPUa6AJY"
+    b"C+9S~ETswI1@+oQCE$1Mw)w5ypc;3GUs0D*D>z+)zxBE`A*J?c82q<ZIlb6Ze<G9-db<Tw!wA$7XwnL!hy)J;sTs4HY|Ldotg1@D"
+    b"Ex=d#um(=gpq#H0L^k!g7dJ_8_d;1f;;c}Dajrclo}VzTUZp)=yNtI8Kfmz8DCOk0#2lI5!-5}$geLY-2wM*3S(*Rv12$dmNd"
 )
 """As 0.1 wrote it: a node, a finished job with a detached actor that lives and one that is dead, an entry."""
 

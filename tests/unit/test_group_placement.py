@@ -138,9 +138,7 @@ def test_a_few_bundles_are_placed_if_there_is_any_way(strategy: Strategy) -> Non
     tight = 0
     for _ in range(600):
         nodes = [{"CPU": float(rng.randint(1, 8)), "GPU": float(rng.randint(0, 3))} for _ in range(rng.randint(2, 3))]
-        bundles = [
-            {"CPU": float(rng.randint(1, 4)), "GPU": float(rng.randint(0, 1))} for _ in range(rng.randint(2, 6))
-        ]
+        bundles = [{"CPU": float(rng.randint(1, 4)), "GPU": float(rng.randint(0, 1))} for _ in range(rng.randint(2, 6))]
         way = any_way(nodes, bundles)
         wanted = group(strategy, *bundles)
         assert (chosen(cluster(*nodes), wanted) is not None) == way, (nodes, bundles)

@@ -36,9 +36,7 @@ class Groups(Gcs):
     def create(self, group_id: bytes = G, owner: bytes | None = DRIVER, bundles: int = 2, **more: Any) -> Result:
         more.setdefault("strategy", "SPREAD")
         node = more.pop("node", N1)
-        return self.do(
-            c.CreateGroup(group_id, JOB, owner, node, [CPU] * bundles, detached=owner is None, **more)
-        )
+        return self.do(c.CreateGroup(group_id, JOB, owner, node, [CPU] * bundles, detached=owner is None, **more))
 
     def group(self, group_id: bytes = G) -> GroupRecord:
         record = self.state.group(group_id)

@@ -48,12 +48,12 @@ def test_what_does_not_fit_is_refused(fields: dict[str, Any], said: str) -> None
 
 # --- as people write it -----------------------------------------------------------------------------------------------
 
-WRITTEN = '''{
+WRITTEN = """{
   "num_cpus": "2",
 
   "labels": {"ort": "Köln"},
 }
-'''
+"""
 
 
 def read(data: bytes, *, ends: bool) -> tuple[bytes, bytes]:

@@ -179,7 +179,9 @@ def test_the_words_for_a_stale_read() -> None:
     )
     report = check(history, CasRegister())
     assert report.verdict is Verdict.NOT_LINEARIZABLE
-    assert str(report) == """\
+    assert (
+        str(report)
+        == """\
 not linearizable as a CAS register (5 operations, 8 steps)
 Operations completed before 8 ms can be ordered, but not together with this one:
     c: read() → 1 [6.5 to 8 ms]
@@ -191,6 +193,7 @@ A valid order of the earlier operations:
     b: write(2) → None [3 to 4 ms]
     c: read() → 2 [5 to 6 ms]
     a: cas(2, 3) → True [5 to 7 ms]"""
+    )
 
 
 def test_the_words_for_a_contradiction_between_reads() -> None:

@@ -270,7 +270,7 @@ def test_a_task_is_interrupted_where_no_thread_can_be_started(
 ) -> None:
     timers: list[Callable[[], None]] = []
     reactor = SimpleNamespace(call_later=lambda delay_ms, fn: timers.append(fn))
-    main.core = SimpleNamespace(reactor=reactor)  # type: ignore[attr-defined]
+    main.core = SimpleNamespace(runtime=SimpleNamespace(reactor=reactor))  # type: ignore[attr-defined]
 
     def no_thread(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")

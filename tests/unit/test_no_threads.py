@@ -39,7 +39,7 @@ class Core:
         self.lock = threading.RLock()
         self.is_driver = False
         self.closed = False
-        self.reactor = self
+        self.reactor = self.runtime = self
         self.due: list[Callable[[], None]] = []
         self.asked: list[Callable[[], object]] = []
 
@@ -92,7 +92,7 @@ def test_callbacks_that_are_queued_when_the_session_ends_are_called(no_threads: 
     core: Any = Core()
     callbacks = Callbacks(core)
     called: list[int] = []
-    with core.lock:
+    with core.runtime.lock:
         callbacks.submit(lambda: called.append(1))
         callbacks.submit(lambda: called.append(2))
         core.due.pop()()

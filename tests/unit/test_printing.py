@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ftray.worker.core import TaskContext, current_task
 from ftray.worker.execution.printing import MARK_EVERY_S, MARKER, MARKS_MAX, Prints, TaskStream, name_of_actor
+from ftray.worker.runtime.context import TaskContext, current_task
 
 
 class Written:

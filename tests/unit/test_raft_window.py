@@ -35,9 +35,7 @@ def test_no_more_is_under_way_than_the_window(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("away", ["killed", "frozen", "there"])
-def test_large_values_do_not_cut_off_who_lacks_them(
-    away: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_values_do_not_cut_off_who_lacks_them(away: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are more than may wait on a link. Without the window the peer is cut off for reading too slowly, comes back,
     and is cut off again; and when it is a voter that is needed, nobody leads for long."""
     dropped: list[str] = []

@@ -214,8 +214,10 @@ def test_a_driver_that_goes_takes_its_workers_with_it(node: NodeProcess, connect
     for pid in pids:
         wait_gone(pid)
     status = tool.ask_until(
-        lambda status: status["gcs"]["counts"]["jobs"] == {"FINISHED": 1}
-        and len([worker for worker in status["workers"] if worker["state"] == "IDLE"]) == 3
+        lambda status: (
+            status["gcs"]["counts"]["jobs"] == {"FINISHED": 1}
+            and len([worker for worker in status["workers"] if worker["state"] == "IDLE"]) == 3
+        )
     )
     assert (status["leases"], status["demands"], status["drivers"]) == ([], [], [])
     assert status["resources"]["available"] == status["resources"]["total"]

@@ -126,7 +126,7 @@ def test_descriptors_are_closed_up_to_the_last_one_that_is_open() -> None:
     """Not up to the limit, which may be a billion: some builds of Python close one by one."""
     code = """
 import os, resource
-from ftray.raylet.workers import fork_server
+from ftray.raylet.workers import fork_server as template
 
 soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 null = os.open(os.devnull, os.O_RDONLY)
@@ -239,7 +239,7 @@ def test_a_fork_that_fails_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None
 
     monkeypatch.setattr(os, "fork", no_fork)
     read_end, write_end = os.pipe()
-    fork_server._fork(Fork(b"w1", b""), (write_end,), None, None)
+    template._fork(Fork(b"w1", b""), (write_end,), None, None)
     report = decode_report(ours.recv(65536))
     assert isinstance(report, ForkFailed) and report.worker_id == b"w1"
     assert report.error.startswith("cannot fork: Resource temporarily unavailable") and "pids.max" in report.error
@@ -255,7 +255,7 @@ def test_a_worker_that_is_killed_before_it_is_forked(monkeypatch: pytest.MonkeyP
     socket.send_fds(ours, [encode(Fork(b"w1", b""))], [write_end])
     os.close(write_end)
     ours.send(encode(Kill(b"w1")))
-    fork_server._read_requests()
+    template._read_requests()
     assert decode_report(ours.recv(65536)) == ForkFailed(b"w1", "not wanted any more")
     assert read_all(read_end) == [b""]
     ours.close()

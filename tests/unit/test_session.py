@@ -19,9 +19,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from ftray.session import dir_lock
-from ftray.session import folders
-from ftray.session import legacy
+from ftray.session import dir_lock as claims
+from ftray.session import folders as session
+from ftray.session import legacy as unclaimed
 from ftray.session.dir_lock import State
 
 DEAD_PID = 2**22 + 1
@@ -50,15 +50,15 @@ def dead_session(root: Path, name: str, *, announced: bool = True) -> Path:
 
 
 def announced(root: Path, started: float, **more: object) -> str:
-    path = folders.create_session(str(root))
-    folders.write_token(path, b"\x01\x02")
-    folders.write_node_json(path, {"pid": os.getpid(), "started": started, **more})
+    path = session.create_session(str(root))
+    session.write_token(path, b"\x01\x02")
+    session.write_node_json(path, {"pid": os.getpid(), "started": started, **more})
     return path
 
 
 def test_a_session_belongs_to_its_user_alone(root: Path) -> None:
-    path = folders.create_session(str(root / "root"))
-    folders.write_token(path, b"secret")
+    path = session.create_session(str(root / "root"))
+    session.write_token(path, b"secret")
     for name, mode in (("", 0o700), ("sockets", 0o700), ("logs", 0o700), ("gcs", 0o700), ("token", 0o600)):
         assert stat.S_IMODE(os.stat(os.path.join(path, name)).st_mode) == mode
     assert os.path.basename(path).startswith("session_2")
@@ -67,63 +67,63 @@ def test_a_session_belongs_to_its_user_alone(root: Path) -> None:
 
 
 def test_two_sessions_of_one_process_in_one_second(root: Path) -> None:
-    assert len({folders.create_session(str(root)) for _ in range(3)}) == 3
+    assert len({session.create_session(str(root)) for _ in range(3)}) == 3
 
 
 def test_a_root_that_cannot_be_trusted_is_refused(root: Path) -> None:
     root.chmod(0o777)
-    with pytest.raises(folders.SessionError, match="others may write"):
-        folders.create_session(str(root))
+    with pytest.raises(session.SessionError, match="others may write"):
+        session.create_session(str(root))
     file = root / "file"
     file.write_text("")
-    with pytest.raises(folders.SessionError, match="cannot use"):
-        folders.create_session(str(file))
+    with pytest.raises(session.SessionError, match="cannot use"):
+        session.create_session(str(file))
 
 
 def test_a_root_that_is_too_long_for_sockets_is_refused(root: Path) -> None:
-    with pytest.raises(folders.SessionError, match="too long"):
-        folders.create_session(str(root / ("x" * 100)))
+    with pytest.raises(session.SessionError, match="too long"):
+        session.create_session(str(root / ("x" * 100)))
 
 
 def test_the_newest_live_session_is_found(root: Path) -> None:
     older = announced(root, 100.0)
     newer = announced(root, 200.0, node_id="ab")
     dead_session(root, "session_29990101-000000_1")
-    found = folders.find_session(str(root))
+    found = session.find_session(str(root))
     assert found is not None
     assert found["session_dir"] == newer
     assert found["token"] == "0102"
     assert found["node_id"] == "ab"
-    assert [each["session_dir"] for each in folders.find_sessions(str(root))] == [newer, older]
+    assert [each["session_dir"] for each in session.find_sessions(str(root))] == [newer, older]
 
 
 def test_nothing_is_found_where_nothing_is(root: Path) -> None:
-    assert folders.find_session(str(root / "missing")) is None
+    assert session.find_session(str(root / "missing")) is None
     (root / "session_x").mkdir()
     (root / "session_x" / "node.json").write_text("[not json")
-    assert folders.find_session(str(root)) is None
+    assert session.find_session(str(root)) is None
 
 
 def test_a_session_of_another_container_is_neither_found_nor_swept(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = announced(root, time.time())
-    monkeypatch.setattr(dir_lock, "processes", lambda: "another container")
-    assert folders.find_session(str(root)) is None
-    assert [each["session_dir"] for each in folders.find_sessions(str(root), State.ELSEWHERE)] == [path]
-    folders.clean_dead_sessions(str(root), kept=0)
+    monkeypatch.setattr(claims, "processes", lambda: "another container")
+    assert session.find_session(str(root)) is None
+    assert [each["session_dir"] for each in session.find_sessions(str(root), State.ELSEWHERE)] == [path]
+    session.clean_dead_sessions(str(root), kept=0)
     assert os.path.exists(os.path.join(path, "token"))
 
 
 def test_no_other_process_is_taken_for_the_node(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     announced(root, time.time())
-    found = folders.find_session(str(root))
+    found = session.find_session(str(root))
     assert found is not None
     refused = OSError(errno.EPERM, "as a security profile says it")
     for pidfd_open in (os.pidfd_open, Mock(side_effect=refused)):
         monkeypatch.setattr(os, "pidfd_open", pidfd_open)
-        assert not folders.send_signal(found, signal.SIGCONT)(), "the node is this process, which has not ended"
-    monkeypatch.setattr(dir_lock, "processes", lambda: "another container")
+        assert not session.send_signal(found, signal.SIGCONT)(), "the node is this process, which has not ended"
+    monkeypatch.setattr(claims, "processes", lambda: "another container")
     with pytest.raises(ProcessLookupError):
-        folders.send_signal(found, signal.SIGCONT)
+        session.send_signal(found, signal.SIGCONT)
 
 
 # --- sessions of earlier versions -------------------------------------------------------------------------------------
@@ -131,13 +131,13 @@ def test_no_other_process_is_taken_for_the_node(root: Path, monkeypatch: pytest.
 
 def test_one_that_runs_here_is_found_by_its_process(root: Path) -> None:
     path = dead_session(root, "session_20200101-000000_1")
-    node = {"pid": os.getpid(), "start_ticks": dir_lock.start_ticks(os.getpid())}
+    node = {"pid": os.getpid(), "start_ticks": claims.start_ticks(os.getpid())}
     (path / "node.json").write_text(json.dumps(node))
-    assert folders.find_session(str(root)) is not None
+    assert session.find_session(str(root)) is not None
     (path / "node.json").write_text(json.dumps({**node, "start_ticks": 1}))
-    assert folders.find_session(str(root)) is None
+    assert session.find_session(str(root)) is None
     begins = dead_session(root, f"session_20200101-000000_{os.getpid()}", announced=False)
-    assert folders.state_of(str(begins)) is State.HERE
+    assert session.state_of(str(begins)) is State.HERE
 
 
 def test_one_that_runs_elsewhere_is_left_alone(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,13 +148,13 @@ def test_one_that_runs_elsewhere_is_left_alone(root: Path, monkeypatch: pytest.M
         node.bind(str(path / "sockets" / "raylet.sock"))
         node.listen(0)
         for _ in range(3):  # more than wait to be accepted
-            folders.clean_dead_sessions(str(root), kept=0)
+            session.clean_dead_sessions(str(root), kept=0)
             assert (path / "token").exists()
-    monkeypatch.setattr(legacy, "is_local", lambda folder: False)
-    folders.clean_dead_sessions(str(root), kept=0)
+    monkeypatch.setattr(unclaimed, "is_local", lambda folder: False)
+    session.clean_dead_sessions(str(root), kept=0)
     assert (path / "token").exists()
     monkeypatch.undo()
-    folders.clean_dead_sessions(str(root), kept=0)
+    session.clean_dead_sessions(str(root), kept=0)
     assert not path.exists()
 
 
@@ -163,8 +163,8 @@ def test_one_that_runs_elsewhere_is_left_alone(root: Path, monkeypatch: pytest.M
 
 def test_cleaning_leaves_the_logs(root: Path) -> None:
     path = dead_session(root, "session_20200101-000000_1")
-    folders.clean_session(str(path))
-    folders.clean_session(str(path))
+    session.clean_session(str(path))
+    session.clean_session(str(path))
     assert [entry.name for entry in path.iterdir()] == ["logs"]
     assert (path / "logs" / "raylet.log").read_text() == "last words"
 
@@ -176,7 +176,7 @@ def test_folders_nested_more_deeply_than_calls_can_be_are_removed(root: Path) ->
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(len(inspect.stack(0)) + 150)
     try:
-        folders.clean_session(str(path))
+        session.clean_session(str(path))
     finally:
         sys.setrecursionlimit(limit)
     assert not (path / "environments").exists()
@@ -184,12 +184,12 @@ def test_folders_nested_more_deeply_than_calls_can_be_are_removed(root: Path) ->
 
 def test_dead_sessions_are_swept_and_the_newest_kept(root: Path) -> None:
     alive = announced(root, time.time())
-    starting = folders.create_session(str(root))  # no node.json yet, but its process lives
+    starting = session.create_session(str(root))  # no node.json yet, but its process lives
     for minute in range(14):
         dead_session(root, f"session_20200101-00{minute:02}00_{DEAD_PID}", announced=minute % 2 == 0)
-    folders.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root))
     dead = sorted(path for path in root.iterdir() if path.name.startswith("session_2020"))
-    assert len(dead) == folders.SESSIONS_KEPT
+    assert len(dead) == session.SESSIONS_KEPT
     assert dead[0].name.startswith("session_20200101-0004")
     assert all([entry.name for entry in path.iterdir()] == ["logs"] for path in dead)
     assert os.path.exists(os.path.join(alive, "node.json"))
@@ -201,7 +201,7 @@ def test_folders_whose_maker_was_killed_are_swept(root: Path) -> None:
     for path in (old, new):
         path.mkdir()
     os.utime(old, (0, 0))
-    folders.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root))
     assert not old.exists() and new.exists()
 
 
@@ -210,22 +210,22 @@ def test_spilled_objects_are_swept_by_whoever_sees_them(root: Path) -> None:
     path = dead_session(root, f"session_20200101-000000_{DEAD_PID}")
     disk = root / "disk"
     disk.mkdir()
-    folders.spill_elsewhere(str(path), str(disk))
+    session.spill_elsewhere(str(path), str(disk))
     [spilled] = disk.iterdir()
     disk.rename(root / "away")
-    folders.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root))
     (root / "away").rename(disk)
-    folders.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root))
     assert not spilled.exists()
 
 
 def test_the_usual_root_is_nobodys_if_somebody_else_has_made_it(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Anybody can, in `/tmp`: who joined a session there, or swept it, would do as they like."""
     announced(root, time.time())
-    monkeypatch.setattr(folders, "default_root", lambda: str(root))
-    assert folders.find_session() is not None
+    monkeypatch.setattr(session, "default_root", lambda: str(root))
+    assert session.find_session() is not None
     monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
-    assert folders.find_session() is None
+    assert session.find_session() is None
 
 
 def test_what_a_link_leads_to_is_not_removed(root: Path) -> None:
@@ -233,5 +233,5 @@ def test_what_a_link_leads_to_is_not_removed(root: Path) -> None:
     (root / "others").mkdir()
     (root / "others" / "file").touch()
     (path / "environments").symlink_to(root / "others")
-    folders.clean_session(str(path))
+    session.clean_session(str(path))
     assert not os.path.lexists(path / "environments") and (root / "others" / "file").exists()

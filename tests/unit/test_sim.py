@@ -299,10 +299,9 @@ def test_clocks_jump_and_drift() -> None:
 
 # --- runs -------------------------------------------------------------------------------------------------------------
 
+
 def test_schedules_have_all_kinds_and_leave_out_what_was_not_asked_for() -> None:
-    drawn = {
-        fault.kind for seed in range(60) for fault in schedule(random.Random(seed), tuple(KINDS), 3, 10, 6000.0)
-    }
+    drawn = {fault.kind for seed in range(60) for fault in schedule(random.Random(seed), tuple(KINDS), 3, 10, 6000.0)}
     assert drawn == {name for kind in KINDS.values() for name, _ in kind}
     assert schedule(random.Random(1), (), 3, 10, 6000.0) == []
     clock = schedule(random.Random(1), ("clock",), 3, 10, 6000.0)

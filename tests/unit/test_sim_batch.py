@@ -219,10 +219,10 @@ def test_a_file_that_is_no_schedule_is_named_and_refused(text: str | None, compl
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
 def test_a_schedule_may_be_saved_by_any_editor(encoding: str, tmp_path: Path) -> None:
     """And numbers be written as other programs do, names in capitals, and a comma stand before a bracket."""
-    text = '''{"version": 1.0, "replay": "für später", "faults": [
+    text = """{"version": 1.0, "replay": "für später", "faults": [
       {"number": "7", "at_ms": 123.5, "kind": "KILL", "target": -1.0, "other": 1, "duration_ms": "2e1", "amount": 0,
        "flag": "true",},
-    ],}'''
+    ],}"""
     path = tmp_path / "saved.json"
     path.write_bytes(text.replace("\n", "\r\n").encode(encoding))
     assert schedules.read(path) == (Fault(7, 123.5, "kill", LEADER, 1, 20.0, 0.0, True),)

@@ -65,9 +65,9 @@ def test_what_a_silent_worker_runs_is_not_claimed(capsys: pytest.CaptureFixture[
     silent = {"kind": "worker", "pid": 7, "running": "f", "answer": None, "error": "it does not answer", "dump": DUMP}
     show({"processes": [silent]}, everything=False, idle_too=False)
     shown = capsys.readouterr().out
-    assert "worker 7, leased for f" in shown and "line 3 in stuck" in shown and "execution.py" not in shown
+    assert "worker 7, leased for f" in shown and "line 3 in stuck" in shown and "executor.py" not in shown
     show({"processes": [silent]}, everything=True, idle_too=True)
-    assert "execution.py" in capsys.readouterr().out
+    assert "executor.py" in capsys.readouterr().out
 
 
 def test_an_actor_that_does_nothing_waits_for_calls(capsys: pytest.CaptureFixture[str]) -> None:

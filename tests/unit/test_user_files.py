@@ -70,7 +70,7 @@ def test_what_only_one_thing_can_be_meant_by_is_read() -> None:
         ('{"rush": True}', (1, 10), "write true instead of True"),
         ('{"rush": None}', (1, 10), "write null instead of None"),
         ('{"labels": {"a": 1,5}}', (1, 20), "a decimal number has a point"),
-        ('{\n// which?\n}', (2, 1), "no comments"),
+        ("{\n// which?\n}", (2, 1), "no comments"),
         ('{"items": [,]}', (1, 12), "this is no JSON"),
         ('{"items": [{"name": "a"},,]}', (1, 26), "this is no JSON"),
         ('{"labels": {"a": -Infinity}}', (1, 13), "-Infinity is no number in JSON"),

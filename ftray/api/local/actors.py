@@ -135,9 +135,9 @@ class LocalActors(ActorClient):
         core = self.core
         life = self.lives.get(calls.actor_id)
         if calls.state == DEAD or life is None:
-            with core.lock:
+            with core.runtime.lock:
                 core.outcomes.fail(task, self._death_error(calls, task))
-                core.settle()
+                core.runtime.flush()
             return
         call = MethodCall(core, life, task, payload)
         if life.loop is None:
@@ -159,10 +159,10 @@ class LocalActors(ActorClient):
         code = error.code if isinstance(error, SystemExit) else None
         how = f"a method called sys.exit({code!r})" if code else "exit_actor was called"
         cause = self._cause(life, how)
-        with core.lock:
+        with core.runtime.lock:
             self.doomed.setdefault(actor_id, []).append(task)  # it fails with the actor's death
             core.gcs.command(ActorDied(actor_id, life.incarnation, cause, may_restart=bool(code)), _ignored)
-            core.settle()
+            core.runtime.flush()
         self.revive(actor_id)
 
     def revive(self, actor_id: bytes) -> None:
@@ -175,11 +175,11 @@ class LocalActors(ActorClient):
                 return
             if record.state not in WAITING:
                 return
-            with core.lock:
+            with core.runtime.lock:
                 if record.leftover is not None:
                     cause = self._cause(life, "it was stopped")
                     core.gcs.command(ActorDied(actor_id, record.leftover.incarnation, cause), _ignored)
-                core.gcs.command(ActorPlacing(actor_id, record.incarnation, core.node_id), _ignored)
+                core.gcs.command(ActorPlacing(actor_id, record.incarnation, core.runtime.node_id), _ignored)
             self._construct(life, record)
 
     def _construct(self, life: Life, record: ActorRecord) -> None:
@@ -202,13 +202,15 @@ class LocalActors(ActorClient):
             command = ActorDied(actor_id, record.incarnation, cause, may_restart=False)
         else:
             worker_id = os.urandom(WORKER_ID_BYTES)
-            command = ActorAlive(actor_id, record.incarnation, worker_id, "", core.node_id, os.getpid())
-        with core.lock:
+            command = ActorAlive(actor_id, record.incarnation, worker_id, "", core.runtime.node_id, os.getpid())
+        with core.runtime.lock:
             core.gcs.command(command, _ignored)
-            core.settle()
+            core.runtime.flush()
 
     def _cause(self, life: Life, reason: str) -> DeathCauseRecord:
-        return DeathCauseRecord(self.core.node_id.hex(), os.getpid(), what=life.creation.class_name, reason=reason)
+        return DeathCauseRecord(
+            self.core.runtime.node_id.hex(), os.getpid(), what=life.creation.class_name, reason=reason
+        )
 
     def ended(self, actor_id: bytes) -> None:
         """Cleans up a permanently dead actor. Call with the lock held."""

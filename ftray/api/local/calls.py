@@ -25,9 +25,9 @@ from ftray.ownership.objects import PENDING
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
-from ftray.worker.core import TaskContext, current_task, task_context
 from ftray.worker.execution.generators import iterate
 from ftray.worker.execution.replies import Replies
+from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import Submitter
 
@@ -71,31 +71,31 @@ class LocalSubmitter(Submitter):
         try:
             yield
         except BaseException:
-            with core.lock:
+            with core.runtime.lock:
                 record = core.streams.records.get(task.task_id)
                 returns = [return_id(task.task_id, index) for index in range(task.num_returns)]
                 if record is not None:
                     returns = [record.completion_id]
                     returns += [] if record.offset else [return_id(task.task_id, HANDLE_INDEX)]
                 for object_id in returns:
-                    core.table.remove_local(object_id)
-                core.settle()
+                    core.runtime.table.remove_local(object_id)
+                core.runtime.flush()
             raise
 
     def _enter(self, task: TaskRecord) -> None:
         core = self.core
-        core.check_entry()
-        with core.lock:
-            core.drain()
-            if core.closed:
-                raise FtrayError(f"this session is over: {core.close_reason}")
+        core.runtime.check_entry()
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            if core.runtime.closed:
+                raise FtrayError(f"this session is over: {core.runtime.close_reason}")
             if task.num_returns < 0:
                 core.streams.open(task)
             for index in range(task.num_returns):
-                core.table.add_owned(return_id(task.task_id, index))
+                core.runtime.table.add_owned(return_id(task.task_id, index))
             if task.holds:
-                core.table.add_submitted(task.holds)
-            core.tick_soon()
+                core.runtime.table.add_submitted(task.holds)
+            core.runtime.tick_soon()
 
 
 def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], dict[str, Any]]:
@@ -106,7 +106,7 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
         given, kwargs = deserialize_args(payload)
     args = list(given)
     for position, object_id in deps:
-        value = core.objects.load(object_id, core.entries[object_id].value)
+        value = core.objects.load(object_id, core.runtime.entries[object_id].value)
         if isinstance(position, int):
             args[position] = value
         else:
@@ -148,9 +148,9 @@ class Call:
         core, task = self.core, self.task
         failed = core.objects.wait_ready([Known(object_id) for _, object_id in task.deps], None) if task.deps else None
         if failed is not None:
-            with core.lock:
+            with core.runtime.lock:
                 core.outcomes.fail(task, failed.value)
-                core.settle()
+                core.runtime.flush()
         return failed is None
 
     def _attempt(self) -> bool:
@@ -234,19 +234,19 @@ class Call:
         core = self.core
         object_id = return_id(self.task.task_id, index)
         data = value.to_bytes()
-        with core.lock:
-            entry = core.entries.get(object_id)
+        with core.runtime.lock:
+            entry = core.runtime.entries.get(object_id)
             if entry is not None and entry.state is PENDING:
                 if value.refs:
-                    core.table.set_contains(object_id, [ref.binary() for ref in value.refs])
-                core.states.resolve(object_id, entry, data)
-            core.settle()
+                    core.runtime.table.set_contains(object_id, [ref.binary() for ref in value.refs])
+                core.runtime.states.resolve(object_id, entry, data)
+            core.runtime.flush()
 
     def done(self) -> None:
         """Releases the call's arguments."""
-        with self.core.lock:
+        with self.core.runtime.lock:
             self.core.outcomes.release(self.task)
-            self.core.settle()
+            self.core.runtime.flush()
 
     def failed(self, error: BaseException) -> bool:
         """Handles an exception. Returns True to retry. Re-raises an error that is not meant for `get`."""
@@ -257,10 +257,10 @@ class Call:
         ends = ends_program(error)
         if allowed and not ends and not isinstance(error, SystemExit | ActorExit) and task.spend_retry():
             return True
-        packed = task_error_payload(error, self.name, os.getpid(), core.node_id)
-        with core.lock:
+        packed = task_error_payload(error, self.name, os.getpid(), core.runtime.node_id)
+        with core.runtime.lock:
             core.outcomes.fail(task, packed)
-            core.settle()
+            core.runtime.flush()
         if ends:
             raise error
         return False

@@ -34,7 +34,7 @@ class LocalControl(GcsAccess):
         client: Any = _Client()
         super().__init__(client)
         self.core = core
-        self.state = GcsState(core.cluster_id)
+        self.state = GcsState(core.runtime.cluster_id)
         self._followed: dict[bytes, Callable[[GroupRecord | None, bytes], None]] = {}
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
@@ -53,7 +53,7 @@ class LocalControl(GcsAccess):
 
     def _place(self, command: CreateGroup) -> None:
         """Places the group immediately: there is one node, and no other user of its resources."""
-        group_id, node_id = command.group_id, self.core.node_id
+        group_id, node_id = command.group_id, self.core.runtime.node_id
         if not self.state.store.placement_groups[group_id].attempt:
             for step in (
                 GroupPlacing(group_id, 0, dict.fromkeys(range(len(command.bundles)), node_id)),

@@ -24,13 +24,15 @@ from ftray.session.spec import NodeSpec, resources_of
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble_recovery
-from ftray.worker.core import Core, TaskContext
+from ftray.worker.core import Core
 from ftray.worker.objects.access import ObjectPlane
 from ftray.worker.objects.borrowing import Peers
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.function_table import fetch
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime import fork_guard
+from ftray.worker.runtime.context import TaskContext
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, wait_lock
 from ftray.worker.submission.placement_groups import Groups
 from ftray.worker.submission.task_manager import Outcomes
@@ -90,10 +92,11 @@ class LocalCore(Core):
     gcs: LocalControl
 
     def __init__(self, config: Any) -> None:
-        super().__init__(config, b"", os.urandom(16), os.urandom(WORKER_ID_BYTES), "", is_driver=True)
-        self.node_id = os.urandom(NODE_ID_BYTES)
-        self.job_id = os.urandom(JOB_ID_BYTES)
-        self.root_context = TaskContext(driver_prefix(self.job_id, self.worker_id), b"")
+        runtime = Runtime(config, b"", os.urandom(16), os.urandom(WORKER_ID_BYTES), "", is_driver=True)
+        super().__init__(runtime)
+        self.runtime.node_id = os.urandom(NODE_ID_BYTES)
+        self.runtime.job_id = os.urandom(JOB_ID_BYTES)
+        self.runtime.root_context = TaskContext(driver_prefix(self.runtime.job_id, self.runtime.worker_id), b"")
         self.running: list[Place] = []
         """The running tasks."""
         self._functions: dict[bytes, Any] = {}
@@ -116,17 +119,27 @@ class LocalCore(Core):
 
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
         """Answers a CLI query as a node would. Raises FtrayError."""
-        node = self.gcs.state.store.nodes[self.node_id]
+        node = self.gcs.state.store.nodes[self.runtime.node_id]
         if what == "resources":
             return {"total": node.resources, "available": self._available(node.resources)}
         if what == "node":
             here = place.get()
-            row = {"worker_id": self.worker_id.hex(), "actor": "", "resources": here.needs if here is not None else {}}
+            row = {
+                "worker_id": self.runtime.worker_id.hex(),
+                "actor": "",
+                "resources": here.needs if here is not None else {},
+            }
             return {"node": {"labels": node.labels}, "leases": [row]}
         if what == "memory":
             return {"objects": []}  # there is no object store
         if what == "timeline":
-            return {"node_pid": os.getpid(), "node_id": self.node_id.hex(), "left": [], "processes": [], "ended": []}
+            return {
+                "node_pid": os.getpid(),
+                "node_id": self.runtime.node_id.hex(),
+                "left": [],
+                "processes": [],
+                "ended": [],
+            }
         raise FtrayError(f"there is no node to ask for {what!r}: ftray.init(local_mode=True) runs all in this process")
 
     def _available(self, total: Mapping[str, float]) -> dict[str, float]:
@@ -161,7 +174,7 @@ class LocalObjects(ObjectPlane):
         super().when_ready(object_id, fn)
 
     def is_pending(self, object_id: bytes) -> bool:
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         return entry is not None and entry.state is PENDING
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
@@ -194,23 +207,36 @@ def begin(
     assemble_recovery(core)
     core.gcs = LocalControl(core)
     core.groups = Groups(core)
-    core.namespace = namespace or os.urandom(16).hex()
+    core.runtime.namespace = namespace or os.urandom(16).hex()
     spec = NodeSpec(**{name: value for name, value in new_node.items() if name != "object_store_memory"})
     entrypoint = shown(" ".join(sys.argv))[:500]
-    with core.lock:
+    with core.runtime.lock:
         for command in (
             RegisterNode(
-                core.node_id, "", resources_of(spec), spec.labels or {}, 1, shown(os.uname().nodename), os.getpid()
+                core.runtime.node_id,
+                "",
+                resources_of(spec),
+                spec.labels or {},
+                1,
+                shown(os.uname().nodename),
+                os.getpid(),
             ),
-            AddJob(core.job_id, core.worker_id, os.getpid(), core.node_id, entrypoint, core.namespace),
+            AddJob(
+                core.runtime.job_id,
+                core.runtime.worker_id,
+                os.getpid(),
+                core.runtime.node_id,
+                entrypoint,
+                core.runtime.namespace,
+            ),
         ):
             core.gcs.command(command, lambda result: None)
     set_default_ref_loader(core.peers.ref_loader(None))
     core_module.set_core(core)
     fork_guard.install()
-    core.start_loop()
+    core.runtime.start_loop()
     if runtime_env:
         from ftray.api.packaging import environment_of
 
-        core.environment = environment_of(core, runtime_env)
-    return core, {"node_id": core.node_id.hex(), "session_dir": "", "gcs_endpoints": [], "pid": os.getpid()}
+        core.runtime.environment = environment_of(core, runtime_env)
+    return core, {"node_id": core.runtime.node_id.hex(), "session_dir": "", "gcs_endpoints": [], "pid": os.getpid()}

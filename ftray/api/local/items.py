@@ -68,15 +68,15 @@ class Producer:
         core, task = self.call.core, self.call.task
         value = serialize(item, f"item {self.index}")
         data = value.to_bytes()
-        with core.lock:
+        with core.runtime.lock:
             record = core.streams.records.get(task.task_id)
             if record is not None:
                 object_id = record.head_id if record.head is not None else record.item_id(self.index)
                 message = TaskYield(task.task_id, task.attempt, self.index, Value(INLINE, len(data)))
                 core.streams.item(message, data, b"", "")
-                if value.refs and object_id in core.entries:
-                    core.table.set_contains(object_id, [ref.binary() for ref in value.refs])
-            core.settle()
+                if value.refs and object_id in core.runtime.entries:
+                    core.runtime.table.set_contains(object_id, [ref.binary() for ref in value.refs])
+            core.runtime.flush()
         self.index += 1
 
     def _fail(self) -> None:
@@ -86,7 +86,7 @@ class Producer:
     def _end(self) -> None:
         self._fail()
         core, task = self.call.core, self.call.task
-        with core.lock:
+        with core.runtime.lock:
             core.streams.ended(task, self.index)
         self.call.done()
 

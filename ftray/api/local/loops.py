@@ -86,7 +86,6 @@ class AsyncioLoop:
             self._loop.call_soon_threadsafe(start)
             waits.wait()
 
-
         def cancel() -> None:
             self._loop.call_soon_threadsafe(tasks[0].cancel)
 

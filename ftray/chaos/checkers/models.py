@@ -33,7 +33,6 @@ WHOLE: Final = _Whole.WHOLE
 """The key of operations that touch every part."""
 
 
-
 class _AnyState(Enum):
     ANY = "any state"
 
@@ -368,8 +367,10 @@ class SetOfValues(Model):
         if operation.action != "members":
             return operation.result == result
         seen = operation.result
-        return isinstance(seen, tuple) and isinstance(result, tuple) and (
-            len(seen) == len(result) and frozenset(seen) == frozenset(result)
+        return (
+            isinstance(seen, tuple)
+            and isinstance(result, tuple)
+            and (len(seen) == len(result) and frozenset(seen) == frozenset(result))
         )
 
     def show(self, state: State) -> str:

@@ -571,5 +571,3 @@ class Engine:
         """Records that a snapshot up to this entry was installed."""
         self._raft._SyncObj__raftLastApplied = index
         self._raft._SyncObj__raftCommitIndex = index
-
-

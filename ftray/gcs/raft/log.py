@@ -387,5 +387,3 @@ class RaftLog:
         floor = self._entries[0][1]
         older = [each for each in self._tables if each[0] <= floor]
         self._tables = older[-1:] + [each for each in self._tables if each[0] > floor]
-
-

@@ -83,8 +83,7 @@ def add(members: Table, replica_id: bytes, endpoint: str, replaces: bytes = b"")
 def promote(members: Table, replica_id: bytes) -> Table:
     """The table in which the learner votes."""
     return tuple(
-        msgspec.structs.replace(member, voter=True) if member.replica_id == replica_id else member
-        for member in members
+        msgspec.structs.replace(member, voter=True) if member.replica_id == replica_id else member for member in members
     )
 
 

@@ -301,9 +301,7 @@ class Peers:
             "It was removed, or never added: to add it, empty its directory and let it join (ftray heads add)"
         )
 
-    def _refuse(
-        self, link: Link, reason: str, index: int = 0, removed: bool = False, forgot: bool = False
-    ) -> None:
+    def _refuse(self, link: Link, reason: str, index: int = 0, removed: bool = False, forgot: bool = False) -> None:
         peer = self._links.get(link)
         where = peer.hello.endpoint if peer is not None and peer.hello is not None else ""
         if self.refusals.get(where) != reason:

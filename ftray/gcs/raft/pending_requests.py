@@ -176,9 +176,7 @@ class Desk:
 
     def close(self, message: str) -> None:
         """Fails every request. Unreleased results fail too, since they may not be durable."""
-        self._answers = [
-            (reply, Result(Code.NOT_LEADER, message, self._revision())) for reply, _ in self._answers
-        ]
+        self._answers = [(reply, Result(Code.NOT_LEADER, message, self._revision())) for reply, _ in self._answers]
         self._confirmed = [(confirmed, False) for confirmed, _ in self._confirmed]
         self.handed_over(Code.NOT_LEADER, message)
         self.fail_waiting(message)

@@ -449,9 +449,7 @@ class RaftReplica:
                     else:
                         self._hear(engine, elections, sender.replica_id, event, now_ms)
 
-    def _hear(
-        self, engine: Engine, elections: Elections, peer: bytes, event: m.PeerMessage, now_ms: float
-    ) -> None:
+    def _hear(self, engine: Engine, elections: Elections, peer: bytes, event: m.PeerMessage, now_ms: float) -> None:
         """Dispatches a member's message."""
         match event:
             case m.Append() | m.Ping() | m.SnapshotPart():

@@ -152,9 +152,7 @@ def node_gone(store: Store, node: NodeRecord, cause: DeathCauseRecord) -> None:
         store.put(left)
 
 
-def end_group(
-    store: Store, group: GroupRecord, kind: DeathKind, cause: DeathCauseRecord, *, reason: str = ""
-) -> None:
+def end_group(store: Store, group: GroupRecord, kind: DeathKind, cause: DeathCauseRecord, *, reason: str = "") -> None:
     """Removes a live placement group. `reason` replaces that of `cause`."""
     if group.state is not GroupState.REMOVED:
         own = replace(cause, reason=reason) if reason else cause

@@ -352,9 +352,7 @@ class GroupManager:
                 watched.reason += "; placement groups that have lost bundles are repaired first"
         self._look_ms = now_ms + LOOK_AGAIN_MS if self._look else 0.0
 
-    def _propose(
-        self, group: GroupRecord, watched: _Watched, nodes: dict[int, bytes], effects: list[Effect]
-    ) -> None:
+    def _propose(self, group: GroupRecord, watched: _Watched, nodes: dict[int, bytes], effects: list[Effect]) -> None:
         watched.proposed, watched.proposal = group.attempt, nodes
         watched.due_ms, watched.say_ms, watched.reason = 0.0, None, "is being placed"
         for index, node_id in nodes.items():
@@ -365,9 +363,7 @@ class GroupManager:
         self._waiting.pop(group.group_id, None)
         effects.append(Submit(GroupPlacing(group.group_id, group.attempt, nodes)))
 
-    def _say(
-        self, group: GroupRecord, watched: _Watched, lacks: str, now_ms: float, effects: list[Effect]
-    ) -> None:
+    def _say(self, group: GroupRecord, watched: _Watched, lacks: str, now_ms: float, effects: list[Effect]) -> None:
         """The group does not fit. If it stays infeasible for a while, records the reason."""
         watched.reason = lacks or "waits until actors or other placement groups give back resources"
         if lacks == group.missing:
@@ -381,9 +377,7 @@ class GroupManager:
 
 def _kind(group: GroupRecord) -> Hashable:
     """Given one `Placement`, groups of the same kind all fit or all don't."""
-    bundles = tuple(
-        (bundle.node_id, tuple(sorted(bundle.resources.items())), bundle.where) for bundle in group.bundles
-    )
+    bundles = tuple((bundle.node_id, tuple(sorted(bundle.resources.items())), bundle.where) for bundle in group.bundles)
     return group.strategy, group.made, bundles
 
 

@@ -97,9 +97,7 @@ def placed(group: GroupRecord, nodes: Mapping[int, bytes]) -> GroupRecord:
     """Waiting -> PREPARING: the bundles without a node have one."""
     bundles = list(group.bundles)
     for index, node_id in nodes.items():
-        bundles[index] = replace(
-            bundles[index], state=BundleState.PREPARING, node_id=node_id, attempt=group.attempt
-        )
+        bundles[index] = replace(bundles[index], state=BundleState.PREPARING, node_id=node_id, attempt=group.attempt)
     return replace(group, state=step(group, GroupEvent.PLACE), bundles=bundles, missing="")
 
 
@@ -159,9 +157,7 @@ def lost(
         out = gone(bundle) or (given_up and bundle.state in UNDECIDED)
         bundles.append(_unplaced(bundle) if out else bundle)
     event = GroupEvent.LOSE if group.made else GroupEvent.GIVE_UP
-    return replace(
-        left, state=step(group, event), attempt=group.attempt + 1, bundles=bundles, cause=cause, missing=""
-    )
+    return replace(left, state=step(group, event), attempt=group.attempt + 1, bundles=bundles, cause=cause, missing="")
 
 
 REMOVED_BUNDLES_MAX = 16
@@ -207,9 +203,7 @@ def _changed(group: GroupRecord, which: Callable[[Bundle], bool], state: BundleS
     return [replace(bundle, state=state) if which(bundle) else bundle for bundle in group.bundles]
 
 
-def _with_leftovers(
-    group: GroupRecord, which: Callable[[Bundle], bool], alive: Callable[[bytes], bool]
-) -> GroupRecord:
+def _with_leftovers(group: GroupRecord, which: Callable[[Bundle], bool], alive: Callable[[bytes], bool]) -> GroupRecord:
     held: dict[tuple[bytes, int], list[int]] = {}
     for index, bundle in enumerate(group.bundles):
         if which(bundle) and alive(bundle.node_id):

@@ -92,9 +92,7 @@ def _timeline(raylet: Raylet, said: list[Said]) -> dict[str, Any]:
     return {
         **_processes(raylet, said),
         "left": list(map(json.loads, raylet.asking.left_events)),
-        "ended": [
-            {"time_us": int(when * 1e6), "pid": pid, "what": what} for when, pid, _, what in raylet.asking.lives
-        ],
+        "ended": [{"time_us": int(when * 1e6), "pid": pid, "what": what} for when, pid, _, what in raylet.asking.lives],
         "now_us": int(system.wall_time() * 1e6),
         "node_pid": system.getpid(),
     }

@@ -107,7 +107,5 @@ class Asking:
         question = self._questions.pop(request, None)
         if question is not None:
             for client in question.waiting.values():
-                question.said.append(
-                    Said(client.worker_id, client.pid, client.driver, None, BUSY)
-                )
+                question.said.append(Said(client.worker_id, client.pid, client.driver, None, BUSY))
             question.done(question.said)

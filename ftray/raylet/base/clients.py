@@ -35,6 +35,7 @@ class Job:
         self.cwd = cwd
         self.ended = False
 
+
 UNREPORTED_MAX = 2_048
 """More results than a worker stores ahead of its replies, with the default settings."""
 

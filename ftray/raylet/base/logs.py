@@ -45,9 +45,7 @@ STDOUT, STDERR = 1, 2
 
 OPEN_FIRST_MS, OPEN_AGAIN_MS = 100, 1_000
 """The delay before an unterminated line is forwarded, and between its updates."""
-_CURSOR = re.compile(
-    rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])"
-)
+_CURSOR = re.compile(rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[78cDEHM]|\([0-9A-Z])")
 """Escape sequences other than colours: they move the cursor, clear the screen, or set the title."""
 
 Line = tuple[int, str, int, str]

@@ -381,9 +381,7 @@ class Actors:
         self.raylet.gcs.command(ActorMoved(actor.actor_id, actor.incarnation, cause), told)
 
     def _unplaced(self, actor: Hosted, reason: str) -> None:
-        self.raylet.gcs.command(
-            ActorUnplaced(actor.actor_id, actor.incarnation, self.raylet.node_id, reason), _ignored
-        )
+        self.raylet.gcs.command(ActorUnplaced(actor.actor_id, actor.incarnation, self.raylet.node_id, reason), _ignored)
 
 
 def environment_in(creation: bytes) -> str:

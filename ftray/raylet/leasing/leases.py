@@ -475,7 +475,12 @@ class Leases:
             traces.note(lease.job_id, "lease_granted", lease=lease.lease_id, to=to, worker=client.pid)
         owner.link.send(
             LeaseGranted(
-                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, self.raylet.node_id, client.pid,
+                lease.class_id,
+                lease.lease_id,
+                client.worker_id,
+                client.endpoint,
+                self.raylet.node_id,
+                client.pid,
                 lease.class_id in owner.once,
             )
         )

@@ -56,8 +56,8 @@ class Arriving:
         return self._file.checksum if self._file is not None else 0
 
     async def digest(self, count: int) -> int:
-        """The digest of the first `count` received bytes (for a file, of all). Raises OSError if the transfer failed.
-        """
+        """The digest of the first `count` received bytes (for a file, of all). Raises OSError if the transfer
+        failed."""
         if self._file is not None:
             return int(self._file.digest.intdigest())
         digest = await digest_of(self._arena.write_view(self.fetch.offset, count, fresh=True)) if count else 0

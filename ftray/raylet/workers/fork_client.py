@@ -75,7 +75,7 @@ def spawn_template(spec: TemplateSpec) -> TemplateProcess:
         # dup2 onto itself clears close-on-exec, and keeps the arena's descriptor number for workers.
         inherited.append((os.POSIX_SPAWN_DUP2, spec.arena_fd, spec.arena_fd))
     # Pass the current `sys.path`, since the launcher may have got it from anywhere.
-    code = f"import sys; sys.path[:] = {sys.path!r}; from {template.__name__} import main; main(sys.argv[1:])"
+    code = f"import sys; sys.path[:] = {sys.path!r}; from {fork_server.__name__} import main; main(sys.argv[1:])"
     command = [
         sys.executable, "-P", "-c", code, str(top), str(system.getpid()),
         spec.entry, spec.start_type, str(spec.arena_fd), spec.log_path,

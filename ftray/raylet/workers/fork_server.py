@@ -362,4 +362,3 @@ def main(arguments: list[str]) -> NoReturn:
     fd, parent_pid, entry, start_type, arena_fd, log_path = arguments
     kept = (int(arena_fd),) if int(arena_fd) >= 0 else ()
     run_template(int(fd), int(parent_pid), entry, start_type, kept, log_path)
-

@@ -92,8 +92,8 @@ class Request:
 
 
 class WorkerPool:
-    """The workers' states and the queued requests. `cpus` is rounded down; a node without CPUs keeps `extra` workers.
-    """
+    """The workers' states and the queued requests. `cpus` is rounded down; a node without CPUs keeps `extra`
+    workers."""
 
     __slots__ = (
         "_extra", "_fresh", "_idle", "_idle_kill_ms", "_idle_number", "_keep", "_owners", "_owners_idle", "_owners_max",

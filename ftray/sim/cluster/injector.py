@@ -221,7 +221,7 @@ class Injector:
     def _worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
         if fault.target == INVOLVED and where is not None and where.alive and where.parent is not None:
             return where
-        used = {process for process, core in self._cluster.cores() if core.job_id}
+        used = {process for process, core in self._cluster.cores() if core.runtime.job_id}
         workers = [each for each in host.workers() if each in used] or host.workers()
         return workers[fault.other % len(workers)] if workers else None
 
@@ -318,7 +318,7 @@ class Injector:
         return self._freeze_node(fault, head, where)
 
     def _freeze_worker(self, fault: Fault, host: Host, where: Process | None) -> Process | None:
-        drivers = [process for process, core in self._cluster.cores() if core.is_driver]
+        drivers = [process for process, core in self._cluster.cores() if core.runtime.is_driver]
         process = drivers[0] if fault.flag and drivers else self._worker(fault, host, where)
         if process is not None:
             self._disturb(fault.duration_ms)

@@ -23,15 +23,24 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
 
     A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
     """
-    cores = [(each, core) for each, core in cluster.cores() if not (core.closed or core.peers.absent)]
-    owners = {core.worker_id: core for _, core in cores if _is_free(core.lock)}
+    cores = [(each, core) for each, core in cluster.cores() if not (core.runtime.closed or core.peers.absent)]
+    owners = {core.runtime.worker_id: core for _, core in cores if _is_free(core.runtime.lock)}
     for process, core in cores:
-        is_orphan = process.parent is None and not core.is_driver
-        if not core.entries or is_orphan or not _is_free(core.lock) or may_be_declared_dead(process.machine):
+        is_orphan = process.parent is None and not core.runtime.is_driver
+        if (
+            not core.runtime.entries
+            or is_orphan
+            or not _is_free(core.runtime.lock)
+            or may_be_declared_dead(process.machine)
+        ):
             continue
-        for object_id, entry in core.entries.items():
+        for object_id, entry in core.runtime.entries.items():
             owner = owners.get(entry.owner) if entry.owner is not None and entry.registration == REGISTERED else None
-            if owner is not None and object_id not in owner.entries and entry.local > core.released.count(object_id):
+            if (
+                owner is not None
+                and object_id not in owner.runtime.entries
+                and entry.local > core.runtime.released.count(object_id)
+            ):
                 yield f"{process} holds a reference to object {object_id.hex()}, which its owner has freed"
 
 
@@ -39,7 +48,11 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
     """At any time: the counts and indexes of reference tables and object stores add up."""
     nodes = [(host.name, node) for host in cluster.hosts if (node := host.running) is not None]
     audits: list[tuple[object, Any, Callable[[], None]]] = [
-        *((process, core.lock, core.table.check) for process, core in cluster.cores() if core.entries),
+        *(
+            (process, core.runtime.lock, core.runtime.table.check)
+            for process, core in cluster.cores()
+            if core.runtime.entries
+        ),
         *((name, node.reactor.lock, node.raylet.store.table.check) for name, node in nodes),
     ]
     for where, lock, check in audits:
@@ -88,7 +101,7 @@ def leaks(cluster: SimCluster) -> Iterator[str]:
 
 
 def _held_by(core: Core) -> Iterator[str]:
-    if rows := [row for row in core.table.snapshot() if not core.entries[row.object_id].pinned]:
+    if rows := [row for row in core.runtime.table.snapshot() if not core.runtime.entries[row.object_id].pinned]:
         yield f"references ({len(rows)}, among them {rows[0]})"
     if core.objects.pins:
         yield f"pins ({len(core.objects.pins)})"

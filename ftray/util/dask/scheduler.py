@@ -360,7 +360,7 @@ class _Run:
         while arrived:
             object_id = arrived.popleft()
             key = self.out[object_id]
-            entry = self.core.entries.get(object_id)
+            entry = self.core.runtime.entries.get(object_id)
             if entry is not None and entry.state is FAILED:
                 raise self.error(key)
             del self.out[object_id]
@@ -369,10 +369,10 @@ class _Run:
 
     def error(self, key: Key) -> BaseException:
         """Returns the error of the task that failed first, not that of a dependent task."""
-        with self.core.lock:  # its dependents fail in the same locked step
+        with self.core.runtime.lock:  # its dependents fail in the same locked step
             failed = [key]
             for object_id in self.arrivals.arrived:
-                entry = self.core.entries.get(object_id)
+                entry = self.core.runtime.entries.get(object_id)
                 if entry is not None and entry.state is FAILED and object_id in self.out:
                     failed.append(self.out[object_id])
         key = min(failed, key=self.places.__getitem__)
@@ -391,7 +391,7 @@ class _Run:
     def cancel(self) -> None:
         """Cancels all pending tasks."""
         cancel = getattr(ftray, "cancel", None)
-        if cancel is None or self.core.closed:
+        if cancel is None or self.core.runtime.closed:
             return
         for key in self.out.values():
             cancel(self.refs[key])

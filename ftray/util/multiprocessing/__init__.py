@@ -1,6 +1,6 @@
 """`Pool`: the interface of `multiprocessing.Pool`, on the workers of a cluster.
 
-    from ftray.util.multiprocessing import Pool
+from ftray.util.multiprocessing import Pool
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ class Engine:
         """Work for the pool's thread: None (process arrivals) or a function to call."""
         self.thread = start_thread("ftray-pool", self._serve)
         self._initializer: Any = initializer
-        if initializer is not None and len(initializer) > core.config.inline_bytes_max:
+        if initializer is not None and len(initializer) > core.runtime.config.inline_bytes_max:
             self._initializer = put(initializer)
         self._class = ActorClass(PoolWorker, actor_options)
         self._handles: dict[int, ActorHandle] = {}
@@ -104,8 +104,8 @@ class Engine:
         self._stopping = False
         self.stopped = False
         """Whether shutdown is complete."""
-        with core.lock:
-            core.reactor.watch(self._bell.fileno(), self._woken)
+        with core.runtime.lock:
+            core.runtime.reactor.watch(self._bell.fileno(), self._woken)
         self.crew = Crew(size, batches_max)
         self.act()
 
@@ -123,7 +123,7 @@ class Engine:
             if pickled.refs:
                 return Function(function, None)  # sent as an argument, so that its references are counted
             data: Any = pickled.to_bytes()
-            packed = Function(put(data) if len(data) > self.core.config.inline_bytes_max else data, plain)
+            packed = Function(put(data) if len(data) > self.core.runtime.config.inline_bytes_max else data, plain)
             if plain:
                 self._functions[function] = packed
         return packed
@@ -292,7 +292,7 @@ class Engine:
         """Pickles a batch's items once. Items that hold references become an object, so that those are counted."""
         pickled = serialize(batch.items, "items")
         core = self.core
-        if pickled.refs or pickled.size > core.config.inline_bytes_max:
+        if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
             return batch.kind, ObjectRef(core.objects.put(pickled), core)
         return batch.kind | PICKLED, pickled.to_bytes()
 
@@ -328,7 +328,7 @@ class Engine:
 
     def _answered(self, call: _Call) -> None:
         effect = call.effect
-        entry = self.core.entries.get(call.ref._id)
+        entry = self.core.runtime.entries.get(call.ref._id)
         value: Any = entry.value if entry is not None else None
         failed = entry is not None and entry.state is FAILED
         dead = failed and isinstance(value, ActorDiedError | ActorUnavailableError)
@@ -397,7 +397,7 @@ class Engine:
     def notify(self) -> None:
         """Wakes waiting threads to recheck their conditions."""
         if self._arrivals.waiters:
-            with self.core.lock:
+            with self.core.runtime.lock:
                 self._wake_all()
 
     def _wake_all(self) -> None:
@@ -409,7 +409,7 @@ class Engine:
         """Runs under the core's lock. The reading thread then rechecks its condition."""
         self._bell.heard()
         if self.stopped:
-            self.core.reactor.unwatch(self._bell.fileno())
+            self.core.runtime.reactor.unwatch(self._bell.fileno())
             self._bell.close()
 
     # --- the pool's thread -------------------------------------------------------------------------------------------
@@ -468,10 +468,10 @@ class Engine:
         """Final cleanup, in the pool's thread."""
         self._functions.clear()
         core = self.core
-        with core.lock:
+        with core.runtime.lock:
             self._arrivals.wake()
             self.stopped = True
-            if core.closed:
+            if core.runtime.closed:
                 self._bell.close()
             else:
                 self._bell.ring()

@@ -67,7 +67,7 @@ class AsyncioLane(Lane):
         if executor.exiting:
             self.mode.exits()
         elif task.cancelled():  # before it started: `call` never ran
-            with executor.core.lock:
+            with executor.core.runtime.lock:
                 executor.replies.cancelled(link, message)
             self.answered()
         self.running -= 1

@@ -25,8 +25,8 @@ from ftray.wire.messages import IN_STORE, ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
 from ftray.worker.actor_host.modes import BaseMode, leaves
-from ftray.worker.core import TaskContext, current_task
 from ftray.worker.execution.generators import yields_returns
+from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.coroutines import in_thread, must_await
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.threads import until_started
@@ -291,6 +291,6 @@ class LoopMode(BaseMode):
             if self.in_loop:
                 self.executor.ending.leave_now()
 
-        with core.lock:
-            core.reactor.call_later(LEAVE_S * 1000.0, computes)
-            core.reactor.call_later(LEAVE_AT_LAST_S * 1000.0, self.executor.ending.leave_now)
+        with core.runtime.lock:
+            core.runtime.reactor.call_later(LEAVE_S * 1000.0, computes)
+            core.runtime.reactor.call_later(LEAVE_AT_LAST_S * 1000.0, self.executor.ending.leave_now)

@@ -61,7 +61,7 @@ class Moving:
         """Returns the remaining calls once all started ones are answered. In the main thread."""
         executor = self.executor
         if self.answer is None:
-            with executor.core.lock:
+            with executor.core.runtime.lock:
                 self._tell(CallsReturned())
         deadline = system.monotonic() + HANG_UP_S
         while self._channels() and system.monotonic() < deadline:
@@ -75,10 +75,10 @@ class Moving:
     def _tell(self, answer: CallsReturned) -> None:
         executor = self.executor
         self.answer = answer
-        for link in list(executor.core.reactor.links.values()):
+        for link in list(executor.core.runtime.reactor.links.values()):
             if link.incoming and link.role == ROLE_TASK and link.handshake is None:
                 link.send(answer)
-        executor.core.reactor.flush_dirty()
+        executor.core.runtime.reactor.flush_dirty()
         with executor.reactor.lock:
             for link in self._channels():
                 link.send(answer)

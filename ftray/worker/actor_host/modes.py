@@ -22,7 +22,7 @@ from ftray.serialization.codec import deserialize_args
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
-from ftray.worker.core import TaskContext, current_task
+from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.threads import until_started
 
@@ -130,8 +130,8 @@ class BaseMode:
     ) -> tuple[list[Any], dict[str, Any], bool]:
         """Loads the arguments; the last item says whether the call holds references."""
         if message.deps or (message.args_bytes and b"ftray" in payload):
-            with executor.core.lock:
-                executor.core.table.begin_task((message.task_id, message.attempt))
+            with executor.core.runtime.lock:
+                executor.core.runtime.table.begin_task((message.task_id, message.attempt))
             try:
                 args, kwargs = executor.arguments(message, payload)
             except BaseException:
@@ -145,13 +145,11 @@ class BaseMode:
 
     def unprepare(self, executor: Executor, message: PushActorTask) -> None:
         """Releases the arguments of a call that will not run."""
-        with executor.core.lock:
-            executor.core.table.end_task((message.task_id, message.attempt))
-            executor.core.settle()
+        with executor.core.runtime.lock:
+            executor.core.runtime.table.end_task((message.task_id, message.attempt))
+            executor.core.runtime.flush()
 
-    def call(
-        self, executor: Executor, link: Link, message: PushActorTask, payload: Any, context: TaskContext
-    ) -> None:
+    def call(self, executor: Executor, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
         started = system.perf_counter()
         variable = current_task.set(context)

@@ -14,9 +14,9 @@ import msgspec
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.worker.actor_host.modes import ActorMode, SerialMode, ThreadMode
-from ftray.worker.core import current_task, task_context
 from ftray.worker.execution.printing import name_of_actor
 from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.runtime.context import current_task, task_context
 from ftray.worker.runtime.waiting import block
 
 if TYPE_CHECKING:
@@ -27,13 +27,13 @@ def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> No
     """Runs the constructor and reports. The worker exits if it raises."""
     core = executor.core
     if executor.assigned.message is None:
-        block(core.reactor, executor.assigned.waiter, None)
+        block(core.runtime.reactor, executor.assigned.waiter, None)
     spec = msgspec.msgpack.decode(payload, type=ActorCreation)
     executor.actor_id = message.actor_id
     executor.incarnation = message.incarnation
     executor.creation = spec
     executor.prints.become(spec.class_name)
-    core.actor_place = spec.place
+    core.runtime.actor_place = spec.place
     birth = Birth(executor, message, spec)
     if spec.asynchronous == "trio":
         from ftray.worker.actor_host.trio_mode import TrioMode  # trio and asyncio would dominate worker import time
@@ -43,9 +43,7 @@ def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> No
         birth.run(lambda cls, args, kwargs: make_mode(executor, spec, cls, args, kwargs))
 
 
-def make_mode(
-    executor: Executor, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]
-) -> ActorMode:
+def make_mode(executor: Executor, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
     """Constructs the instance and its execution mode. Propagates constructor errors."""
     if spec.asynchronous == "asyncio":
         from ftray.worker.actor_host.asyncio_mode import AsyncioMode
@@ -78,8 +76,8 @@ class Birth:
             push = PushActorTask(
                 message.actor_id, message.actor_id, "__init__", 0, message.incarnation, len(spec.args), spec.deps
             )
-            with core.lock:
-                core.table.begin_task(token)
+            with core.runtime.lock:
+                core.runtime.table.begin_task(token)
             args, kwargs = executor.arguments(push, spec.args + b"".join(spec.inline), patient=False)
             mode = make(cls, args, kwargs)
             del args, kwargs
@@ -92,25 +90,25 @@ class Birth:
             BaseException.with_traceback(error, None)
         finally:
             current_task.reset(variable)
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             executor.actor = mode
             ready = ActorReady(message.actor_id, message.incarnation, mode is not None)
             link = core.raylet.link
             # Register kept references first: the creator may release the arguments once the actor is alive.
-            if core.table.end_task(token) or mode is None:
+            if core.runtime.table.end_task(token) or mode is None:
                 if link is not None:
                     link.send(ready, text)
             elif link is not None:
                 executor.replies.deferred[token] = (link, ready, text)
-            core.settle()
+            core.runtime.flush()
         if mode is None:
             executor.exiting = "the actor's constructor raised"
 
     def _wait_without_resources(self, object_ids: tuple[bytes, ...]) -> None:
         """Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends."""
         executor, core = self.executor, self.executor.core
-        with core.lock:
+        with core.runtime.lock:
             executor.actor = None
             core.raylet.send(ActorReady(self.message.actor_id, self.message.incarnation, False, waits=True))
         core.objects.wait_while_pending(object_ids)

@@ -33,7 +33,8 @@ from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from ftray.wire.process_endpoints import place_of
-from ftray.worker.core import current_task, get_core
+from ftray.worker.core import get_core
+from ftray.worker.runtime.context import current_task
 
 if TYPE_CHECKING:
     from pdb import Pdb
@@ -102,7 +103,7 @@ class Terminal:
             self.release()
 
     def _wait(self) -> None:
-        folder = os.path.dirname(place_of(get_core().endpoint).socket.removeprefix("unix:"))
+        folder = os.path.dirname(place_of(get_core().runtime.endpoint).socket.removeprefix("unix:"))
         path = os.path.join(folder, SOCKETS.replace("*", f"{os.getpid()}-{threading.get_native_id()}"))
         context = current_task.get()
         about = {

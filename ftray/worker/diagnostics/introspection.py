@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 LIMIT = 1_000
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
 
+
 def answer(core: Core, what: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Answers a query. Raises ValueError for an unknown one."""
     question = _QUESTIONS.get(what)
@@ -36,7 +37,7 @@ def answer(core: Core, what: str, arguments: dict[str, Any]) -> dict[str, Any]:
     limit = arguments.get("limit", LIMIT)
     if not isinstance(limit, int) or limit < 0:
         raise ValueError(f"limit must be a whole number from 0, not {limit!r}")
-    core.drain()
+    core.runtime.process_releases()
     said = question(core, limit)
     executor = core.executor
     if executor is not None and executor.running is not None:
@@ -52,7 +53,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
     sizes: list[tuple[int, bytes]] = []
     totals = {"objects": 0, "owned": 0, "inline_bytes": 0, "store_bytes_owned": 0, "pending": 0}
     stored: list[str] = []
-    for object_id, entry in core.entries.items():
+    for object_id, entry in core.runtime.entries.items():
         state = entry.state
         value: Any = entry.value
         size = 0
@@ -77,11 +78,11 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
         sizes.sort(reverse=True)
     rows = []
     for size, object_id in sizes:
-        entry = core.entries[object_id]
+        entry = core.runtime.entries[object_id]
         rows.append(
             {
                 "object_id": object_id.hex(),
-                "owner": (entry.owner or core.worker_id).hex(),
+                "owner": (entry.owner or core.runtime.worker_id).hex(),
                 "owned": entry.owner is None,
                 "state": _STATES[entry.state],
                 "size_bytes": size,
@@ -105,7 +106,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
 
 
 def _is_pending(core: Core, object_id: bytes) -> bool:
-    entry = core.entries.get(object_id)
+    entry = core.runtime.entries.get(object_id)
     return entry is not None and entry.state is PENDING
 
 

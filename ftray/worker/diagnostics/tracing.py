@@ -25,11 +25,11 @@ class Tracer:
     def __init__(self, core: Core, write: Callable[[bytes], object]) -> None:
         self._core = core
         self._write = write
-        self._kind = "driver" if core.is_driver else "worker"
+        self._kind = "driver" if core.runtime.is_driver else "worker"
 
     def note(self, event: str, **facts: Any) -> None:
         """Records an event."""
-        self._write(event_line(event, self._core.node_id, self._kind, facts))
+        self._write(event_line(event, self._core.runtime.node_id, self._kind, facts))
 
     def begin(self) -> None:
         """Installs the wrappers."""
@@ -143,8 +143,8 @@ def trace_worker(core: Core) -> None:
     send = core.raylet.send
 
     def write(line: bytes) -> None:
-        with core.lock:
+        with core.runtime.lock:
             send(TraceEvents(line))
-            core.reactor.flush_dirty()
+            core.runtime.reactor.flush_dirty()
 
     Tracer(core, write).begin()

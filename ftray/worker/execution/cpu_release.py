@@ -60,20 +60,20 @@ class Lending:
     ) -> bool:
         """`waiting.block` in a worker. `object_ids`: the awaited objects, or None if known to be unfinished."""
         core = self.core
-        notice_s = core.config.block_notice_ms / 1000.0
+        notice_s = core.runtime.config.block_notice_ms / 1000.0
         if timeout_s is not None and timeout_s <= notice_s:
-            return block(core.reactor, waiter, timeout_s)
+            return block(core.runtime.reactor, waiter, timeout_s)
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
-        if block(core.reactor, waiter, notice_s):
+        if block(core.runtime.reactor, waiter, notice_s):
             return True
         if object_ids is not None and not self._is_unfinished(waiter, object_ids, deadline):
             return waiter.remaining <= 0
         executor.blocked()
         lent_s = system.perf_counter()
         try:
-            return block(core.reactor, waiter, _left(deadline))
+            return block(core.runtime.reactor, waiter, _left(deadline))
         finally:
-            executor.events.waited(core.context().task_id, lent_s)
+            executor.events.waited(core.runtime.context().task_id, lent_s)
             executor.unblocked()
 
     def _is_unfinished(self, waiter: Waiter, object_ids: Iterable[bytes], deadline: float | None) -> bool:
@@ -81,9 +81,9 @@ class Lending:
         core = self.core
         question = _Question(waiter)
         borrowed: dict[bytes, tuple[str, list[bytes]]] = {}
-        with core.lock:
+        with core.runtime.lock:
             for object_id in object_ids:
-                entry = core.entries.get(object_id)
+                entry = core.runtime.entries.get(object_id)
                 if entry is None or entry.state is not PENDING:
                     continue
                 if entry.owner is None:
@@ -98,11 +98,11 @@ class Lending:
                     link.send(PeerPing(self._pings))
             if not question.pings:
                 return waiter.remaining > 0
-            core.settle()
+            core.runtime.flush()
         try:
-            block(core.reactor, question, _left(deadline))
+            block(core.runtime.reactor, question, _left(deadline))
         finally:
-            with core.lock:
+            with core.runtime.lock:
                 for number in question.pings:
                     self._asked.pop(number, None)
         return question.unfinished and waiter.remaining > 0
@@ -111,7 +111,7 @@ class Lending:
         """Handles a pong: the owner has sent all that was ready. Under the core's lock."""
         question = self._asked.pop(message.number, None)
         if question is not None:
-            entries = self.core.entries
+            entries = self.core.runtime.entries
             asked = question.pings.pop(message.number)
             pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in asked)
             question.unfinished = pending or not question.pings

@@ -27,9 +27,9 @@ from ftray.runtime_env import HOOK_URI, THREAD_VARIABLES, decode, expand
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
-from ftray.worker.core import TaskContext
 from ftray.worker.execution.gpus import show_gpus
 from ftray.worker.rpc.import_paths import enter
+from ftray.worker.runtime.context import TaskContext
 
 if TYPE_CHECKING:
     from ftray.worker.execution.executor import Executor
@@ -40,10 +40,10 @@ log = logging.getLogger("ftray.worker")
 def enter_job(executor: Executor, message: WorkerAssigned) -> None:
     """Assigns the worker to a job. From the loop, under the core's lock."""
     core = executor.core
-    core.job_id = message.job_id
-    core.namespace = message.namespace
+    core.runtime.job_id = message.job_id
+    core.runtime.namespace = message.namespace
     # Ids created outside tasks (by a hook or a user thread) must be unique to this process.
-    core.root_context = TaskContext(driver_prefix(message.job_id, core.worker_id), b"")
+    core.runtime.root_context = TaskContext(driver_prefix(message.job_id, core.runtime.worker_id), b"")
     threads = str(max(1, int(message.num_cpus)))
     for name in THREAD_VARIABLES:
         os.environ.setdefault(name, threads)
@@ -75,7 +75,7 @@ def apply_environment(executor: Executor, message: WorkerAssigned) -> None:
     try:
         meaning = json.loads(message.environment)
         env = decode(meaning["environment"])
-        core.environment = meaning["environment"]
+        core.runtime.environment = meaning["environment"]
         step = "env_vars"
         _set_variables(env.get("env_vars", {}))
         step = "py_modules and working_dir"
@@ -88,12 +88,12 @@ def apply_environment(executor: Executor, message: WorkerAssigned) -> None:
         error = f"{step}: {remote_traceback(problem).rstrip()}"
         problem.__traceback__ = None
     executor.flush_prints()
-    with core.lock:
-        core.drain()
+    with core.runtime.lock:
+        core.runtime.process_releases()
         core.raylet.send(EnvironmentReady(error))
         if not error and executor.assigned.message is None:
             executor.assigned.give(message)
-        core.settle()
+        core.runtime.flush()
 
 
 def _set_variables(variables: dict[str, str]) -> None:

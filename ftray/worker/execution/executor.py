@@ -44,7 +44,7 @@ from ftray.wire.wakeup import Bell
 from ftray.worker.actor_host.migration import Moving
 from ftray.worker.actor_host.modes import TERMINATE
 from ftray.worker.actor_host.startup import become_actor
-from ftray.worker.core import Core, current_task, task_context
+from ftray.worker.core import Core
 from ftray.worker.execution.environment import apply_environment, enter_job
 from ftray.worker.execution.printing import Prints
 from ftray.worker.execution.replies import Replies
@@ -53,6 +53,7 @@ from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.objects.access import Answer
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.rpc.function_table import fetch
+from ftray.worker.runtime.context import current_task, task_context
 from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.interrupts import TaskInterrupts
@@ -120,7 +121,7 @@ class Executor:
 
     def __init__(self, core: Core, prints: Prints) -> None:
         self.core = core
-        self.reactor = Reactor(core.config, core.token, core.cluster_id, None, "tasks")
+        self.reactor = Reactor(core.runtime.config, core.runtime.token, core.runtime.cluster_id, None, "tasks")
         self.pending: deque[tuple[Link | None, Any, Any]] = deque()
         self.taken = b""
         """The actor call most recently taken from `pending`."""
@@ -132,7 +133,7 @@ class Executor:
         self.actor_id = b""
         self.creation: ActorCreation | None = None
         self.incarnation = 0
-        self.events = TaskEvents(core.config.task_events_max, self.function_name)
+        self.events = TaskEvents(core.runtime.config.task_events_max, self.function_name)
         self.replies = Replies(self)
         self.dead_callers: deque[PeerHello] = deque()
         """Callers whose task channels closed. `liveness.py` decides whether they are dead."""
@@ -165,8 +166,8 @@ class Executor:
         self.reactor.watch(self._bell.fileno(), self._woken)
         self.greeting = ChannelGreeting(self)
         channels: Any = self.reactor.lock
-        in_tables, in_channels = core.inside, channels._is_owned
-        core.inside = lambda: in_tables() or in_channels()
+        in_tables, in_channels = core.runtime.inside, channels._is_owned
+        core.runtime.inside = lambda: in_tables() or in_channels()
 
     # --- waking the main thread --------------------------------------------------------------------------------------
 
@@ -177,9 +178,9 @@ class Executor:
         if not self._bell.heard():
             return
         core = self.core
-        if system.get_ident() != self.receiver and self.reactor._epoll.fileno() not in core.reactor._callbacks:
+        if system.get_ident() != self.receiver and self.reactor._epoll.fileno() not in core.runtime.reactor._callbacks:
             # The loop polled the channels and consumed a wakeup meant for the receiver.
-            core.reactor.call_later(WAKE_AGAIN_MS, self.wake)
+            core.runtime.reactor.call_later(WAKE_AGAIN_MS, self.wake)
 
     def from_raylet(self, message: Message, payload: bytes) -> None:
         """From the loop, under the core's lock."""
@@ -281,11 +282,11 @@ class Executor:
 
     def _bury_callers(self) -> None:
         core = self.core
-        with core.lock:
+        with core.runtime.lock:
             while self.dead_callers:
                 caller = self.dead_callers.popleft()
                 core.liveness.lost(caller.worker_id, caller.endpoint, "its task channel was closed", caller.node_id)
-            core.settle()
+            core.runtime.flush()
 
     def _control(self, message: Message | Termination, payload: bytes) -> None:
         if isinstance(message, CreateActor):
@@ -310,16 +311,16 @@ class Executor:
     def _is_needed(self) -> bool:
         """Whether others may need objects held here, in which case an idle worker stays."""
         core = self.core
-        with core.lock:
-            core.drain()
-            return bool(core.entries or self.pending)
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            return bool(core.runtime.entries or self.pending)
 
     def arm_tick(self) -> None:
         """Schedules a background flush for replies queued while a task runs."""
         self.ticking = True
         core = self.core
-        with core.lock:
-            core.reactor.call_later(self.tick_ms, self._tick)
+        with core.runtime.lock:
+            core.runtime.reactor.call_later(self.tick_ms, self._tick)
 
     def _tick(self) -> None:
         """From the loop, under the core's lock. Repeats while replies are produced or wait for a full socket."""
@@ -333,7 +334,7 @@ class Executor:
         if (writing or self.ran != self.ran_at_tick) and not self.ticking:
             self.ran_at_tick = self.ran
             self.ticking = True
-            self.core.reactor.call_later(self.tick_ms, self._tick)
+            self.core.runtime.reactor.call_later(self.tick_ms, self._tick)
 
     # --- functions ---------------------------------------------------------------------------------------------------
 
@@ -352,7 +353,7 @@ class Executor:
         """Runs a function and queues its reply."""
         core = self.core
         if self.assigned.message is None:
-            block(core.reactor, self.assigned.waiter, None)
+            block(core.runtime.reactor, self.assigned.waiter, None)
         if self.reactor.dirty and not self.ticking:
             self.arm_tick()
         self.ran += 1
@@ -387,8 +388,8 @@ class Executor:
                 self.prints.begin(context.function_name, started)
             if message.deps or (message.args_bytes and b"ftray" in payload):
                 held = True
-                with core.lock:
-                    core.table.begin_task((task_id, message.attempt))
+                with core.runtime.lock:
+                    core.runtime.table.begin_task((task_id, message.attempt))
                 args, kwargs = self.arguments(message, payload, patient=False)
                 result = function(*args, **kwargs)
                 args = kwargs = None
@@ -452,16 +453,16 @@ class Executor:
                 data = payload[offset : offset + value.size]
                 offset += value.size
                 if b"ftray" in data:  # it may contain references, which this one covers
-                    with core.lock:
-                        core.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
+                    with core.runtime.lock:
+                        core.runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                     value = core.objects.load(dep.object_id, data)
                 else:
                     value = deserialize(data)
             elif value.kind == ERROR:
                 raise load_task_error(payload[offset : offset + value.size])
             else:
-                with core.lock:
-                    core.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
+                with core.runtime.lock:
+                    core.runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                     core.objects.take_value(dep.object_id, value, b"")
                 stored.append((dep.position, dep.object_id))
                 continue
@@ -483,27 +484,27 @@ class Executor:
     def blocked(self) -> None:
         """A thread blocks in `get`: releases the CPU and returns the queued tasks."""
         core = self.core
-        with core.lock:
+        with core.runtime.lock:
             self.blocked_threads += 1
             if self.blocked_threads == 1:
                 core.raylet.send(WorkerBlocked())
                 if self.actor is None:
                     self._hand_back(None, True)
-                    core.reactor.watch(self.reactor._epoll.fileno(), self._bounce)
-                core.settle()
+                    core.runtime.reactor.watch(self.reactor._epoll.fileno(), self._bounce)
+                core.runtime.flush()
         with self.reactor.lock:
             self.reactor.flush_dirty()
 
     def unblocked(self) -> None:
         core = self.core
-        with core.lock:
+        with core.runtime.lock:
             self.blocked_threads -= 1
             if self.blocked_threads == 0:
                 core.raylet.send(WorkerUnblocked())
                 if self.actor is None:
-                    core.reactor.unwatch(self.reactor._epoll.fileno())
+                    core.runtime.reactor.unwatch(self.reactor._epoll.fileno())
                     self.wake()
-                core.settle()
+                core.runtime.flush()
 
     def _bounce(self) -> None:
         """Something arrived on a task channel while the main thread is blocked, under the core's lock."""

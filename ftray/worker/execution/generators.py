@@ -43,7 +43,7 @@ from ftray.wire.messages import (
     Value,
 )
 from ftray.wire.reactor import Link
-from ftray.worker.core import current_task
+from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.waiting import Waiter, block
 
@@ -134,14 +134,14 @@ class Generators:
         """Waits until the generator may be resumed."""
         core, executor = self.core, self.executor
         self._flush()
-        timeout_s: float | None = core.config.block_notice_ms / 1000.0
+        timeout_s: float | None = core.runtime.config.block_notice_ms / 1000.0
         blocked = False
         started_s = 0.0
         try:
             while not flow.may_go_on:
                 waiter = Waiter(1)
                 flow.wake = functools.partial(_release, waiter)
-                if flow.may_go_on or block(core.reactor, waiter, timeout_s):
+                if flow.may_go_on or block(core.runtime.reactor, waiter, timeout_s):
                     continue
                 if not blocked:
                     blocked = True
@@ -161,11 +161,11 @@ class Generators:
         or the socket may be full."""
         executor, core = self.executor, self.core
         if executor.actor is not None and system.get_ident() == executor.main_thread:
-            with core.lock:
+            with core.runtime.lock:
                 if on:
-                    core.reactor.watch(self.reactor._epoll.fileno(), self._serve_channels)
+                    core.runtime.reactor.watch(self.reactor._epoll.fileno(), self._serve_channels)
                 else:
-                    core.reactor.unwatch(self.reactor._epoll.fileno())
+                    core.runtime.reactor.unwatch(self.reactor._epoll.fileno())
 
     def _serve_channels(self) -> None:
         """From the thread that drives the core's reactor, under its lock."""
@@ -227,7 +227,7 @@ class Generators:
     # --- both --------------------------------------------------------------------------------------------------------
 
     def _begin(self, link: Link, message: PushTask | PushActorTask) -> Flow:
-        config = self.core.config
+        config = self.core.runtime.config
         most = config.generator_ahead_max
         if message.num_returns > 0:
             window = Window(message.num_returns + 1, 0, sys.maxsize)
@@ -275,7 +275,7 @@ class Generators:
         serialized = serialize(item, f"return value {index}" if fixed else f"item {index}")
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)
-        if size <= core.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
+        if size <= core.runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
             value = Value(INLINE, size, b"", refs)
         else:
@@ -283,15 +283,15 @@ class Generators:
             attempt = message.attempt if index >= message.kept else 0  # do not replace items the owner has
             core.objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
             data = b""
-            value = Value(IN_STORE, size, core.node_id, refs)
+            value = Value(IN_STORE, size, core.runtime.node_id, refs)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
-            with core.lock:
-                core.drain()
+            with core.runtime.lock:
+                core.runtime.process_releases()
                 if not link.closed and link.peer.worker_id not in core.liveness.dead:
-                    core.table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
+                    core.runtime.table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
                     flow.handed_off = True
-                core.settle()
+                core.runtime.flush()
         window.yielded(size)
         reactor = self.reactor
         with reactor.lock:
@@ -305,8 +305,8 @@ class Generators:
                 return True
         if not self.flush_late:
             self.flush_late = True
-            with core.lock:
-                core.reactor.call_later(FLUSH_LATE_MS, self._flush_now)
+            with core.runtime.lock:
+                core.runtime.reactor.call_later(FLUSH_LATE_MS, self._flush_now)
         return False
 
     def closed(self, link: Link) -> None:
@@ -351,7 +351,7 @@ def iterate(result: Any, message: PushTask | PushActorTask) -> Any:
     if not hasattr(result, "__iter__") or isinstance(result, str | bytes | bytearray | dict):
         asked = {STREAMING: '"streaming"', DYNAMIC: '"dynamic"'}.get(message.num_returns, message.num_returns)
         raise TypeError(
-            f'num_returns is {asked}, but the task returned one {type(result).__name__}: yield the values, or return '
+            f"num_returns is {asked}, but the task returned one {type(result).__name__}: yield the values, or return "
             "an iterator of them"
         )
     return iter(result)

@@ -44,26 +44,26 @@ class Owning:
         """The node has been told that this worker owns something."""
         self._owned_ms = 0.0
         """When that was last true."""
-        self.lent = self.core.table._borrowed_by
+        self.lent = self.core.runtime.table._borrowed_by
         """Not empty while other processes hold objects owned here."""
 
     def owns(self) -> bool:
         """Whether others would lose something now, not counting what the running task may still return."""
         if self.lent:
             return True
-        entries, replies = self.core.entries, self.core.table._handoffs
+        entries, replies = self.core.runtime.entries, self.core.runtime.table._handoffs
         return bool(replies) and any(entries[x].owner is None for _, object_ids in replies.values() for x in object_ids)
 
     def say(self) -> None:
         """Reports ownership, and returns the queued tasks of other functions."""
         self.said = True
         executor, core = self.executor, self.core
-        self._owned_ms = core.reactor.now_ms()
+        self._owned_ms = core.runtime.reactor.now_ms()
         core.raylet.send(WorkerOwns(True))
-        core.settle()
+        core.runtime.flush()
         if executor.actor is not None:
             return  # an actor only ever serves its own callers
-        core.tick_soon()
+        core.runtime.tick_soon()
         running = executor.running
         function_id = running.function_id if isinstance(running, PushTask) else b""
         reactor = executor.reactor
@@ -90,7 +90,7 @@ class Owning:
         if executor.running is not None and not self.said:
             return False  # its children may release what they borrow before it ends
         if self.owns() or self.unfinished():
-            self._owned_ms = self.core.reactor.now_ms()
+            self._owned_ms = self.core.runtime.reactor.now_ms()
             if not self.said:
                 self.say()
                 with executor.reactor.lock:
@@ -98,7 +98,7 @@ class Owning:
             return False
         if not self.said:
             return False
-        if self.core.reactor.now_ms() - self._owned_ms < QUIET_MS:
+        if self.core.runtime.reactor.now_ms() - self._owned_ms < QUIET_MS:
             return True
         self.said = False
         self.core.raylet.send(WorkerOwns(False))
@@ -120,28 +120,30 @@ class Owning:
         """Before an actor exits, waits for its submitted tasks' results that others hold, which would otherwise be
         lost. Not under the lock."""
         core = self.core
-        with core.lock:
+        with core.runtime.lock:
             pending = self.pending_lent()
             waiter = Waiter(len(pending))
             for object_id in pending:
-                core.objects.hang(object_id, core.entries[object_id], waiter)
-            core.settle()
+                core.objects.hang(object_id, core.runtime.entries[object_id], waiter)
+            core.runtime.flush()
         if pending:
             core.objects.block(waiter, None, pending)
 
     def pending_lent(self) -> list[bytes]:
         """Owned objects that others hold, directly or inside others, and that are not ready."""
         core = self.core
-        core.drain()
-        ahead = [x for ids in (*self.lent.values(), *(ids for _, ids in core.table._handoffs.values())) for x in ids]
+        core.runtime.process_releases()
+        ahead = [
+            x for ids in (*self.lent.values(), *(ids for _, ids in core.runtime.table._handoffs.values())) for x in ids
+        ]
         seen, pending = set(ahead), list[bytes]()
         while ahead:
             object_id = ahead.pop()
-            entry = core.entries[object_id]
+            entry = core.runtime.entries[object_id]
             inside = [x for x in entry.contains or () if x not in seen]
             seen.update(inside)
             ahead += inside
-            handle = object_id[:-len(INDEX0)] in core.actors.calls  # of an actor, which may never be created
+            handle = object_id[: -len(INDEX0)] in core.actors.calls  # of an actor, which may never be created
             if entry.owner is None and entry.state is PENDING and not handle:
                 pending.append(object_id)
         return pending
@@ -149,10 +151,12 @@ class Owning:
     def _needed(self) -> bool:
         """Whether others still need this process."""
         core = self.core
-        core.drain()
+        core.runtime.process_releases()
         creation = core.actors.creation
         return (
-            bool(self.lent or self.executor.replies.deferred or core.table._handoffs or core.gcs.client._commands)
+            bool(
+                self.lent or self.executor.replies.deferred or core.runtime.table._handoffs or core.gcs.client._commands
+            )
             or self.unfinished()
             or bool(creation.waiting)
             or creation.may_repeat()
@@ -164,14 +168,16 @@ class Owning:
         executor, core = self.executor, self.core
         said: WorkerKeeps | None = None
         while True:
-            with core.lock:
+            with core.runtime.lock:
                 needed = self._needed()
-                if not needed and not any(entry.pinned and entry.owner is None for entry in core.entries.values()):
+                if not needed and not any(
+                    entry.pinned and entry.owner is None for entry in core.runtime.entries.values()
+                ):
                     return
                 keeps = WorkerKeeps(spare=not needed)
                 if keeps != said:
                     core.raylet.send(keeps)
-                core.settle()
+                core.runtime.flush()
             if said is None:
                 core.on_let_go = executor.wake
                 executor.functions.clear()

@@ -20,7 +20,7 @@ from typing import Any
 
 from ftray import system
 from ftray.wire.text import visible
-from ftray.worker.core import current_task
+from ftray.worker.runtime.context import current_task
 
 MARKER = "\x01ftray-task:"
 """Prefix of a line that names the source of the following output. The raylet strips it."""

@@ -71,7 +71,7 @@ class Replies:
         self.deferred: dict[Any, tuple[Link, Message, Any]] = {}
         """Replies that wait for registrations, by task and attempt; under the core's lock."""
         self.generators = Generators(self)
-        self.keeps_events = executor.core.config.task_events_max > 0
+        self.keeps_events = executor.core.runtime.config.task_events_max > 0
         self.note_event = executor.events.append
         self.exits = False
         """The worker exits after the next reply: its function has reached `max_calls`."""
@@ -95,7 +95,9 @@ class Replies:
             except SerializationError as error:
                 raise self._no_generator(result, error) from None
             size = serialized.size
-            small = size <= SMALL_BYTES or (size <= core.config.inline_bytes_max and len(link.out) < WAITING_BYTES_MAX)
+            small = size <= SMALL_BYTES or (
+                size <= core.runtime.config.inline_bytes_max and len(link.out) < WAITING_BYTES_MAX
+            )
             if small and not serialized.refs and not self.exits:
                 result = None
                 data = serialized.to_bytes()
@@ -123,8 +125,8 @@ class Replies:
         result = None
         parts: list[bytes] = []
         kept: list[tuple[Any, list[bytes]]] = []
-        limit = core.config.inline_bytes_max if len(link.out) < WAITING_BYTES_MAX else SMALL_BYTES
-        room = core.config.frame_bytes_max
+        limit = core.runtime.config.inline_bytes_max if len(link.out) < WAITING_BYTES_MAX else SMALL_BYTES
+        room = core.runtime.config.frame_bytes_max
         # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
         # while the store frees space, would leak the holds of the others.
         packed = _serialize_all(results)
@@ -152,13 +154,13 @@ class Replies:
                 core.objects.write(
                     object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id
                 )
-                values.append(Value(IN_STORE, serialized.size, core.node_id, refs))
+                values.append(Value(IN_STORE, serialized.size, core.runtime.node_id, refs))
         if kept:
-            with core.lock:
-                core.drain()
+            with core.runtime.lock:
+                core.runtime.process_releases()
                 if not link.closed and link.peer.worker_id not in core.liveness.dead:  # else the holds leak
                     for token, ids in kept:
-                        core.table.hand_off(token, ids, link.peer.worker_id)
+                        core.runtime.table.hand_off(token, ids, link.peer.worker_id)
             held = True
         results.clear()
         packed.clear()
@@ -181,7 +183,7 @@ class Replies:
         if cancelled:
             payload = b""  # the owner creates the error
         else:
-            payload = task_error_payload(error, name, system.getpid(), self.core.node_id.hex())
+            payload = task_error_payload(error, name, system.getpid(), self.core.runtime.node_id.hex())
         mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
         BaseException.with_traceback(error, None)  # its class may forbid setting attributes
         work_us = int((system.perf_counter() - started) * 1e6)
@@ -218,16 +220,16 @@ class Replies:
         core = self.core
         if self.stays and self.executor.actor is None:
             self.owning.stay()
-        began_ms = core.reactor.now_ms()
-        while self.deferred or core.table._handoffs:
-            if core.reactor.now_ms() - began_ms >= (DEFERRED_WAIT_MS if self.deferred else HANDOFF_WAIT_MS):
+        began_ms = core.runtime.reactor.now_ms()
+        while self.deferred or core.runtime.table._handoffs:
+            if core.runtime.reactor.now_ms() - began_ms >= (DEFERRED_WAIT_MS if self.deferred else HANDOFF_WAIT_MS):
                 break
-            block(core.reactor, Waiter(1), 0.005)
-        with core.lock:
+            block(core.runtime.reactor, Waiter(1), 0.005)
+        with core.runtime.lock:
             core.submitter.leave()
 
     def _await_deferred(self) -> None:
-        reactor = self.core.reactor
+        reactor = self.core.runtime.reactor
         deadline_ms = reactor.now_ms() + DEFERRED_WAIT_MS
         while self.deferred and reactor.now_ms() < deadline_ms:
             block(reactor, Waiter(1), 0.005)
@@ -245,19 +247,19 @@ class Replies:
         if held:
             core = self.core
             token = (message.task_id, message.attempt)
-            with core.lock:
-                core.drain()
+            with core.runtime.lock:
+                core.runtime.process_releases()
                 if not self.owning.said and self.owning.owns():
                     self.owning.say()
                 self.deferred[token] = (link, answer, payload)
-                may = core.table.end_task(token)
-                core.settle()
+                may = core.runtime.table.end_task(token)
+                core.runtime.flush()
                 if not may:
                     return
                 if self.deferred.pop(token, None) is None:
                     return
         elif self.lent and not self.owning.said:
-            with self.core.lock:
+            with self.core.runtime.lock:
                 self.owning.say()
         with self.reactor.lock:
             link.send(answer, payload)

@@ -73,7 +73,7 @@ class Ending:
         """Installs the handlers before user code first runs. In the main thread."""
         if not self._installed:
             self._installed = True
-            interrupts.install(self.executor.core.ask_loop, self.executor.core.inside)
+            interrupts.install(self.executor.core.runtime.ask_loop, self.executor.core.runtime.inside)
             system.set_signal_handler(signal.SIGTERM, self._on_signal)
             system.set_signal_handler(LEAVE_SIGNAL, self._on_signal)
             system.register_at_fork(
@@ -102,10 +102,10 @@ class Ending:
             executor.moving.finish()
         self.hands_over = True
         self._await_submitted()
-        with core.lock:
+        with core.runtime.lock:
             core.raylet.say_events()
             core.raylet.send(Unregister(executor.exiting, executor.exit_code))
-            core.settle()
+            core.runtime.flush()
         self._run_exit_functions()
         system.exit_now(executor.exit_code)
 
@@ -119,9 +119,9 @@ class Ending:
             executor.reactor.poll(LOOK_S)
         deadline = system.monotonic() + GRACE_S
         while self._forced and system.monotonic() < deadline:
-            with executor.core.lock:
+            with executor.core.runtime.lock:
                 pending = replies.owning.pending_lent()
-                executor.core.settle()
+                executor.core.runtime.flush()
             if not pending:
                 return
             executor.reactor.poll(LOOK_S)
@@ -138,18 +138,22 @@ class Ending:
         core = self.executor.core
         waits = _waits_in(frame)
         imports = self._put_off < IMPORT_S / RETRY_S and _imports(frame)
-        if core.inside() or waits is block.__code__ or imports:  # in a short critical section
+        if core.runtime.inside() or waits is block.__code__ or imports:  # in a short critical section
             self._put_off += 1
             try:
                 system.start_new_thread(self._again, (signum,))
             except RuntimeError:  # no thread could be started
-                core.ask_loop(partial(self._again, signum))
+                core.runtime.ask_loop(partial(self._again, signum))
             return
-        if signum == signal.SIGTERM and place_of(core.endpoint).address and not termination_flags().should_exit():
+        if (
+            signum == signal.SIGTERM
+            and place_of(core.runtime.endpoint).address
+            and not termination_flags().should_exit()
+        ):
             return
         if waits is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
-            core.reactor.open_gate()
-            core.reactor.reader.release()
+            core.runtime.reactor.open_gate()
+            core.runtime.reactor.reader.release()
         if signum == LEAVE_SIGNAL:
             self.leave()
         self._code = TERMINATED
@@ -176,7 +180,7 @@ class Ending:
                 stream.flush()
             except (AttributeError, OSError, RuntimeError, ValueError):
                 pass  # closed, or in the middle of a write
-        self.executor.core.closed = True
+        self.executor.core.runtime.closed = True
 
     def _send_last_messages(self) -> None:
         """Transfers ownership and writes all queued output, once. `END_S` does not cut this short."""
@@ -189,10 +193,10 @@ class Ending:
     def _hand_over(self) -> None:
         """Transfers ownership to a successor if others hold this process's objects."""
         core = self.executor.core
-        with core.lock:
+        with core.runtime.lock:
             if core.raylet.link is not None:
-                core.reactor.read_rest(core.raylet.link)  # `EndInOrder` was sent before the signal
-            needed = self.hands_over and (core.table.holders() or core.actors.creation.may_repeat())
+                core.runtime.reactor.read_rest(core.raylet.link)  # `EndInOrder` was sent before the signal
+            needed = self.hands_over and (core.runtime.table.holders() or core.actors.creation.may_repeat())
         if needed:
             from ftray.worker.submission.ownership_transfer import hand_over  # hardly any worker needs it
 

@@ -69,7 +69,7 @@ class ObjectPlane(StoreClient):
 
     def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
         """Records a received `Value`. If the object is unknown here, frees it in the store."""
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         if entry is None:
             if value.kind == kinds.IN_STORE:
                 self.free_in_store(object_id, value.node_id)
@@ -78,11 +78,11 @@ class ObjectPlane(StoreClient):
             if entry.owner is None:
                 self.unwanted(object_id, value)
             return
-        states = self.core.states
+        states = self.core.runtime.states
         if value.kind == kinds.INLINE:
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
-            if value.node_id != self.core.node_id and entry.owner is None:
+            if value.node_id != self.core.runtime.node_id and entry.owner is None:
                 self.core.recovery.enable()
             states.resolve(object_id, entry, Location(value.node_id, value.size))
         elif value.kind == kinds.ERROR:
@@ -93,8 +93,8 @@ class ObjectPlane(StoreClient):
     def unwanted(self, object_id: bytes, value: Value) -> None:
         """Frees an unneeded value on its node, unless it is the recorded copy."""
         if value.kind == kinds.IN_STORE:
-            location = self.core.states.location(object_id)
-            if location is not None and location.node_id == self.core.node_id != value.node_id:
+            location = self.core.runtime.states.location(object_id)
+            if location is not None and location.node_id == self.core.runtime.node_id != value.node_id:
                 self.core.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
             elif location is None or location.node_id != value.node_id:
                 self.free_in_store(object_id, value.node_id)
@@ -126,7 +126,7 @@ class ObjectPlane(StoreClient):
     def borrow_lost(self, object_id: bytes, entry: Entry) -> None:
         if entry.state is PENDING:
             error = ObjectLostError(object_id.hex(), "its owner freed it before this process could register")
-            self.core.states.fail(object_id, entry, error)
+            self.core.runtime.states.fail(object_id, entry, error)
 
     def owner_died(self, owner: bytes, endpoint: str, why: str) -> None:
         """The link to an owner broke: its objects are lost here, under the lock.
@@ -134,26 +134,26 @@ class ObjectPlane(StoreClient):
         Small values are here, and large ones stay for as long as they are pinned; the others go from the store with it.
         """
         stored: set[bytes] = set()
-        for object_id in self.core.table.owner_died(owner):
-            entry = self.core.entries[object_id]
+        for object_id in self.core.runtime.table.owner_died(owner):
+            entry = self.core.runtime.entries[object_id]
             if entry.state is IN_STORE and object_id not in self.pins:
-                self.core.states.mark_lost(object_id, entry)
+                self.core.runtime.states.mark_lost(object_id, entry)
                 stored.add(object_id)
             if entry.state is PENDING:
                 error = OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex())
-                self.core.states.fail(object_id, entry, error)
+                self.core.runtime.states.fail(object_id, entry, error)
         self.resolving.pop(owner, None)
         if stored:  # a waiter that saw them ready may still wait for others
             for waiter in list(self.waits):
                 for ref in waiter.refs if isinstance(waiter, GetWaiter) else ():
                     if ref._id in stored:
-                        waiter.ready(ref._id, self.core.entries[ref._id])
+                        waiter.ready(ref._id, self.core.runtime.entries[ref._id])
 
     def free_leftovers(self, task_id: bytes, num_returns: int) -> None:
         """Frees what earlier attempts of a finished task stored for returns now inline or failed. Under the lock."""
         for index in range(num_returns):
             object_id = return_id(task_id, index)
-            entry = self.core.entries.get(object_id)
+            entry = self.core.runtime.entries.get(object_id)
             if entry is None or not (entry.state is IN_STORE or self.core.reconstruction.is_lost(object_id)):
                 self.free_in_store(object_id)
 
@@ -161,7 +161,7 @@ class ObjectPlane(StoreClient):
 
     def may_recover(self, object_ids: Iterable[bytes]) -> bool:
         """Whether reporting these objects as unreadable may help. Not under the lock."""
-        entries = self.core.entries
+        entries = self.core.runtime.entries
         borrowed = ((entry := entries.get(x)) is not None and entry.owner is not None for x in object_ids)
         return self.core.reconstruction.enabled or any(borrowed)
 
@@ -171,7 +171,7 @@ class ObjectPlane(StoreClient):
         if entry.owner is None:
             core.recovery.on_unreadable(object_id, entry.value.node_id, why)
             return
-        location = core.states.mark_lost(object_id, entry)
+        location = core.runtime.states.mark_lost(object_id, entry)
         line = core.peers.link_to(entry.owner, entry.owner_endpoint)
         if line is not None:
             line.send(ObjectsLost((object_id,), location.node_id, why))
@@ -186,12 +186,12 @@ class ObjectPlane(StoreClient):
         if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
             pause_s = min(PAUSE_S * 2.0 ** min(tries, 10), PAUSE_MAX_S)
             self.block(Waiter(1), pause_s if timeout_s is None else min(pause_s, timeout_s))
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             hung: list[bytes] = []
             waiter = Waiter(0)
             for object_id, why in lost.items():
-                entry = core.entries.get(object_id)
+                entry = core.runtime.entries.get(object_id)
                 if entry is None:
                     raise ObjectFreedError(object_id.hex())
                 if entry.state is IN_STORE:
@@ -200,7 +200,7 @@ class ObjectPlane(StoreClient):
                     hung.append(object_id)
                     self.hang(object_id, entry, waiter)
             waiter.remaining += len(hung)
-            core.settle()
+            core.runtime.flush()
         if hung and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, hung):
             self._unhang(hung, waiter)
             if not patient:
@@ -210,9 +210,9 @@ class ObjectPlane(StoreClient):
     def wait_while_pending(self, object_ids: Sequence[bytes]) -> None:
         """Waits until all of these objects are ready, or one had failed already. Not under the lock."""
         waiter = Waiter(0)
-        with self.core.lock:
+        with self.core.runtime.lock:
             waiter.remaining, _ = self.hang_all(object_ids, waiter)
-            self.core.settle()
+            self.core.runtime.flush()
         self.block(waiter, None)
 
     # --- put ---------------------------------------------------------------------------------------------------------
@@ -223,30 +223,32 @@ class ObjectPlane(StoreClient):
         Raises ObjectStoreFullError if it does not fit, OutOfDiskError if that is because the disk is full.
         """
         core = self.core
-        if core.inside():
-            core.check_entry()
-        context = core.context()
+        if core.runtime.inside():
+            core.runtime.check_entry()
+        context = core.runtime.context()
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
         inner = [ref.binary() for ref in serialized.refs] if serialized.refs else None
         if core.sites is not None:
             note_site(core, object_id)
-        if serialized.size <= core.config.inline_bytes_max:
+        if serialized.size <= core.runtime.config.inline_bytes_max:
             data = serialized.to_bytes()
-            with core.lock:
-                core.drain()
-                core.states.resolve(object_id, core.table.add_owned(object_id), data)
+            with core.runtime.lock:
+                core.runtime.process_releases()
+                core.runtime.states.resolve(object_id, core.runtime.table.add_owned(object_id), data)
                 if inner:
-                    core.table.set_contains(object_id, inner)
-                if not core._ticking:
-                    core.tick_soon()
+                    core.runtime.table.set_contains(object_id, inner)
+                if not core.runtime._ticking:
+                    core.runtime.tick_soon()
             return object_id
-        self.write(object_id, serialized, core.worker_id, keep=True)
-        with core.lock:
-            core.drain()
-            core.states.resolve(object_id, core.table.add_owned(object_id), Location(core.node_id, serialized.size))
+        self.write(object_id, serialized, core.runtime.worker_id, keep=True)
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            core.runtime.states.resolve(
+                object_id, core.runtime.table.add_owned(object_id), Location(core.runtime.node_id, serialized.size)
+            )
             if inner:
-                core.table.set_contains(object_id, inner)
-            core.tick_soon()
+                core.runtime.table.set_contains(object_id, inner)
+            core.runtime.tick_soon()
         return object_id
 
     # --- get ---------------------------------------------------------------------------------------------------------
@@ -257,12 +259,12 @@ class ObjectPlane(StoreClient):
         If several have already failed, returns the first in the list. Raises GetTimeoutError naming the missing ones.
         """
         core = self.core
-        if core.inside():
-            core.check_entry()
-        entries = core.entries
+        if core.runtime.inside():
+            core.runtime.check_entry()
+        entries = core.runtime.entries
         hung: list[bytes] = []
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             for ref in refs:
                 entry = entries.get(ref._id)
                 if entry is None:
@@ -289,12 +291,12 @@ class ObjectPlane(StoreClient):
                     borrowed.append(object_id)
             if borrowed:  # last: a request to an owner known to be dead fails at once
                 self.request_all(borrowed)
-            core.settle()
+            core.runtime.flush()
             waits = self.waits
             waits[waiter] = ("get", hung)
         done = False
         try:
-            warning_s = core.config.wait_warning_ms / 1000.0
+            warning_s = core.runtime.config.wait_warning_ms / 1000.0
             if timeout_s is not None and timeout_s <= warning_s:
                 done = self.block(waiter, timeout_s, hung)
             else:
@@ -318,13 +320,13 @@ class ObjectPlane(StoreClient):
         core = self.core
         executor = core.executor
         if executor is None:
-            return block(core.reactor, waiter, timeout_s)
+            return block(core.runtime.reactor, waiter, timeout_s)
         return self.lending.block(executor, waiter, timeout_s, object_ids)
 
     def _unhang(self, object_ids: list[bytes], waiter: Waiter) -> None:
-        with self.core.lock:
+        with self.core.runtime.lock:
             for object_id in object_ids:
-                entry = self.core.entries.get(object_id)
+                entry = self.core.runtime.entries.get(object_id)
                 waiters: Any = entry.waiters if entry is not None else None
                 if waiters is not None and waiter in waiters:
                     waiters.remove(waiter)
@@ -332,8 +334,8 @@ class ObjectPlane(StoreClient):
     def describe_pending(self, object_ids: list[bytes], timeout_s: float | None) -> str:
         """Describes what a timed-out `get` was waiting for."""
         core = self.core
-        with core.lock:
-            left = [x for x in object_ids if (e := core.entries.get(x)) is not None and e.state is PENDING]
+        with core.runtime.lock:
+            left = [x for x in object_ids if (e := core.runtime.entries.get(x)) is not None and e.state is PENDING]
             lines = [f"  {short_object(x)}: {describe(core, x)}" for x in left[:5]]
             trouble = core.gcs.trouble()
         more = f"\n  and {len(left) - 5} more" if len(left) > 5 else ""
@@ -355,7 +357,7 @@ class ObjectPlane(StoreClient):
 
         If one has failed, returns it instead and registers nothing: the dependent work fails with it.
         """
-        entries = self.core.entries
+        entries = self.core.runtime.entries
         pending: list[Entry] = []
         for object_id in object_ids:
             entry = entries[object_id]
@@ -375,7 +377,7 @@ class ObjectPlane(StoreClient):
 
     def request_all(self, object_ids: list[bytes]) -> None:
         """Like `request` for many objects, with one message per owner."""
-        entries, peers = self.core.entries, self.core.peers
+        entries, peers = self.core.runtime.entries, self.core.peers
         by_owner: dict[bytes, dict[bytes, None]] = {}
         for object_id in object_ids:
             owner = entries[object_id].owner
@@ -405,8 +407,8 @@ class ObjectPlane(StoreClient):
     def get_one(self, ref: Any, timeout_s: float | None) -> Any:
         """The value of one reference; raises its error."""
         core = self.core
-        entry = core.entries.get(ref._id)
-        if entry is not None and not core.released and not core.inside():
+        entry = core.runtime.entries.get(ref._id)
+        if entry is not None and not core.runtime.released and not core.runtime.inside():
             if entry.state is INLINE:
                 return self.load(ref._id, entry.value)
             if entry.state is IN_STORE:
@@ -420,7 +422,7 @@ class ObjectPlane(StoreClient):
         failed = self.wait_ready(refs, timeout_s)
         if failed is not None:
             raise self.error_of(failed)
-        entries = self.core.entries
+        entries = self.core.runtime.entries
         values: list[Any] = []
         stored: list[int] = []
         for index, ref in enumerate(refs):
@@ -461,7 +463,7 @@ class ObjectPlane(StoreClient):
 
     def load_ready(self, object_id: bytes, timeout_s: float | None, patient: bool = True) -> Any:
         """The value of an object that was ready, in its current state. Not under the lock. Raises its error."""
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         if entry is None:
             raise ObjectFreedError(object_id.hex())
         if entry.state is INLINE:
@@ -489,26 +491,30 @@ class ObjectPlane(StoreClient):
         Raises ForeignRefError if it meets a reference of another session. Not every reference is checked.
         """
         core = self.core
-        if core.inside():
-            core.check_entry()
-        if num_returns == 1 and (entry := core.entries.get(refs[0]._id)) is not None and entry.state is not PENDING:
+        if core.runtime.inside():
+            core.runtime.check_entry()
+        if (
+            num_returns == 1
+            and (entry := core.runtime.entries.get(refs[0]._id)) is not None
+            and entry.state is not PENDING
+        ):
             rest = refs[1:]
             if rest:
                 self._rest = id(rest), len(rest), id(rest[-1])
             return [refs[0]], rest
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             ready = self._ready(refs, num_returns)
             if len(ready) < num_returns:
                 refs = refs.copy()  # other threads of the program may change the list meanwhile
-                entries = core.entries
+                entries = core.runtime.entries
                 waiter = Waiter(num_returns - len(ready))
                 hung = [object_id for ref in refs if (object_id := ref._id) in entries]
                 for object_id in hung:
                     entry = entries[object_id]
                     if entry.state is PENDING:
                         self.hang(object_id, entry, waiter)
-            core.settle()
+            core.runtime.flush()
         if len(ready) < num_returns:
             self.waits[waiter] = ("wait", hung)
             try:
@@ -530,7 +536,7 @@ class ObjectPlane(StoreClient):
     def _ready(self, refs: list[Any], most: int) -> list[int]:
         """The indexes of at most `most` ready references."""
         core = self.core
-        entries = core.entries
+        entries = core.runtime.entries
         ready: list[int] = []
         for index, ref in enumerate(refs):
             entry = entries.get(ref._id)
@@ -556,7 +562,7 @@ class ObjectPlane(StoreClient):
         if known[0] != id(refs) or type(refs) is not list or known[1] != len(refs) or known[2] != id(refs[-1]):
             return None
         first = refs[0]
-        entry = self.core.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
+        entry = self.core.runtime.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
         if entry is None or entry.state is PENDING:
             return None
         rest = refs[1:]
@@ -566,15 +572,15 @@ class ObjectPlane(StoreClient):
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
         """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
         core = self.core
-        core.check_entry()
-        with core.lock:
-            core.drain()
-            entry = core.entries.get(object_id)
+        core.runtime.check_entry()
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            entry = core.runtime.entries.get(object_id)
             if entry is None or entry.state is not PENDING:
                 fn()
             else:
                 self.hang(object_id, entry, Callback(lambda _object_id, _entry: fn()))
-            core.settle()
+            core.runtime.flush()
 
 
 class Answer:

@@ -80,7 +80,7 @@ class Line:
         again = self.outbox.again()
         for message in again:
             link.send(message)
-        registering = core.table.registering(self.worker_id)
+        registering = core.runtime.table.registering(self.worker_id)
         if again or registering:
             self.ask(AddBorrowers(tuple(registering)))
         unanswered = core.objects.resolving.get(self.worker_id)
@@ -123,7 +123,9 @@ class Peers:
 
     def hello(self) -> PeerHello:
         core = self.core
-        return PeerHello(core.worker_id, core.node_id, core.job_id, core.endpoint, system.getpid())
+        return PeerHello(
+            core.runtime.worker_id, core.runtime.node_id, core.runtime.job_id, core.runtime.endpoint, system.getpid()
+        )
 
     def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
         """The line to a process, created on first use; None if the process is dead."""
@@ -155,9 +157,9 @@ class Peers:
         line, incoming = self.outgoing.pop(worker_id, None), self.incoming.pop(worker_id, None)
         for link in (incoming, line.link if line is not None else None):
             if link is not None:
-                core.reactor.read_rest(link)
+                core.runtime.reactor.read_rest(link)
                 link.close(why)
-        core.table.process_died(worker_id)
+        core.runtime.table.process_died(worker_id)
         core.objects.owner_died(worker_id, endpoint or (line.endpoint if line is not None else ""), why)
 
     def _never_answers(self, owner: bytes, endpoint: str) -> str:
@@ -195,10 +197,10 @@ class Peers:
         line = self.link_to(owner, endpoint)
         if line is None:
             why = self._never_answers(owner, endpoint)
-            entry = self.core.entries.get(object_id)
+            entry = self.core.runtime.entries.get(object_id)
             if entry is not None and entry.state is PENDING:
                 error = OwnerDiedError(object_id.hex(), why, owner=owner.hex())
-                self.core.states.fail(object_id, entry, error)
+                self.core.runtime.states.fail(object_id, entry, error)
         else:
             line.send(ResolveObjects((object_id,)))
 
@@ -212,15 +214,15 @@ class Peers:
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         core = self.core
         if self.absent:
-            core.reactor.drop(link, "another process goes on in its place")
+            core.runtime.reactor.drop(link, "another process goes on in its place")
             return
         if link.incoming and link.peer is None:
             if not isinstance(message, PeerHello):
-                core.reactor.drop(link, "a peer must say who it is first")
+                core.runtime.reactor.drop(link, "a peer must say who it is first")
             elif (why := core.liveness.dead.get(message.worker_id)) is not None:
                 link.send(LifeKnown(message.worker_id, Word.GONE, why))
-                core.reactor.flush_dirty()
-                core.reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
+                core.runtime.reactor.flush_dirty()
+                core.runtime.reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
             else:
                 link.peer = message
                 former, self.incoming[message.worker_id] = self.incoming.get(message.worker_id), link
@@ -232,20 +234,20 @@ class Peers:
             asked = core.objects.resolving.get(link.tag.worker_id)
             if asked is not None:
                 asked.discard(message.object_id)
-            entry = core.entries.get(message.object_id)
+            entry = core.runtime.entries.get(message.object_id)
             if entry is not None and entry.owner is not None:
                 core.objects.take_value(message.object_id, message.value, payload)
         elif isinstance(message, BorrowersAdded):
             link.tag.outbox.answered()
-            core.table.registered(link.tag.worker_id, message.object_ids, message.missing)
+            core.runtime.table.registered(link.tag.worker_id, message.object_ids, message.missing)
         elif isinstance(message, AddBorrowers):
             borrower = link.peer.worker_id
-            missing = tuple(x for x in message.object_ids if not core.table.borrower_added(x, borrower))
+            missing = tuple(x for x in message.object_ids if not core.runtime.table.borrower_added(x, borrower))
             known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
             link.send(BorrowersAdded(known, missing))
         elif isinstance(message, RemoveBorrowers):
             for object_id in message.object_ids:
-                core.table.borrower_removed(object_id, link.peer.worker_id)
+                core.runtime.table.borrower_removed(object_id, link.peer.worker_id)
         elif isinstance(message, ResolveObjects):
             for object_id in message.object_ids:
                 self._serve(link, object_id)
@@ -257,10 +259,10 @@ class Peers:
         elif isinstance(message, PeerPong):
             core.objects.lending.answered(message)
         elif isinstance(message, ReturnsHeld):
-            core.table.handed_off((message.task_id, message.attempt, message.index))
+            core.runtime.table.handed_off((message.task_id, message.attempt, message.index))
         elif isinstance(message, PinForever):
             for object_id in message.object_ids:
-                core.table.pin_forever(object_id)
+                core.runtime.table.pin_forever(object_id)
         elif isinstance(message, RecallTasks) and core.executor is not None:
             core.executor.recall(link.peer.worker_id, message.task_ids)
         elif isinstance(message, StreamRead) and core.executor is not None:
@@ -277,10 +279,10 @@ class Peers:
         elif isinstance(message, ClientAnswer):
             core.questions.on_answer(message, payload)
         else:
-            core.reactor.drop(link, f"a peer sent an unexpected {kind.__name__}")
+            core.runtime.reactor.drop(link, f"a peer sent an unexpected {kind.__name__}")
             return
-        if core.table.effects:
-            core.run_effects()
+        if core.runtime.table.effects:
+            core.runtime.run_effects()
 
     def on_closed(self, link: Link, reason: str) -> None:
         liveness = self.core.liveness
@@ -295,17 +297,17 @@ class Peers:
             if link.error is not None:
                 log.error("a peer refused this process: %s", link.error)
             liveness.lost(line.worker_id, line.endpoint, reason, again=lambda: self._connect_anew(line))
-        self.core.run_effects()
+        self.core.runtime.run_effects()
 
     def _connect_anew(self, line: Line) -> None:
         if line.link is None and self.outgoing.get(line.worker_id) is line:
             line.connect_anew()
-            self.core.reactor.flush_dirty()
+            self.core.runtime.reactor.flush_dirty()
 
     # --- values for borrowers ----------------------------------------------------------------------------------------
 
     def _serve(self, link: Link, object_id: bytes) -> None:
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         if entry is None:
             link.send(ObjectResolved(object_id, Value(kinds.MISSING, 0)))
         elif entry.state is PENDING:
@@ -323,7 +325,7 @@ class Peers:
     def ref_loader(self, outer_id: bytes | None) -> Callable[[bytes, bytes, str], Any]:
         """What deserialisation calls for each reference inside the value of `outer_id` (None: out of band)."""
         core = self.core
-        lock, entries, make_ref = core.lock, core.entries, self.make_ref
+        lock, entries, make_ref = core.runtime.lock, core.runtime.entries, self.make_ref
 
         def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:
             with lock:
@@ -332,14 +334,14 @@ class Peers:
                     entry.local += 1  # no message needed: the common case, up to ten thousand times in one value
                     return make_ref(object_id, core)
                 if outer_id is not None:
-                    entry = core.table.note_from_outer(outer_id, object_id, owner, endpoint)
+                    entry = core.runtime.table.note_from_outer(outer_id, object_id, owner, endpoint)
                     entry.local += 1
                 else:
-                    entry = core.table.add_borrowed(object_id, owner, endpoint)
+                    entry = core.runtime.table.add_borrowed(object_id, owner, endpoint)
                     entry.local += 1
-                    core.table.register(object_id)
-                core.tick_soon()
-                core.settle()
+                    core.runtime.table.register(object_id)
+                core.runtime.tick_soon()
+                core.runtime.flush()
             return make_ref(object_id, core)
 
         return load
@@ -349,10 +351,10 @@ class Peers:
         core = self.core
 
         def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:
-            with core.lock:
-                entry = core.table.note_task_ref(token, object_id, owner, endpoint)
+            with core.runtime.lock:
+                entry = core.runtime.table.note_task_ref(token, object_id, owner, endpoint)
                 entry.local += 1
-                core.tick_soon()
+                core.runtime.tick_soon()
             return self.make_ref(object_id, core)
 
         return load

@@ -57,14 +57,14 @@ class Prefetch:
 
     def _look(self, object_id: bytes) -> None:
         """Advances an object that is ready or has failed."""
-        entry = self._core.entries.get(object_id)
+        entry = self._core.runtime.entries.get(object_id)
         if object_id not in self._missing:
             return
         if entry is not None and entry.state is PENDING:
             self._core.objects.hang(object_id, entry, self)
         elif entry is not None and entry.state is IN_STORE:
             if not self._ready:
-                self._core.reactor.call_later(0, self._ask)
+                self._core.runtime.reactor.call_later(0, self._ask)
             self._ready.append(object_id)
         elif entry is not None and entry.state is FAILED:
             self._end(self._refs[object_id])
@@ -80,7 +80,7 @@ class Prefetch:
         ids, self._ready = self._ready, []
         by_node: dict[bytes, dict[bytes, Whereabouts]] = {}
         for object_id in ids:
-            entry = core.entries.get(object_id)
+            entry = core.runtime.entries.get(object_id)
             if entry is None or entry.state is not IN_STORE:
                 self._look(object_id)
                 continue
@@ -89,11 +89,11 @@ class Prefetch:
                 by_node.setdefault(node_id, {})[object_id] = place
         for node_id, objects in by_node.items():
             core.raylet.request(partial(_question, objects, node_id), partial(self._answered, node_id, objects))
-        core.settle()
+        core.runtime.flush()
 
     def _answered(self, node_id: bytes, asked: dict[bytes, Whereabouts], message: Any, payload: Any) -> None:
         if not isinstance(message, ObjectsPrefetched):
-            self._end(LocalRayletDiedError(self._core.close_reason))
+            self._end(LocalRayletDiedError(self._core.runtime.close_reason))
             return
         for object_id in asked:
             if object_id not in message.lost:
@@ -109,14 +109,14 @@ class Prefetch:
         if tries > TRIES_MAX and not unreachable:
             self._end(ObjectFetchTimedOutError(object_id.hex(), why, node_id=node_id.hex()))
             return
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if entry is not None and entry.state is IN_STORE and core.objects.whereabouts(entry).node_id == place.node_id:
             core.objects.report_unreadable(object_id, entry, why)
-        core.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._again, object_id))
+        core.runtime.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._again, object_id))
 
     def _again(self, object_id: bytes) -> None:
         self._look(object_id)
-        self._core.settle()
+        self._core.runtime.flush()
 
     def _there(self, object_id: bytes, node_ids: set[bytes]) -> None:
         missing = self._missing.get(object_id)

@@ -50,7 +50,7 @@ class ObjectRef(Generic[R_co]):
 
     def __del__(self) -> None:
         try:
-            self._core.released.append(self._id)
+            self._core.runtime.released.append(self._id)
         except AttributeError:
             pass  # created without __init__
 
@@ -81,9 +81,9 @@ class ObjectRef(Generic[R_co]):
     def wire(self) -> Ref:
         """The wire form: the object's id, and its owner's id and endpoint."""
         core = self._core
-        entry = core.entries.get(self._id)
+        entry = core.runtime.entries.get(self._id)
         if entry is None or entry.owner is None:
-            return Ref(self._id, core.worker_id, core.endpoint)
+            return Ref(self._id, core.runtime.worker_id, core.runtime.endpoint)
         return Ref(self._id, entry.owner, entry.owner_endpoint)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -92,9 +92,9 @@ class ObjectRef(Generic[R_co]):
         contained = note_ref(self)
         wire = self.wire()
         if not contained:
-            with core.lock:
-                core.table.pin_forever(self._id)
-                core.settle()
+            with core.runtime.lock:
+                core.runtime.table.pin_forever(self._id)
+                core.runtime.flush()
         return load_ref, (wire.object_id, wire.owner, wire.endpoint)
 
     def __copy__(self) -> ObjectRef[R_co]:
@@ -109,9 +109,9 @@ class ObjectRef(Generic[R_co]):
         """A `concurrent.futures.Future` of the value. Cancelling it does not cancel the task."""
         core = self._core
         check_current(self)
-        core.check_entry()
+        core.runtime.check_entry()
         future = ObjectFuture(self)
-        entry = core.entries.get(self._id)
+        entry = core.runtime.entries.get(self._id)
         if entry is not None and entry.state in (INLINE, FAILED):
             future.deliver()
         else:
@@ -125,14 +125,14 @@ class ObjectRef(Generic[R_co]):
     async def _wait(self) -> R_co:
         core = self._core
         check_current(self)
-        entry = core.entries.get(self._id)
+        entry = core.runtime.entries.get(self._id)
         waited = False
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             core.objects.when_ready(self._id, wake)
             await wait()
             waited = True
-            entry = core.entries.get(self._id)
+            entry = core.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:
             import trio
 

@@ -102,14 +102,14 @@ class StoreClient:
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
         if not self.freeing:
-            self.core.reactor.call_later(0, self._send_frees)
-        if node_id != self.core.node_id:
+            self.core.runtime.reactor.call_later(0, self._send_frees)
+        if node_id != self.core.runtime.node_id:
             self._freeing_at[len(self.freeing)] = node_id
         self.freeing.append(object_id)
 
     def free_run(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
         """Frees the values that one attempt stored on a node. Other attempts' values stay."""
-        nodes = {} if node_id == self.core.node_id else dict.fromkeys(range(len(object_ids)), node_id)
+        nodes = {} if node_id == self.core.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
         self.core.raylet.send(FreeObjects(object_ids, nodes, attempt))
 
     def _send_frees(self) -> None:
@@ -133,7 +133,7 @@ class StoreClient:
 
     def drop_views(self) -> None:
         """Processes the dead views that finalisers have queued, under the lock."""
-        unviewed = self.core.unviewed
+        unviewed = self.core.runtime.unviewed
         while unviewed:
             try:
                 object_id = unviewed.popleft()
@@ -147,7 +147,7 @@ class StoreClient:
 
     def let_go(self, request: int) -> None:
         """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
-        self.core.drain()
+        self.core.runtime.process_releases()
         idle = [object_id for object_id, pin in self.pins.items() if not pin.views]
         for object_id in idle:
             del self.pins[object_id]
@@ -157,7 +157,7 @@ class StoreClient:
         """A read-only view that keeps an object pinned while any part of it lives. Not under the lock."""
         arena = self.arena
         assert arena is not None
-        unviewed = self.core.unviewed
+        unviewed = self.core.runtime.unviewed
         view: memoryview = arena.read_view(pin.offset, pin.size, lambda: unviewed.append(object_id))
         return view
 
@@ -174,8 +174,8 @@ class StoreClient:
         """
         core = self.core
         size = serialized.size
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             self._send_frees()  # first: just-freed space is warm, and may be all there is
         created = self._ask_for_room(object_id, size, owner, attempt, owner_node)
         if created.offset == IN_FILE:
@@ -201,13 +201,13 @@ class StoreClient:
         except BaseException:
             self._abort(AbortObject(object_id))
             raise
-        with core.lock:
+        with core.runtime.lock:
             core.raylet.send(SealObject(object_id))
             if keep:
                 self.pins[object_id] = Pin(created.offset, size)
             else:
                 core.raylet.send(ReleaseObjects((object_id,)))
-            core.reactor.flush_dirty()
+            core.runtime.reactor.flush_dirty()
 
     def _ask_for_room(
         self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0
@@ -223,24 +223,24 @@ class StoreClient:
         """Writes an object that does not fit in memory to a file. False if the write fails."""
         core = self.core
         try:
-            checksum = write_file(path, serialized.pieces(), lambda: core.closed)
+            checksum = write_file(path, serialized.pieces(), lambda: core.runtime.closed)
         except OSError as error:
             self._abort(AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False
         except BaseException:
-            core.check_open()
+            core.runtime.check_open()
             self._abort(AbortObject(object_id))
             raise
-        with core.lock:
+        with core.runtime.lock:
             core.raylet.send(SealObject(object_id, checksum))
             core.raylet.send(ReleaseObjects((object_id,)))
-            core.reactor.flush_dirty()
+            core.runtime.reactor.flush_dirty()
         return True
 
     def _abort(self, message: AbortObject) -> None:
-        with self.core.lock:
+        with self.core.runtime.lock:
             self.core.raylet.send(message)
-            self.core.settle()
+            self.core.runtime.flush()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -268,7 +268,7 @@ class StoreClient:
                     timeout_s = deadline - system.monotonic()
                     if timeout_s <= 0:
                         raise _late(error) from None
-                entries = self.core.entries
+                entries = self.core.runtime.entries
                 if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
                     return [self.core.objects.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
         views.reverse()
@@ -293,19 +293,19 @@ class StoreClient:
             core = self.core
             try:
                 for object_id, (path, checksum, size) in files.items():
-                    copies[object_id] = _read_copy(object_id, path, checksum, size, core.node_id)
+                    copies[object_id] = _read_copy(object_id, path, checksum, size, core.runtime.node_id)
             except BaseException as error:
-                with core.lock:
+                with core.runtime.lock:
                     self._unview(object_ids, pins)
                     if isinstance(error, UnreadableError) and error.damaged:
                         for object_id, why in error.why.items():
                             core.raylet.send(FileDamaged(object_id, why))
-                    core.reactor.flush_dirty()
+                    core.runtime.reactor.flush_dirty()
                 raise
             finally:
-                with core.lock:
+                with core.runtime.lock:
                     core.raylet.send(ReleaseObjects(tuple(files)))
-                    core.reactor.flush_dirty()
+                    core.runtime.reactor.flush_dirty()
         return [
             self.open_view(object_id, pin) if pin is not None else copies[object_id]
             for object_id, pin in zip(object_ids, pins, strict=True)
@@ -321,7 +321,7 @@ class StoreClient:
         """
         core = self.core
         files: dict[bytes, tuple[str, int, int]] = {}
-        with core.lock:
+        with core.runtime.lock:
             found = [self._view(object_id) for object_id in object_ids]
         wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
         if not wanted:
@@ -333,7 +333,7 @@ class StoreClient:
                 lambda request: PinObjects(request, wanted, elsewhere, arguments), timeout_s
             )
         except BaseException as error:
-            with core.lock:
+            with core.runtime.lock:
                 self._unview(object_ids, found)
             if isinstance(error, GetTimeoutError):
                 raise GetTimeoutError(
@@ -344,7 +344,7 @@ class StoreClient:
             raise
         finally:
             del self.asked[id(wanted)]
-        with core.lock:
+        with core.runtime.lock:
             lost: UnreadableError | None = None
             for index, (object_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
                 if offset >= 0 and object_id not in self.pins:
@@ -365,7 +365,7 @@ class StoreClient:
                 self._unview(object_ids, found)
                 if files:
                     core.raylet.send(ReleaseObjects(tuple(files)))
-            core.reactor.flush_dirty()
+            core.runtime.reactor.flush_dirty()
         if lost is not None:
             try:
                 raise lost
@@ -378,9 +378,9 @@ class StoreClient:
         core = self.core
         found = {}
         for position, object_id in enumerate(wanted):
-            entry = core.entries.get(object_id)
+            entry = core.runtime.entries.get(object_id)
             location = location_of(entry)
-            if entry is not None and location is not None and location.node_id != core.node_id:
+            if entry is not None and location is not None and location.node_id != core.runtime.node_id:
                 found[position] = self.whereabouts(entry, location)
         return found
 
@@ -389,24 +389,24 @@ class StoreClient:
         core = self.core
         node_id, size = location or entry.value
         if entry.owner is None:
-            return Whereabouts(node_id, size, core.worker_id, core.node_id)
+            return Whereabouts(node_id, size, core.runtime.worker_id, core.runtime.node_id)
         return Whereabouts(node_id, size, entry.owner, place_of(entry.owner_endpoint).node_id)
 
     def _lost(self, object_id: bytes, why: str) -> ObjectLostError:
         """Why an object that is ready is not in the store, under the lock."""
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         if not why and entry is not None and entry.owner is not None:  # held here, so only its owner's death frees it
             owner = entry.owner.hex()
             return OwnerDiedError(object_id.hex(), f"at {entry.owner_endpoint}: it is gone", owner=owner)
         why = why or "it is not in this node's store any more"
-        return ObjectLostError(object_id.hex(), why, node_id=self.core.node_id.hex())
+        return ObjectLostError(object_id.hex(), why, node_id=self.core.runtime.node_id.hex())
 
     def _view(self, object_id: bytes) -> Pin | None:
         """Counts a view of an already pinned object, under the lock."""
         pin = self.pins.get(object_id)
         if pin is not None:
             pin.views += 1
-            pin.held = object_id in self.core.entries
+            pin.held = object_id in self.core.runtime.entries
         return pin
 
     def _unview(self, object_ids: list[bytes], pins: list[Pin | None]) -> None:

@@ -36,7 +36,7 @@ def describe(core: Core, object_id: bytes) -> str:
     told = core.actors.describe(task_id)
     if told:
         return told
-    entry = core.entries.get(object_id)
+    entry = core.runtime.entries.get(object_id)
     if entry is not None and entry.owner is not None:
         return f"an object of process {entry.owner.hex()[:12]}"
     return "unknown"

@@ -49,9 +49,9 @@ def export(core: Core, function: FunctionInfo, data: bytes) -> None:
 
     Raises ValueError when it is too large.
     """
-    core.check_entry()
+    core.runtime.check_entry()
     data = stamped(core, data)
-    limit = min(core.config.value_bytes_max, core.config.frame_bytes_max - COMMAND_BYTES)
+    limit = min(core.runtime.config.value_bytes_max, core.runtime.config.frame_bytes_max - COMMAND_BYTES)
     if len(data) > limit:
         raise ValueError(
             f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it captures a "
@@ -59,16 +59,18 @@ def export(core: Core, function: FunctionInfo, data: bytes) -> None:
         )
 
     def answered(result: Any) -> None:
-        if result is None or result.code in (Code.OK, Code.ENDED) or core.closed:
+        if result is None or result.code in (Code.OK, Code.ENDED) or core.runtime.closed:
             return
         log.error("the GCS refused %s: %s %s", function.name, result.code, result.message)
         reason = dump_inband(Refused(f"{function.name} could not be sent to workers: {result.message}"))
-        core.gcs.command(JobKvPut(core.job_id, FUNCTIONS, function.function_id, reason, False), lambda result: None)
+        core.gcs.command(
+            JobKvPut(core.runtime.job_id, FUNCTIONS, function.function_id, reason, False), lambda result: None
+        )
 
-    with core.lock:
+    with core.runtime.lock:
         core.exports.add(function.function_id, data)
-        core.gcs.command(JobKvPut(core.job_id, FUNCTIONS, function.function_id, data), answered)
-        core.reactor.flush_dirty()
+        core.gcs.command(JobKvPut(core.runtime.job_id, FUNCTIONS, function.function_id, data), answered)
+        core.runtime.reactor.flush_dirty()
 
 
 def _read(core: Core, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
@@ -80,20 +82,20 @@ def _read(core: Core, function_id: bytes, submitter: PeerHello | None) -> bytes 
         if answer.message is None:
             answer.give(data)
 
-    with core.lock:
+    with core.runtime.lock:
         core.gcs.read_kv(FUNCTIONS, function_id, received, wait=True, immutable=True)
-        core.reactor.flush_dirty()
-    if submitter is not None and not block(core.reactor, answer.waiter, ASK_SUBMITTER_MS / 1000):
-        with core.lock:
+        core.runtime.reactor.flush_dirty()
+    if submitter is not None and not block(core.runtime.reactor, answer.waiter, ASK_SUBMITTER_MS / 1000):
+        with core.runtime.lock:
             line = core.peers.link_to(submitter.worker_id, submitter.endpoint)
             if line is not None:
                 arguments = {"id": function_id.hex()}
                 question = core.questions.ask(line, QUESTION, arguments, lambda data: received(data) if data else None)
-                core.reactor.flush_dirty()
+                core.runtime.reactor.flush_dirty()
     try:
         wait_for_gcs(core, answer, "fetching a function that has not run here yet")
     finally:
-        with core.lock:
+        with core.runtime.lock:
             core.questions.cancel(question)
     data: bytes | None = answer.message
     return data

@@ -38,11 +38,11 @@ WARNING_S = 5.0
 def wait_for_gcs(core: Core, answer: Answer, what: str) -> None:
     """Blocks until the GCS answers. After `WARNING_S`, logs that `what` is still waiting and which heads respond. Not
     under the lock."""
-    if not block(core.reactor, answer.waiter, WARNING_S):
-        with core.lock:
+    if not block(core.runtime.reactor, answer.waiter, WARNING_S):
+        with core.runtime.lock:
             trouble = core.gcs.trouble()
         log.warning("%s still waits for the GCS%s", what, f": {trouble}" if trouble else ", which has not answered yet")
-        block(core.reactor, answer.waiter, None)
+        block(core.runtime.reactor, answer.waiter, None)
 
 
 class GcsAccess:
@@ -117,7 +117,9 @@ class GcsAccess:
         """`changed(record, group_id)` now (when it is known) and on each change."""
         if self._groups is None:
             self._groups = self.client.watch(
-                (Table.PLACEMENT_GROUPS,), (), lambda change: changed(change.record, change.key)  # type: ignore[arg-type]
+                (Table.PLACEMENT_GROUPS,),
+                (),
+                lambda change: changed(change.record, change.key),  # type: ignore[arg-type]
             )
         self.client.add_watch_key(self._groups, group_id)
 

@@ -28,8 +28,8 @@ from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.paths import received, sendable
-from ftray.worker.core import TaskContext, current_task
 from ftray.worker.objects.access import Answer
+from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.waiting import block
 
 if TYPE_CHECKING:
@@ -53,7 +53,6 @@ class Stamp(msgspec.Struct, array_like=True):
     paths: tuple[str, ...] = ()
     """The driver's current import path; empty if unchanged since `init`."""
     python_minor: int = 0
-
 
 
 class _State:
@@ -124,9 +123,11 @@ def adopt(driver: Sequence[str]) -> None:
 
 def stamped(core: Core, data: bytes) -> bytes:
     """Prefixes an exported function or class with a `Stamp`."""
-    if core.is_driver:
+    if core.runtime.is_driver:
         paths = present()
-        stamp = Stamp(core.worker_id, core.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR)
+        stamp = Stamp(
+            core.runtime.worker_id, core.runtime.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR
+        )
     elif _state.finder is not None and _state.finder.driver is not None:
         stamp = _state.finder.driver
     else:
@@ -179,7 +180,7 @@ class JobFinder:
 
     def _may_ask(self, name: str) -> bool:
         core = self.core
-        if core.closed or core.inside() or (self._late is not None and self._late.waiter.remaining > 0):
+        if core.runtime.closed or core.runtime.inside() or (self._late is not None and self._late.waiter.remaining > 0):
             return False
         task = current_task.get()
         if task is None or task is not self._task:
@@ -193,15 +194,15 @@ class JobFinder:
     def _ask(self, driver: Stamp) -> list[str] | None:
         core = self.core
         answer = Answer()
-        with core.lock:
+        with core.runtime.lock:
             link = core.peers.link_to(driver.driver_id, driver.endpoint)
             if link is None:
                 self.driver = None  # it is dead, so its path is final
                 return None
             core.questions.ask(link, QUESTION, {}, answer.give)
-            core.settle()
+            core.runtime.flush()
         deadline = system.monotonic() + ANSWER_S
-        while not block(core.reactor, answer.waiter, LOOK_S):
+        while not block(core.runtime.reactor, answer.waiter, LOOK_S):
             if driver.driver_id in core.liveness.dead:
                 return None
             if system.monotonic() > deadline:

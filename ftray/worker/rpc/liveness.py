@@ -72,17 +72,17 @@ class Liveness:
         handshake, and nothing was sent. Raises ValueError for an invalid endpoint."""
         dial = _Dial(worker_id, endpoint, on_open)
         where, process = self._route(dial)
-        dial.link = link = self.core.reactor.dial(where, role, handler, partial(self._failed, dial), process)
+        dial.link = link = self.core.runtime.reactor.dial(where, role, handler, partial(self._failed, dial), process)
         link.on_open = partial(self._opened, dial)
         self._dials.setdefault(worker_id, []).append(dial)
-        self.core.reactor.call_later(SILENT_MS, partial(self._silent, dial))
+        self.core.runtime.reactor.call_later(SILENT_MS, partial(self._silent, dial))
         return link
 
     def _route(self, dial: _Dial) -> tuple[str, bytes]:
         """The address to dial and, if that is a node, the target process. A process whose socket exists is on this
         machine, possibly in another node."""
         place = place_of(self._heirs.get(dial.worker_id, dial.endpoint))
-        if not place.address or place.node_id == self.core.node_id:
+        if not place.address or place.node_id == self.core.runtime.node_id:
             return place.socket, b""
         if not dial.by_node and system.exists(place.socket.removeprefix("unix:")):
             return place.socket, b""
@@ -106,14 +106,14 @@ class Liveness:
 
     def _failed(self, dial: _Dial, link: Link, reason: str, refused: bool) -> None:
         place = place_of(self._heirs.get(dial.worker_id, dial.endpoint))
-        if refused and not link.process and place.address and place.node_id != self.core.node_id:
+        if refused and not link.process and place.address and place.node_id != self.core.runtime.node_id:
             dial.by_node = True  # the socket file may be stale, or shared by several machines
             self._again(dial, link)
             return
         dial.tries += 1
         self.lives.lost(dial.worker_id, dial.endpoint, reason, refused)
         pause = 0.0 if dial.worker_id in self.dead else pause_ms(dial.tries)
-        self.core.reactor.call_later(pause, partial(self._again, dial, link))
+        self.core.runtime.reactor.call_later(pause, partial(self._again, dial, link))
         self._act()
 
     def _again(self, dial: _Dial, link: Link) -> None:
@@ -121,9 +121,9 @@ class Liveness:
         if link.closed:
             self._forget(dial)  # no longer needed
         elif why is not None:
-            self.core.reactor.drop(link, why)
+            self.core.runtime.reactor.drop(link, why)
         else:
-            self.core.reactor.dial_again(link, *self._route(dial))
+            self.core.runtime.reactor.dial_again(link, *self._route(dial))
 
     def _silent(self, dial: _Dial) -> None:
         if dial.link is None or dial.link.closed:
@@ -137,7 +137,7 @@ class Liveness:
     ) -> None:
         """Reports a broken connection to or from a process. Calls `again` once the process is found alive, or at least
         not known to be dead."""
-        if worker_id in self.dead or self.core.closed:
+        if worker_id in self.dead or self.core.runtime.closed:
             return
         if again is not None:
             self._waiting.setdefault(worker_id, []).append(again)
@@ -159,7 +159,7 @@ class Liveness:
         objects = core.recovery.on_node_dead(node_id, why)
         core.submitter.node_gone(node_id, why)
         lost = core.submitter.interrupted.pop(node_id, 0), objects, core.actors.node_gone(node_id, why)
-        log_summary(node_id, why, *lost, warn=core.is_driver and (any(lost) or not routine))
+        log_summary(node_id, why, *lost, warn=core.runtime.is_driver and (any(lost) or not routine))
         if core.executor is not None:
             core.executor.node_gone(node_id, why)
         self._heirs.update(heirs)
@@ -170,7 +170,7 @@ class Liveness:
         for worker_id, endpoint in heirs.items():
             self.lives.moved(worker_id, endpoint)
         self._act()
-        core.settle()
+        core.runtime.flush()
 
     # --- verdicts ----------------------------------------------------------------------------------------------------
 
@@ -194,8 +194,8 @@ class Liveness:
                         self._connect_anew(worker_id)
                     case Died():
                         self._died(effect)
-        if core.reactor.dirty:
-            core.reactor.flush_dirty()
+        if core.runtime.reactor.dirty:
+            core.runtime.reactor.flush_dirty()
 
     def _service_says(self, worker_id: bytes, why: str) -> None:
         self.lives.service_says(worker_id, why)
@@ -204,10 +204,10 @@ class Liveness:
     def _connect_anew(self, worker_id: bytes) -> None:
         """Reconnects after a pause: its node may be about to see it exit."""
         for again in self._waiting.pop(worker_id, ()):
-            self.core.reactor.call_later(pause_ms(1), partial(self._if_alive, worker_id, again))
+            self.core.runtime.reactor.call_later(pause_ms(1), partial(self._if_alive, worker_id, again))
 
     def _if_alive(self, worker_id: bytes, again: Callable[[], None]) -> None:
-        if worker_id not in self.dead and not self.core.closed:
+        if worker_id not in self.dead and not self.core.runtime.closed:
             again()
 
     def _died(self, death: Died) -> None:
@@ -217,6 +217,6 @@ class Liveness:
         core.gcs.forget_death(worker_id)
         for dial in self._dials.pop(worker_id, ()):
             if dial.link is not None:
-                core.reactor.drop(dial.link, death.why)
+                core.runtime.reactor.drop(dial.link, death.why)
         core.peers.died(worker_id, death.endpoint, death.why)
-        core.run_effects()
+        core.runtime.run_effects()

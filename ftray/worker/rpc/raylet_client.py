@@ -78,8 +78,8 @@ class RayletClient:
 
     def connect(self, endpoint: str, hello: RegisterClient) -> None:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
-        with self.core.lock:
-            self.link = self.core.reactor.connect(endpoint, ROLE_CLIENT, self)
+        with self.core.runtime.lock:
+            self.link = self.core.runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
             hello.wants_peer_states = True
             self.link.send(hello)
 
@@ -100,24 +100,24 @@ class RayletClient:
         Raises LocalRayletDiedError if the raylet dies, GetTimeoutError after `timeout_s`.
         """
         core = self.core
-        core.check_entry()
+        core.runtime.check_entry()
         answer = Answer()
-        with core.lock:
-            if core.closed:
-                raise LocalRayletDiedError(core.close_reason)
-            core.drain()
+        with core.runtime.lock:
+            if core.runtime.closed:
+                raise LocalRayletDiedError(core.runtime.close_reason)
+            core.runtime.process_releases()
             self._next_request += 1
             request = self._next_request
             self._requests[request] = answer
             asked = make(request)
             self.send(asked)
-            core.reactor.flush_dirty()
+            core.runtime.reactor.flush_dirty()
         try:
-            if not block(core.reactor, answer.waiter, timeout_s):
+            if not block(core.runtime.reactor, answer.waiter, timeout_s):
                 raise GetTimeoutError(f"this node's store did not answer within {timeout_s} s")
         except BaseException:
             # Timed out or interrupted: release anything granted just now or later.
-            with core.lock:
+            with core.runtime.lock:
                 if answer.message is not None:
                     self._give_back(asked, answer.message)
                 elif answer.error is None:
@@ -221,12 +221,12 @@ class RayletClient:
     def on_closed(self, link: Link, reason: str) -> None:
         core = self.core
         error = link.error if isinstance(link.error, FtrayError) else None
-        if not core.is_driver:
+        if not core.runtime.is_driver:
             # A worker without its raylet has no resources and no owner to answer to.
-            system.exit_now(0 if core.closed else 1)
+            system.exit_now(0 if core.runtime.closed else 1)
         self.link = None
         self.output_ended.give(None)
-        if not core.closed:
+        if not core.runtime.closed:
             what = f"has ended: {self.stops}" if self.stops else f"has lost its node process: {reason}"
             core.fail_all(error or LocalRayletDiedError(f"this session {what}"))
 

@@ -55,15 +55,15 @@ class Callbacks:
     def prepare(self) -> None:
         """Starts the first thread. Not under the lock. Raises RuntimeError if it cannot start."""
         if not self.threads:
-            with self._core.lock:
+            with self._core.runtime.lock:
                 if not self.threads:
                     self._start()
-            if self._core.is_driver:
+            if self._core.runtime.is_driver:
                 system.at_exit(self.finish)  # registered after the session's, so it runs first
 
     def submit(self, work: Callable[[], object]) -> None:
         """Runs `work()` in a thread. Exceptions are logged."""
-        if self._at_rest is not None and self._core.closed:
+        if self._at_rest is not None and self._core.runtime.closed:
             return  # the program is exiting, and no waiter is left to notify
         self._todo.append(work)
         if self._idle:
@@ -76,11 +76,11 @@ class Callbacks:
         self._watching = True
         taken = self._taken
         if not self._closed:
-            self._core.reactor.call_later(delay_ms, lambda: self._look(taken))
+            self._core.runtime.reactor.call_later(delay_ms, lambda: self._look(taken))
             return
 
         def look() -> None:
-            with self._core.lock:
+            with self._core.runtime.lock:
                 try:
                     self._look(taken)
                     return
@@ -117,7 +117,7 @@ class Callbacks:
 
     def _run(self) -> None:
         """A thread's main loop."""
-        lock, todo = self._core.lock, self._todo
+        lock, todo = self._core.runtime.lock, self._todo
         while True:
             work: Callable[[], object] | None = None
             with lock:
@@ -144,7 +144,7 @@ class Callbacks:
 
     def finish(self) -> None:
         """Waits for queued work at program exit. Not under the lock."""
-        with self._core.lock:
+        with self._core.runtime.lock:
             self._at_rest = at_rest = system.Event()
             if not self._todo and self._idle == len(self.threads):
                 at_rest.set()
@@ -154,7 +154,7 @@ class Callbacks:
         """Ends the threads once the queue is empty, at session end. Not under the lock."""
         system.cancel_at_exit(self.finish)
         alone = False
-        with self._core.lock:
+        with self._core.runtime.lock:
             self._closed = True
             self._watching = False  # the reactor's timers no longer fire
             if self._todo:

@@ -103,7 +103,7 @@ async def in_thread(core: Core, work: Callable[[], T], drop: Callable[[], object
 
     core.callbacks.prepare()
     context = copy_context()
-    with core.lock:
+    with core.runtime.lock:
         core.callbacks.submit(lambda: context.run(run))
     try:
         await wait()

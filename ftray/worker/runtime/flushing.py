@@ -45,7 +45,7 @@ def flush_links(
 
 def flush_before_exit(core: Core) -> None:
     """Writes what is queued for the raylet, other processes and the GCS. Not under the lock."""
-    reactor = core.reactor
+    reactor = core.runtime.reactor
 
     def poll() -> None:
         block(reactor, Waiter(1), POLL_S)
@@ -53,5 +53,5 @@ def flush_before_exit(core: Core) -> None:
     def raylet_link() -> list[Link]:
         return [] if core.raylet.link is None else [core.raylet.link]
 
-    flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if core.is_driver else inf)
+    flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if core.runtime.is_driver else inf)
     flush_links(reactor, reactor.links.values, poll, PEER_STALL_MS)

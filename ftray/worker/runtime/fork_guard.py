@@ -26,8 +26,8 @@ def _in_child() -> None:
         return
     forked = True
     core_module.set_core(None)
-    core.closed = True
-    reactors = [core.reactor]
+    core.runtime.closed = True
+    reactors = [core.runtime.reactor]
     if core.executor is not None:
         core.executor.forked = True
         reactors.append(core.executor.reactor)

@@ -228,7 +228,7 @@ class TaskInterrupts:
             start_thread("ftray-interrupt", self._insist, task_id)
         except RuntimeError:  # one signal nearly always suffices; the retry may get a thread
             system.pthread_kill(self.executor.main_thread, CANCEL_SIGNAL)
-            self.executor.core.reactor.call_later(_AGAIN_MS, lambda: self._interrupt_again(task_id))
+            self.executor.core.runtime.reactor.call_later(_AGAIN_MS, lambda: self._interrupt_again(task_id))
 
     def _interrupt_again(self, task_id: bytes) -> None:
         if self.wanted == task_id and (running := self.executor.running) is not None and running.task_id == task_id:

@@ -25,11 +25,11 @@ def until_started(core: Core, start: Callable[[], object]) -> None:
         try:
             start()
         except RuntimeError:
-            core.reactor.call_later(AGAIN_MS, again)
+            core.runtime.reactor.call_later(AGAIN_MS, again)
 
     try:
         start()
     except RuntimeError as error:
         log.warning("calls wait: %s", error)
-        with core.lock:
-            core.reactor.call_later(AGAIN_MS, again)
+        with core.runtime.lock:
+            core.runtime.reactor.call_later(AGAIN_MS, again)

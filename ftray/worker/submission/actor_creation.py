@@ -77,21 +77,21 @@ class ActorCreator:
         """
         core = self.core
         actor_id = creation.task_id
-        core.check_entry()
+        core.runtime.check_entry()
         answer = Answer()
-        with core.lock:
-            core.drain()
-            core.table.add_owned(actor_id + INDEX0)
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            core.runtime.table.add_owned(actor_id + INDEX0)
             if holds:
-                core.table.add_submitted(holds)
+                core.runtime.table.add_submitted(holds)
                 self.holds[actor_id] = holds
             calls = self.actors.watch(actor_id, creation.class_name)
             calls.name_kept = bool(register.name)
             if not register.detached:
                 self.owned.add(actor_id)
             self._register(creation, register, deps, wait, answer)
-            core.tick_soon()
-            core.settle()
+            core.runtime.tick_soon()
+            core.runtime.flush()
         if wait:
             return self._answered(creation, register, answer)
         return actor_id
@@ -119,11 +119,15 @@ class ActorCreator:
         inline: list[bytes] = []
         packed: list[Dependency] = []
         for position, object_id in deps:
-            entry = core.entries[object_id]
+            entry = core.runtime.entries[object_id]
             value, data = value_of(entry)
             packed.append(
                 Dependency(
-                    position, object_id, entry.owner or core.worker_id, entry.owner_endpoint or core.endpoint, value
+                    position,
+                    object_id,
+                    entry.owner or core.runtime.worker_id,
+                    entry.owner_endpoint or core.runtime.endpoint,
+                    value,
                 )
             )
             inline.append(data)
@@ -148,14 +152,14 @@ class ActorCreator:
         result = answer.message
         if result is not None and not result.code:
             return actor_id if not result.value else bytes(result.value)
-        with core.lock:
+        with core.runtime.lock:
             calls = self.actors.calls.get(actor_id)
             cause = calls.cause if calls is not None else None
             self.not_made(actor_id)
-            core.table.remove_local(actor_id + INDEX0)
-            core.settle()
+            core.runtime.table.remove_local(actor_id + INDEX0)
+            core.runtime.flush()
         if result is not None:
-            core.check_open()
+            core.runtime.check_open()
             kind = ActorExistsError if result.code == Code.EXISTS else ValueError
             raise kind(f"actor {register.name!r} cannot be created: {result.message}")
         if isinstance(cause, bytes):
@@ -177,13 +181,13 @@ class ActorCreator:
 
     def _settle_handle(self, actor_id: bytes, error: Exception | None = None) -> None:
         object_id = actor_id + INDEX0
-        entry = self.core.entries.get(object_id)
+        entry = self.core.runtime.entries.get(object_id)
         if entry is None or entry.owner is not None or entry.state is not PENDING:
             return
         if error is None:
-            self.core.states.resolve(object_id, entry, NONE_PICKLED)
+            self.core.runtime.states.resolve(object_id, entry, NONE_PICKLED)
         else:
-            self.core.states.fail(object_id, entry, error)
+            self.core.runtime.states.fail(object_id, entry, error)
 
     def may_repeat(self) -> bool:
         """Whether detached actors may restart from arguments held here."""
@@ -194,8 +198,8 @@ class ActorCreator:
         self.waiting.discard(actor_id)
         holds = self.holds.pop(actor_id, None)
         if holds:
-            self.core.table.remove_submitted(holds)
-            self.core.run_effects()
+            self.core.runtime.table.remove_submitted(holds)
+            self.core.runtime.run_effects()
 
     def handle_freed(self, calls: ActorCalls) -> bool:
         """No handle is left here (for an owned actor, anywhere). False if its record must still be watched."""
@@ -205,7 +209,7 @@ class ActorCreator:
             self.let_go(actor_id)
             self._forget_facts(actor_id)
             if calls.state != DEAD:
-                self.core.gcs.command(ActorOutOfScope(actor_id, self.core.worker_id), _ignored)
+                self.core.gcs.command(ActorOutOfScope(actor_id, self.core.runtime.worker_id), _ignored)
             return True
         if actor_id in self.holds and calls.state != DEAD:
             return False  # detached, and it may restart

@@ -92,7 +92,7 @@ class ActorClient:
         """`doomed` holds calls left unanswered by a lost channel, until the GCS reports why."""
         self.out_max = OUT_BYTES_MAX
         self.creation = ActorCreator(self)
-        self._waits = ActorWaits(core.reactor, lambda callback: core.gcs.nodes(callback))
+        self._waits = ActorWaits(core.runtime.reactor, lambda callback: core.gcs.nodes(callback))
 
     # --- handles -----------------------------------------------------------------------------------------------------
 
@@ -134,21 +134,21 @@ class ActorClient:
         Raises GcsUnavailableError.
         """
         core = self.core
-        core.check_entry()
+        core.runtime.check_entry()
         answer = Answer()
-        with core.lock:
-            core.drain()
+        with core.runtime.lock:
+            core.runtime.process_releases()
             if no_restart and actor_id in self.creation.waiting:
                 self._killed(actor_id)
                 return
             core.gcs.command(KillActor(actor_id, no_restart, "killed by ftray.kill"), answer.give)
-            core.settle()
+            core.runtime.flush()
         wait_for_gcs(core, answer, "ftray.kill")
         if answer.message is None:
             raise GcsUnavailableError("the actor could not be killed: no GCS answers")
-        core.check_open()
+        core.runtime.check_open()
         # The record update arrives before the reply, unless this process reads too slowly for the watch.
-        with core.lock:
+        with core.runtime.lock:
             calls = self.calls.get(actor_id)
             if no_restart and not answer.message.code and calls is not None and calls.state != DEAD:
                 self._killed(actor_id)
@@ -156,15 +156,15 @@ class ActorClient:
     def _killed(self, actor_id: bytes) -> None:
         name = self.calls[actor_id].name
         self.dead(actor_id, ActorDiedError("killed by ftray.kill", actor_id=actor_id.hex(), class_name=name))
-        self.core.settle()
+        self.core.runtime.flush()
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
         """Sends or queues a call, in order. Not under the lock. Raises PendingCallsLimitExceeded."""
         core = self.core
-        if core.inside():
-            core.check_entry()
+        if core.runtime.inside():
+            core.runtime.check_entry()
         task_id = task.task_id
         task.actor = calls
         if not task.deps:
@@ -175,25 +175,25 @@ class ActorClient:
                 )
             )  # fmt: skip
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
-        with core.lock:
-            if core.released:
-                core.drain()
-            if core.closed:
-                raise FtrayError(f"this session is over: {core.close_reason}")
+        with core.runtime.lock:
+            if core.runtime.released:
+                core.runtime.process_releases()
+            if core.runtime.closed:
+                raise FtrayError(f"this session is over: {core.runtime.close_reason}")
             if calls.pending_max >= 0 and calls.full:
                 raise PendingCallsLimitExceeded(
                     f"{calls.unfinished} calls of this process to actor {calls.name} are unfinished, and "
                     f"max_pending_calls is {calls.pending_max}: get some of their results before calling on"
                 )
             if task.num_returns == 1:
-                core.entries[task_id + INDEX0] = Entry(None, "", 1)
+                core.runtime.entries[task_id + INDEX0] = Entry(None, "", 1)
             elif task.num_returns < 0:
                 core.streams.open(task)
             else:
-                core.table.add_returns(return_ids(task_id, task.num_returns))
-            core.table.add_submitted(task.holds)
-            if not core._ticking:
-                core.tick_soon()
+                core.runtime.table.add_returns(return_ids(task_id, task.num_returns))
+            core.runtime.table.add_submitted(task.holds)
+            if not core.runtime._ticking:
+                core.runtime.tick_soon()
             if core.sites is not None:
                 note_site(core, task_id + INDEX0)
             if calls.state == DEAD:
@@ -213,13 +213,13 @@ class ActorClient:
                     link.flush()
                 elif not link.dirty:
                     link.dirty = True
-                    core.reactor.dirty.append(link)
+                    core.runtime.reactor.dirty.append(link)
             else:
                 calls.submit(task)
                 if task.group and link is not None:
                     self.pump(calls)
-            if core.table.effects or core.objects.resolving:
-                core.settle()
+            if core.runtime.table.effects or core.objects.resolving:
+                core.runtime.flush()
 
     def resubmit(self, task: TaskRecord) -> None:
         """Resubmits a finished call whose results are lost."""
@@ -256,7 +256,7 @@ class ActorClient:
         if link is None:
             return
         core, submitter = self.core, self.core.submitter
-        entries = core.entries
+        entries = core.runtime.entries
         out = link.out
         first = not calls.inflight
         more = False
@@ -286,7 +286,7 @@ class ActorClient:
             link.flush()
         elif not link.dirty:
             link.dirty = True
-            self.core.reactor.dirty.append(link)
+            self.core.runtime.reactor.dirty.append(link)
 
     def _drained(self, link: Link) -> None:
         """The output buffer is empty: sends the calls that were held back."""
@@ -328,7 +328,7 @@ class ActorClient:
             else:
                 core.outcomes.failed(task, message, payload)
         else:
-            core.reactor.drop(link, f"an actor answered with an unexpected {kind.__name__}")
+            core.runtime.reactor.drop(link, f"an actor answered with an unexpected {kind.__name__}")
 
     def _returned(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""
@@ -358,7 +358,7 @@ class ActorClient:
         link = calls.link
         if link is not None and (state == DEAD or (state == ALIVE and record.incarnation > calls.linked)):
             # The old incarnation's channel may hold unread replies, which still count.
-            self.core.reactor.read_rest(link)
+            self.core.runtime.reactor.read_rest(link)
             link = calls.link
         if state == RESTARTING and record.cause is not None:
             self.ends[actor_id] = record.cause
@@ -387,7 +387,7 @@ class ActorClient:
         """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator
         knows which (`actor_creation.py`). If the creator is dead, the GCS's answer is final."""
         core, handle_id = self.core, calls.handle_id
-        entry = core.entries.get(handle_id)
+        entry = core.runtime.entries.get(handle_id)
         if calls.incarnation >= 0 or calls.state == DEAD or entry is None:
             return
         if entry.owner is None and entry.state is PENDING:
@@ -403,7 +403,7 @@ class ActorClient:
                 self.changed(record, calls.actor_id)
             else:
                 self.dead(calls.actor_id, self._never_made(calls, entry))
-            core.settle()
+            core.runtime.flush()
 
         if entry.state is PENDING:
             core.objects.hang(handle_id, entry, waiting.Callback(settled))
@@ -424,7 +424,7 @@ class ActorClient:
         """Connects to the actor's current process. Calls wait for the connection or the next incarnation."""
         core = self.core
         link = core.liveness.dial(calls.worker_id, calls.endpoint, ROLE_TASK, self, self._opened)
-        self.out_max = min(OUT_BYTES_MAX, core.config.output_backlog_bytes_max // 4)
+        self.out_max = min(OUT_BYTES_MAX, core.runtime.config.output_backlog_bytes_max // 4)
         link.tag = calls
         link.on_drained = self._drained
         link.send(core.peers.hello())
@@ -448,14 +448,14 @@ class ActorClient:
                 self.core.liveness.lost(
                     calls.worker_id, calls.endpoint, reason, calls.node_id, again=partial(self._again, calls, link)
                 )
-        self.core.settle()
+        self.core.runtime.flush()
 
     def node_gone(self, node_id: bytes, why: str) -> int:
         """Closes the channels to the actors of a dead node, and returns their number. The GCS decides their fate."""
         count = 0
         for calls in list(self.calls.values()):
             if calls.node_id == node_id and calls.link is not None:
-                self.core.reactor.drop(calls.link, why)
+                self.core.runtime.reactor.drop(calls.link, why)
             cause = calls.cause.cause if isinstance(calls.cause, ActorRecord) else self.ends.get(calls.actor_id)
             reported = cause is not None and (cause.what, cause.node_id) == ("node", node_id.hex())
             count += reported or (calls.node_id == node_id and calls.state == ALIVE)
@@ -466,7 +466,7 @@ class ActorClient:
         same = self.calls.get(calls.actor_id) is calls and calls.state == ALIVE and calls.link is None
         if same and former.tag is calls:
             self._connect(calls, again=True)
-            self.core.settle()
+            self.core.runtime.flush()
 
     def _lost(self, calls: ActorCalls) -> None:
         if calls.link is not None and calls.link.handshake is not None:
@@ -502,7 +502,7 @@ class ActorClient:
         for task in calls.take_all():
             self.core.outcomes.fail(task, self._death_error(calls))
         self.creation.let_go(calls.actor_id)
-        self.core.run_effects()
+        self.core.runtime.run_effects()
 
     def dead(self, actor_id: bytes, error: object) -> None:
         """Marks an actor dead before the GCS knows of it, or of its death."""

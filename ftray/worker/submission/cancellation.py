@@ -96,7 +96,7 @@ class Canceller:
             raise ValueError("the object was made by ftray.put: there is no task that could be cancelled")
         if object_id[16:] == RETURN_INDEX[0] and object_id[:16] in core.actors.calls:
             raise TypeError("the creation of an actor cannot be cancelled: end the actor with ftray.kill")
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if entry is None or not self._unfinished(object_id, entry):
             return
         if entry.owner is not None:
@@ -126,7 +126,7 @@ class Canceller:
 
     def asked(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
-        entry = self.core.entries.get(message.object_id)
+        entry = self.core.runtime.entries.get(message.object_id)
         if entry is None or entry.owner is not None or message.object_id[16:] == PUT_INDEX:
             return
         found = self.find(message.object_id[:16]) if self._unfinished(message.object_id, entry) else None
@@ -135,7 +135,7 @@ class Canceller:
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, lease, message.force and task.actor is None, message.recursive)
             self.core.submitter.after()
-            self.core.settle()
+            self.core.runtime.flush()
 
     def cancel_children(self, parent_id: bytes, attempt: int, force: bool) -> None:
         """Recursively cancels the tasks that a task submitted here, in attempts up to `attempt`."""
@@ -143,7 +143,7 @@ class Canceller:
 
     def cancel_all(self, force: bool) -> None:
         """Recursively cancels the tasks submitted by the caller: the driver or the running task."""
-        self._cancel_under((self.core.context().prefix,), force)
+        self._cancel_under((self.core.runtime.context().prefix,), force)
 
     def _cancel_under(self, prefixes: tuple[bytes, ...], force: bool) -> None:
         found = self._find_under(prefixes)
@@ -224,9 +224,7 @@ class Canceller:
         if calls is not None:
             core.actors.pump(calls)
 
-    def cancel_run(
-        self, lease: Lease, task: TaskRecord, force: bool, recursive: bool, stale: bool = False
-    ) -> None:
+    def cancel_run(self, lease: Lease, task: TaskRecord, force: bool, recursive: bool, stale: bool = False) -> None:
         """Cancels a task pushed to this lease. `stale`: another attempt is running or has returned."""
         task.cancelled = True
         if lease.link is not None:
@@ -255,7 +253,7 @@ class Canceller:
             nonlocal patient
             if lease.only is not None and not patient:
                 patient = True
-                self.core.reactor.call_later(PATIENT_MS, insist)
+                self.core.runtime.reactor.call_later(PATIENT_MS, insist)
                 return
             if lease.lease_id not in dispatcher.leases:
                 self.forced.pop(lease.lease_id, None)
@@ -264,9 +262,9 @@ class Canceller:
                 return
             if next(iter(lease.inflight), b"") == task.task_id:
                 self.core.raylet.send(KillWorker(lease.worker_id, reason))
-            self.core.reactor.call_later(FORCE_MS, insist)
+            self.core.runtime.reactor.call_later(FORCE_MS, insist)
 
-        self.core.reactor.call_later(FORCE_MS, insist)
+        self.core.runtime.reactor.call_later(FORCE_MS, insist)
 
     def answered(self, lease: Lease, task_id: bytes) -> None:
         """The worker is not running this cancelled task, so it need not die."""
@@ -292,7 +290,7 @@ class Canceller:
             task = submitter.dispatcher.find_queued(task_id) or self._find_call(task_id)
             if not self._forgetting:
                 self._forgetting = True
-                self.core.reactor.call_later(INDEX_MS, self._forget)
+                self.core.runtime.reactor.call_later(INDEX_MS, self._forget)
         return None if task is None or (task.cancelled and not self._in_flight(task)) else (task, None)
 
     def _in_flight(self, task: TaskRecord) -> bool:
@@ -346,7 +344,7 @@ class WorkerCancels:
             message.force |= before[0].force
             message.recursive |= before[0].recursive
         if not self._asked:
-            self.executor.core.reactor.call_later(0, self._act)
+            self.executor.core.runtime.reactor.call_later(0, self._act)
         self._asked[message.task_id] = (message, owner)
 
     def abandon(self, owner: bytes) -> None:
@@ -363,22 +361,22 @@ class WorkerCancels:
         if running is None:
             core.raylet.send(WorkerFree())
         elif not executor.replies.owning.owns():
-            core.raylet.send(KillWorker(core.worker_id, OWNER_GONE))
+            core.raylet.send(KillWorker(core.runtime.worker_id, OWNER_GONE))
         else:
             core.canceller.cancel_children(running.task_id, running.attempt, True)
             executor.interrupts.interrupt(running.task_id)
-            deadline_ms = core.reactor.now_ms() + GRACE_MS
+            deadline_ms = core.runtime.reactor.now_ms() + GRACE_MS
 
             def look() -> None:
                 if executor.running is not running:
                     core.raylet.send(WorkerFree())
-                elif core.reactor.now_ms() < deadline_ms:
-                    core.reactor.call_later(DRAIN_MS, look)
+                elif core.runtime.reactor.now_ms() < deadline_ms:
+                    core.runtime.reactor.call_later(DRAIN_MS, look)
                 else:
-                    core.raylet.send(KillWorker(core.worker_id, OWNER_GONE))
+                    core.raylet.send(KillWorker(core.runtime.worker_id, OWNER_GONE))
 
-            core.reactor.call_later(DRAIN_MS, look)
-        core.settle()
+            core.runtime.reactor.call_later(DRAIN_MS, look)
+        core.runtime.flush()
 
     def _act(self) -> None:
         executor = self.executor
@@ -413,7 +411,7 @@ class WorkerCancels:
         for task_id, message in parents:  # after the parent: they would wake it if it waits for them
             core.canceller.cancel_children(task_id, message.attempt, message.force)
         self._flush()
-        core.settle()
+        core.runtime.flush()
 
     def _flush(self) -> None:
         """Writes queued replies, including what the sockets do not accept at once, because the main thread may stay
@@ -426,7 +424,7 @@ class WorkerCancels:
             reactor.handle(reactor.poll_events(0, 64))
         if not self._draining:
             self._draining = True
-            self.executor.core.reactor.call_later(DRAIN_MS, self._drain)
+            self.executor.core.runtime.reactor.call_later(DRAIN_MS, self._drain)
 
     def _drain(self) -> None:
         self._draining = False
@@ -452,7 +450,7 @@ class WorkerCancels:
                 grace_ms = GRACE_MS
                 executor.replies.owning.say()
                 executor.interrupts.interrupt(task_id)
-            core.reactor.call_later(grace_ms, lambda: self._die(running, owner, 0))
+            core.runtime.reactor.call_later(grace_ms, lambda: self._die(running, owner, 0))
         else:
             executor.interrupts.interrupt(task_id)
 
@@ -471,7 +469,7 @@ class WorkerCancels:
                 self._cancel_call(task_id, tries + 1)
                 self._flush()
 
-        core.reactor.call_later(LOOK_AGAIN_MS[tries], again)
+        core.runtime.reactor.call_later(LOOK_AGAIN_MS[tries], again)
 
     def _forget_later(self, task_id: bytes) -> None:
         """Expires the cancellation of a task that has ended or not yet arrived."""
@@ -482,7 +480,7 @@ class WorkerCancels:
             if running is None or running.task_id != task_id:
                 executor.cancelled.discard(task_id)
 
-        executor.core.reactor.call_later(FORGET_MS, forget)
+        executor.core.runtime.reactor.call_later(FORGET_MS, forget)
 
     def _say_not_here(self, task_id: bytes, owner: bytes) -> None:
         """Reports the task absent. If it ran here, the owner still expects its reply (sent, or awaiting borrows)."""
@@ -498,14 +496,14 @@ class WorkerCancels:
         core = executor.core
         if tries < DIE_TRIES and any(link.out for link in core.peers.outgoing.values()):
             # Notify the task's children first, on links that may still be connecting.
-            core.reactor.call_later(DIE_PAUSE_MS, lambda: self._die(running, owner, tries + 1))
+            core.runtime.reactor.call_later(DIE_PAUSE_MS, lambda: self._die(running, owner, tries + 1))
             return
         with executor.reactor.lock:
             if executor.running is running:
                 executor.reactor.flush_dirty()
                 reason = f"{executor.running_name()} was cancelled with force"
-                core.raylet.send(KillWorker(core.worker_id, reason))
-                core.settle()
+                core.raylet.send(KillWorker(core.runtime.worker_id, reason))
+                core.runtime.flush()
                 system.sleep(KILL_WAIT_S)
                 system.kill(system.getpid(), signal.SIGKILL)
         self._say_not_here(running.task_id, owner)  # it has ended: the reply is on its way

@@ -42,7 +42,7 @@ class OomRetries:
             if lease.worker_id == message.worker_id:
                 lease.doomed = Drained(message.reason) if message.drained else message.reason
         core.raylet.send(DoomedSeen(message.worker_id))
-        core.reactor.flush_dirty()
+        core.runtime.reactor.flush_dirty()
 
     def take(self, lease: Lease, task: TaskRecord) -> None:
         """Retries or fails a task whose worker was killed."""
@@ -50,7 +50,7 @@ class OomRetries:
         if isinstance(lease.doomed, Drained):
             self._elsewhere(lease, task)
             return
-        config = core.config
+        config = core.runtime.config
         spent = self.spent.get(task.task_id, 0)
         allowed = config.task_oom_retries
         if task.cancelled or task.retries_left == 0 or 0 <= allowed <= spent:
@@ -66,7 +66,7 @@ class OomRetries:
         self.spent[task.task_id] = spent + 1
         task.next_attempt()
         core.submitter.parked[task.task_id] = task, "rests after its worker was ended for want of memory"
-        core.reactor.call_later(pause_ms, lambda: self._again(task))
+        core.runtime.reactor.call_later(pause_ms, lambda: self._again(task))
 
     def _elsewhere(self, lease: Lease, task: TaskRecord) -> None:
         if lease.cls.retriable:
@@ -77,12 +77,12 @@ class OomRetries:
         self.core.outcomes.fail(task, WorkerCrashedError(why))
 
     def _again(self, task: TaskRecord) -> None:
-        if not self.core.submitter.unpark(task) or self.core.closed:
+        if not self.core.submitter.unpark(task) or self.core.runtime.closed:
             return
         submitter = self.core.submitter
         submitter.dispatcher.requeue([task])
         submitter.after()
-        self.core.settle()
+        self.core.runtime.flush()
 
     def ended(self, task_id: bytes) -> None:
         """Forgets a retried task that has ended."""

@@ -57,18 +57,18 @@ class Will(NamedTuple):
 def hand_over(core: Core) -> None:
     """Transfers ownership to a successor if others need that. This process then talks only to its node, and must exit
     after `flush_before_exit`. Not under the lock."""
-    with core.lock:
+    with core.runtime.lock:
         link = core.raylet.link
         if link is None:
             return
-        core.drain()
+        core.runtime.process_releases()
         _bequeath(core, link)
-        core.settle()
+        core.runtime.flush()
 
 
 def _bequeath(core: Core, link: Link) -> None:
     creation = core.actors.creation
-    ends = creation.owned if core.is_driver else set()
+    ends = creation.owned if core.runtime.is_driver else set()
     """A program's own actors end with it."""
     actors = {
         actor_id: (calls.name, actor_id in creation.owned, creation.holds.get(actor_id, ()))
@@ -79,17 +79,21 @@ def _bequeath(core: Core, link: Link) -> None:
     functions = _functions_of(core)
     lost_nodes = core.recovery.prepare_transfer(lambda x: x.actor is not None or x.function.function_id in functions)
     held = Counter(x for _, _, holds in actors.values() for x in holds)
-    let_go(core.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds))
-    core.run_effects()
+    let_go(core.runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds))
+    core.runtime.run_effects()
     repeats = core.actors.creation.may_repeat()
-    holders = sorted(core.table.holders())
+    holders = sorted(core.runtime.table.holders())
     if not holders and not repeats:
         return
-    core.reactor.flush_dirty()
+    core.runtime.reactor.flush_dirty()
     incoming = {worker_id: link.peer for worker_id, link in core.peers.incoming.items()}
     will = Will(
-        estate_of(core.table),
-        {object_id: _value(object_id, entry, core) for object_id, entry in core.entries.items() if _is_known(entry)},
+        estate_of(core.runtime.table),
+        {
+            object_id: _value(object_id, entry, core)
+            for object_id, entry in core.runtime.entries.items()
+            if _is_known(entry)
+        },
         {
             worker_id: (line.endpoint, [encode(message) for message in line.outbox.again()])
             for worker_id, line in core.peers.outgoing.items()
@@ -125,7 +129,9 @@ def _is_known(entry: Any) -> bool:
 
 def _value(object_id: bytes, entry: Any, core: Core) -> tuple[int, Any]:
     if entry.state is PENDING:
-        error = OwnerDiedError(object_id.hex(), "its owner ended before it was made", owner=core.worker_id.hex())
+        error = OwnerDiedError(
+            object_id.hex(), "its owner ended before it was made", owner=core.runtime.worker_id.hex()
+        )
         return FAILED.value, error_payload(error)
     if entry.state is FAILED and isinstance(entry.value, BaseException):
         return FAILED.value, error_payload(entry.value)
@@ -137,38 +143,38 @@ def take_up(core: Core, payload: bytes) -> None:
     stream = io.BytesIO(payload)
     will: Will = pickle.load(stream)
     core.peers.absent, core.peers.is_successor = False, True
-    inherit(core.table, will.estate)
+    inherit(core.runtime.table, will.estate)
     for object_id, (state, value) in will.values.items():
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if entry is not None and state == FAILED.value:
-            core.states.fail(object_id, entry, value)
+            core.runtime.states.fail(object_id, entry, value)
         elif entry is not None:
-            core.states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
+            core.runtime.states.resolve(object_id, entry, Location(*value) if state == IN_STORE.value else value)
     core.recovery.enable()
-    own = (x for x, entry in core.entries.items() if entry.owner is None)
-    core.reconstruction.moved.update(filter(core.states.location, own))  # their copies may be anywhere
+    own = (x for x, entry in core.runtime.entries.items() if entry.owner is None)
+    core.reconstruction.moved.update(filter(core.runtime.states.location, own))  # their copies may be anywhere
     if rest := stream.read():
         _take_up_lineage(core, unpack(rest))
     for actor_id, (name, owned, holds) in will.actors.items():
         calls = core.actors.watch(actor_id, name)
-        calls.unowned = calls.handle_id not in core.entries
+        calls.unowned = calls.handle_id not in core.runtime.entries
         if owned:
             core.actors.creation.owned.add(actor_id)
         if holds:
             core.actors.creation.holds[actor_id] = holds
     for worker_id, (endpoint, told) in will.lines.items():
-        if told or core.table.registering(worker_id):
+        if told or core.runtime.table.registering(worker_id):
             line = core.peers.outgoing[worker_id] = Line(core.peers, worker_id, endpoint)
             line.outbox.restore(deque(decode(message) for message in told))
             line.connect_anew()
-    for worker_id in sorted(core.table.holders()):
+    for worker_id in sorted(core.runtime.table.holders()):
         endpoint, node_id = will.borrowers.get(worker_id, ("", b""))
         endpoint = endpoint or will.lines.get(worker_id, ("",))[0]
         if endpoint:
             core.peers.link_to(worker_id, endpoint)  # a holder that considers this process dead reports that
         core.liveness.lost(worker_id, endpoint, "its connection to the former process has ended", node_id)
     core.raylet.send(Inherited())
-    core.settle()
+    core.runtime.flush()
     executor = core.executor
     assert executor is not None
     executor.replies.stays = True

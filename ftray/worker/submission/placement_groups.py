@@ -87,7 +87,7 @@ class Groups:
             self._if_removed(group_id, record)
 
     def _warn(self, record: GroupRecord) -> None:
-        now_ms = self.core.reactor.now_ms()
+        now_ms = self.core.runtime.reactor.now_ms()
         if now_ms >= self._warn_after_ms:
             self._warn_after_ms = now_ms + WARN_INTERVAL_MS
             log.warning(
@@ -112,7 +112,7 @@ class Groups:
         for cls in watched.classes:
             with_tasks(cls)
         self.core.submitter.after()
-        self.core.settle()
+        self.core.runtime.flush()
 
     def is_there(self, cls: ClassQueue) -> bool:
         """Whether all bundles of this class's group are placed. True if it has no group."""
@@ -144,8 +144,8 @@ class Groups:
                     self.end(cls)
 
     def after_deaths(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
-        """Handles tasks of one class whose worker died: fails them if their group was removed, else calls `otherwise`.
-        """
+        """Handles tasks of one class whose worker died: fails them if their group was removed, else calls
+        `otherwise`."""
         cls: ClassQueue = tasks[0].cls
 
         def read(record: GroupRecord | None) -> None:
@@ -155,6 +155,6 @@ class Groups:
                     self.core.outcomes.fail(task, self.error(task))
             else:
                 otherwise(tasks)
-            self.core.settle()
+            self.core.runtime.flush()
 
         self.core.gcs.group(cls.group, read)

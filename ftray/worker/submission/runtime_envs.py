@@ -34,10 +34,10 @@ def environment_failed(core: Core, message: LeaseEnvironmentFailed) -> None:
 
 def prepare(core: Core, environment: str) -> None:
     """Asks the node to prefetch an environment before a task needs it. Not under the lock."""
-    with core.lock:
+    with core.runtime.lock:
         submitter = core.submitter
         cls = submitter.dispatcher.class_for(("prepare", environment), {"CPU": 1.0}, "the job")
         cls.environment = environment
         submitter.dispatcher.demands[cls.class_id] = cls
         submitter.say_demands()
-        core.settle()
+        core.runtime.flush()

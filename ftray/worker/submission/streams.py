@@ -116,22 +116,22 @@ class Streams:
     def open(self, task: TaskRecord) -> None:
         """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
         core = self.core
-        config = core.config
+        config = core.runtime.config
         state = Stream(task.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
         record = StreamRecord(task, state)
         self.records[task.task_id] = record
-        completion = core.table.add_owned(record.completion_id)
+        completion = core.runtime.table.add_owned(record.completion_id)
         completion.task = record
         if record.offset:
             return
         completion.waiters = CompletionWaiters(self, record)
-        handle = core.table.add_owned(return_id(task.task_id, HANDLE_INDEX))
+        handle = core.runtime.table.add_owned(return_id(task.task_id, HANDLE_INDEX))
         handle.task = record
         self._new_head(record)
 
     def _new_head(self, record: StreamRecord) -> None:
         record.head_id = head_id = record.item_id(record.state.arrived)
-        record.head = self.core.table.add_owned(head_id)
+        record.head = self.core.runtime.table.add_owned(head_id)
 
     # --- items arrive ------------------------------------------------------------------------------------------------
 
@@ -156,16 +156,16 @@ class Streams:
             head, head_id = record.head, record.head_id
             if head is None:  # a dynamic task: single items have no waiters
                 head_id = record.item_id(message.index)
-                head = core.table.add_owned(head_id)
+                head = core.runtime.table.add_owned(head_id)
             else:
                 self._new_head(record)
             if value.refs:
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
                 token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-                core.table.receive_contained(head_id, inner, token)
-                core.run_effects()
+                core.runtime.table.receive_contained(head_id, inner, token)
+                core.runtime.run_effects()
             if value.kind == kinds.INLINE:
-                core.states.resolve(head_id, head, payload)
+                core.runtime.states.resolve(head_id, head, payload)
                 if 0 <= record.orphan <= message.index:
                     core.objects.free_in_store(head_id)
             else:
@@ -184,15 +184,15 @@ class Streams:
         """Accepts a replayed item if the earlier attempt's copy was lost. Returns whether it did."""
         core = self.core
         object_id = record.item_id(message.index)
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if entry is None or entry.state is not PENDING or entry is record.head:
             return False
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
-            core.table.receive_contained(
+            core.runtime.table.receive_contained(
                 object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index), extend=True
             )
-            core.run_effects()
+            core.runtime.run_effects()
         core.objects.take_value(object_id, message.value, payload)
         return True
 
@@ -222,7 +222,7 @@ class Streams:
             # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
             for offset in (0, 1) if record is None else (record.offset,):
                 object_id = return_id(message.task_id, message.index + offset)
-                entry = core.entries.get(object_id)
+                entry = core.runtime.entries.get(object_id)
                 if entry is None or entry.state is INLINE:
                     core.objects.free_in_store(object_id)
 
@@ -277,7 +277,7 @@ class Streams:
             return
         self._drop_head(record)
         self._complete(record, NONE_PICKLED)
-        self.core.run_effects()
+        self.core.runtime.run_effects()
 
     def failed(self, task: TaskRecord, error: object) -> None:
         """The task has failed permanently, with packed bytes or an ftray exception."""
@@ -296,8 +296,8 @@ class Streams:
         if record.offset and not state.left and not isinstance(error, BaseException):
             # The function's error becomes the last reference, as in a stream.
             state.fail()
-            entry = core.table.add_owned(lost_id)
-            core.states.fail(lost_id, entry, error)
+            entry = core.runtime.table.add_owned(lost_id)
+            core.runtime.states.fail(lost_id, entry, error)
             self._list(record)
             return
         if record.offset:
@@ -308,9 +308,9 @@ class Streams:
             head, head_id = record.head, record.head_id
             record.head = None
             if head is not None and head.state is PENDING:
-                core.states.fail(head_id, head, error)
+                core.runtime.states.fail(head_id, head, error)
         self._complete(record, None, error)
-        core.run_effects()
+        core.runtime.run_effects()
 
     def kept(self, task: TaskRecord) -> int:
         """How many leading values of a retried task were already yielded by earlier attempts."""
@@ -320,14 +320,14 @@ class Streams:
             record = self.records.get(task.task_id)
             return record.state.arrived if record is not None else 0
         for index in range(task.num_returns):
-            entry = self.core.entries.get(return_id(task.task_id, index))
+            entry = self.core.runtime.entries.get(return_id(task.task_id, index))
             if entry is not None and entry.state is PENDING:
                 return index
         return task.num_returns
 
     def _free_untold(self, record: StreamRecord) -> None:
         """Frees items that a dead worker may have stored without reporting them."""
-        config = self.core.config
+        config = self.core.runtime.config
         most = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
         first = record.state.arrived
         for index in range(first, first + min(most, config.generator_ahead_max + 1)):
@@ -338,13 +338,13 @@ class Streams:
         if record.state.left or record.offset:
             self.records.pop(record.task_id, None)
         completion_id = record.completion_id
-        entry = self.core.entries.get(completion_id)
+        entry = self.core.runtime.entries.get(completion_id)
         if entry is not None:
             entry.task = None
             if entry.state is PENDING and value is not None:
-                self.core.states.resolve(completion_id, entry, value)
+                self.core.runtime.states.resolve(completion_id, entry, value)
             elif entry.state is PENDING:
-                self.core.states.fail(completion_id, entry, error)
+                self.core.runtime.states.fail(completion_id, entry, error)
 
     def _drop_head(self, record: StreamRecord) -> None:
         """No more items will come: wakes the head's waiters, which find nothing."""
@@ -352,7 +352,7 @@ class Streams:
         if head is not None:
             record.head = None
             if head.state is PENDING:
-                self.core.states.resolve(record.head_id, head, NONE_PICKLED)
+                self.core.runtime.states.resolve(record.head_id, head, NONE_PICKLED)
             self._let_go_of((record.head_id,))
 
     def _let_go(self, record: StreamRecord, indexes: range) -> None:
@@ -360,7 +360,7 @@ class Streams:
 
     def _let_go_of(self, object_ids: Sequence[bytes]) -> None:
         for object_id in object_ids:
-            self.core.table.remove_local(object_id)
+            self.core.runtime.table.remove_local(object_id)
 
     # --- dynamic: the list of references -----------------------------------------------------------------------------
 
@@ -369,7 +369,7 @@ class Streams:
         unread = record.state.leave()  # the thread takes over their holds
         ids = [record.item_id(index) for index in unread]
         self.core.callbacks.submit(partial(self._make_list, record, ids))
-        self.core.run_effects()
+        self.core.runtime.run_effects()
 
     def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:
         """Not under the lock."""
@@ -380,23 +380,23 @@ class Streams:
         failure: FtrayError | None = None
         try:
             serialized = serialize(DynamicObjectRefGenerator(refs))
-            if serialized.size <= core.config.inline_bytes_max:
+            if serialized.size <= core.runtime.config.inline_bytes_max:
                 value = serialized.to_bytes()
             else:
-                core.objects.write(object_id, serialized, core.worker_id, keep=True)
-                value = Location(core.node_id, serialized.size)
+                core.objects.write(object_id, serialized, core.runtime.worker_id, keep=True)
+                value = Location(core.runtime.node_id, serialized.size)
         except FtrayError as error:
             failure = error
-        with core.lock:
-            core.drain()
-            entry = core.entries.get(object_id)
+        with core.runtime.lock:
+            core.runtime.process_releases()
+            entry = core.runtime.entries.get(object_id)
             if entry is None and isinstance(value, Location):
                 core.objects.unhold(object_id)
                 core.objects.free_in_store(object_id)
             elif entry is not None and value is not None:
-                core.table.set_contains(object_id, ids)
+                core.runtime.table.set_contains(object_id, ids)
             self._complete(record, value, failure)
-            core.settle()
+            core.runtime.flush()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -422,20 +422,20 @@ class Streams:
         """The next item's reference. If it is pending: None, the awaited object's id, and the registered waiter. At the
         end of the stream, none of these. Not under the lock."""
         core = self.core
-        with core.lock:
-            if core.released:
-                core.drain()
+        with core.runtime.lock:
+            if core.runtime.released:
+                core.runtime.process_releases()
             object_id = self.take(record)
             if object_id is not None:
-                if core.reactor.dirty:
-                    core.settle()
+                if core.runtime.reactor.dirty:
+                    core.runtime.flush()
                 return core.peers.make_ref(object_id, core), b"", None
             head = record.head
             if head is None or head.state is not PENDING:
                 return None, b"", None
             waiter = make_waiter()
             core.objects.hang(record.head_id, head, waiter)
-            core.settle()
+            core.runtime.flush()
             return None, record.head_id, waiter
 
     def tell(self, record: StreamRecord, hungry: bool) -> None:
@@ -468,7 +468,7 @@ class Streams:
                 return
         elif not state.left and not record.offset:
             return  # it still has a reader
-        if record.completion_id not in self.core.entries:
+        if record.completion_id not in self.core.runtime.entries:
             if record.offset:
                 self._let_go(record, state.leave())
             state.drop()

@@ -37,9 +37,9 @@ class Outcomes:
         """A task has returned one small value, without references: the common case."""
         object_id = task.task_id + INDEX0
         core = self.core
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
-            core.states.resolve(object_id, entry, payload)
+            core.runtime.states.resolve(object_id, entry, payload)
         if task.holds or task.attempt:
             if task.attempt:
                 core.recovery.on_ended(task)
@@ -62,11 +62,11 @@ class Outcomes:
         current = not task.cancelled and message.attempt == task.attempt
         if current:
             self.partial[task.task_id] = (message.attempt, message.index)
-        if current and core.states.is_pending(object_id):
+        if current and core.runtime.states.is_pending(object_id):
             self._take_item(object_id, message, payload, worker_id, endpoint)
         else:  # unwanted, or delivered by an earlier attempt
             self._refuse_item(object_id, message, worker_id, endpoint)
-        core.run_effects()
+        core.runtime.run_effects()
 
     def _replay_item(self, task: TaskRecord, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Handles an item of a stream that has no reader and is rerun to reconstruct lost items."""
@@ -80,7 +80,7 @@ class Outcomes:
         item = Location(value.node_id, value.size) if value.kind == kinds.IN_STORE else payload
         goes_on = current and core.recovery.on_replayed(task, message.index, item)
         core.streams.read_all(message, worker_id, endpoint, close=not goes_on)
-        core.run_effects()
+        core.runtime.run_effects()
 
     def _take_item(self, object_id: bytes, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
         self._hold_contained(object_id, message, worker_id, endpoint)
@@ -90,7 +90,7 @@ class Outcomes:
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
             token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-            self.core.table.receive_contained(object_id, inner, token, extend=True)
+            self.core.runtime.table.receive_contained(object_id, inner, token, extend=True)
 
     def _refuse_item(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         if message.value.refs:
@@ -108,7 +108,7 @@ class Outcomes:
         if not attempt.cancelled:
             core.reconstruction.on_made_again(attempt, message.index)
         core.streams.read_all(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
-        entry = core.entries.get(object_id)
+        entry = core.runtime.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
             self._take_item(object_id, message, payload, lease.worker_id, lease.endpoint)
         else:
@@ -118,7 +118,7 @@ class Outcomes:
             if message.value.kind == kinds.IN_STORE:
                 for number in {0, attempt.attempt}:  # replayed items are stored as attempt 0
                     self._free_unused((object_id,), lease.node_id, number)
-        core.run_effects()
+        core.runtime.run_effects()
 
     def discard(self, lease: Lease, attempt: TaskRecord, message: TaskReturns | None = None) -> None:
         """Releases what an attempt that lost its race has stored or returned."""
@@ -147,7 +147,7 @@ class Outcomes:
             core.canceller.discard(task, message, worker_id, endpoint)
             return
         offset = 0
-        entries, resolve, task_id = core.entries, core.states.resolve, task.task_id
+        entries, resolve, task_id = core.runtime.entries, core.runtime.states.resolve, task.task_id
         payload = bytes(payload)
         if task.rerun:
             for index in range(len(message.sizes) + len(message.returns)):
@@ -162,7 +162,7 @@ class Outcomes:
             if value.refs:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
-                core.table.receive_contained(object_id, inner, token, extend=True)
+                core.runtime.table.receive_contained(object_id, inner, token, extend=True)
             if value.kind == kinds.IN_STORE:
                 core.objects.take_value(object_id, value, b"")
             else:
@@ -201,11 +201,11 @@ class Outcomes:
             core.submitter.unfinished.pop(task.task_id, None)
         for index in range(0 if task.rerun else task.num_returns):
             object_id = return_id(task.task_id, index)
-            entry = core.entries.get(object_id)
+            entry = core.runtime.entries.get(object_id)
             if entry is not None and (entry.state is IN_STORE or core.reconstruction.is_lost(object_id)):
                 continue  # yielded before
             if entry is not None and entry.state is PENDING:
-                core.states.fail(object_id, entry, error)
+                core.runtime.states.fail(object_id, entry, error)
             if isinstance(error, Exception) or task.num_returns > 1:
                 core.objects.free_in_store(object_id)  # it may have been stored before the failure
         yielded = ALL_RETURNS
@@ -227,6 +227,6 @@ class Outcomes:
             core.objects.free_leftovers(task.task_id, task.num_returns)
         if task.holds:
             holds, task.holds = task.holds, ()
-            core.table.remove_submitted(holds)
-        if core.table.effects:
-            core.run_effects()
+            core.runtime.table.remove_submitted(holds)
+        if core.runtime.table.effects:
+            core.runtime.run_effects()

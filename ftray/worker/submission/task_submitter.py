@@ -102,7 +102,7 @@ class Submitter:
 
     def __init__(self, core: Core) -> None:
         self.core = core
-        config = core.config
+        config = core.runtime.config
         self.dispatcher = TaskDispatcher(
             config.lease_want_max, config.pipeline_depth_max, config.pipeline_work_ms * 1000.0,
             config.recall_after_ms * 1000.0,
@@ -115,7 +115,7 @@ class Submitter:
         self.infeasible_classes: dict[int, str] = {}
         self.oom = OomRetries(core)
         self.backups = Backups(self.dispatcher, self.unfinished, core.outcomes.yields)
-        self.retries = Retries(self.dispatcher, lambda: core.config.node_avoid_ms > 0)
+        self.retries = Retries(self.dispatcher, lambda: core.runtime.config.node_avoid_ms > 0)
         self._watched = self.retries.nodes.watched
         self.parked: dict[bytes, tuple[TaskRecord, str]] = {}
         """Tasks between two attempts, and what they wait for."""
@@ -127,38 +127,47 @@ class Submitter:
     def submit(self, task: TaskRecord, payload: bytes) -> None:
         """Adds the returns (one local reference each) and sends or queues the task. Not under the lock."""
         core = self.core
-        if core.inside():
-            core.check_entry()
-        entries = core.entries
+        if core.runtime.inside():
+            core.runtime.check_entry()
+        entries = core.runtime.entries
         task_id = task.task_id
         if not task.deps:
             function = task.function
             header = encode(
                 PushTask(
-                    task_id, function.function_id, task.num_returns, 0, len(payload), (), function.given,
-                    task.ahead_max, function.max_calls, 0, function.place,
+                    task_id,
+                    function.function_id,
+                    task.num_returns,
+                    0,
+                    len(payload),
+                    (),
+                    function.given,
+                    task.ahead_max,
+                    function.max_calls,
+                    0,
+                    function.place,
                 )
             )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
-        with core.lock:
-            if core.released:
-                core.drain()
-            if core.closed:
-                raise FtrayError(f"this session is over: {core.close_reason}")
+        with core.runtime.lock:
+            if core.runtime.released:
+                core.runtime.process_releases()
+            if core.runtime.closed:
+                raise FtrayError(f"this session is over: {core.runtime.close_reason}")
             if task.num_returns == 1:
                 entries[task_id + INDEX0] = Entry(None, "", 1)
             elif task.num_returns < 0:
                 core.streams.open(task)
             else:
-                core.table.add_returns(return_ids(task_id, task.num_returns))
+                core.runtime.table.add_returns(return_ids(task_id, task.num_returns))
             if task.holds:
-                core.table.add_submitted(task.holds)
-            if not core._ticking:
-                core.tick_soon()
+                core.runtime.table.add_submitted(task.holds)
+            if not core.runtime._ticking:
+                core.runtime.tick_soon()
             if core.sites is not None:
                 note_site(core, task_id + INDEX0)
             if task.deps and self.waits(task, payload):
-                core.settle()
+                core.runtime.flush()
                 return
             dispatcher = self.dispatcher
             if task.deps and core.reconstruction.enabled:
@@ -168,7 +177,7 @@ class Submitter:
                 self.push()
             if dispatcher.demands:
                 if task.cls is not None and task.cls.class_id in self.infeasible_classes:
-                    self._infeasible_again(task.cls, core.config.infeasible_timeout_ms)
+                    self._infeasible_again(task.cls, core.runtime.config.infeasible_timeout_ms)
                 self.say_demands()
 
     def waits(self, task: TaskRecord, payload: bytes) -> bool:
@@ -193,7 +202,7 @@ class Submitter:
             return
         self.unfinished.pop(task.task_id, None)
         for _, object_id in task.deps:
-            entry = self.core.entries.get(object_id)
+            entry = self.core.runtime.entries.get(object_id)
             if entry is not None and entry.state is FAILED:
                 if task.actor is not None:
                     self.core.actors.drop_call(task)
@@ -215,11 +224,11 @@ class Submitter:
         """Prefers the node that holds most of a task's large arguments, by size."""
         at: dict[bytes, int] = {}
         for _, object_id in task.deps:
-            if (location := location_of(self.core.entries[object_id])) is not None:
+            if (location := location_of(self.core.runtime.entries[object_id])) is not None:
                 at[location.node_id] = at.get(location.node_id, 0) + location.size
         if at:
             node_id = max(at, key=at.__getitem__)
-            if node_id != self.core.node_id and at[node_id] >= NEAR_BYTES:
+            if node_id != self.core.runtime.node_id and at[node_id] >= NEAR_BYTES:
                 task.cls = self.dispatcher.near(task.cls, node_id)
 
     def frame(self, task: TaskRecord) -> bytes:
@@ -238,18 +247,18 @@ class Submitter:
         parts = [task.args]
         core = self.core
         for position, object_id in task.deps:
-            entry = core.entries[object_id]
+            entry = core.runtime.entries[object_id]
             value, data = value_of(entry)
             if value.kind == kinds.INLINE and b"ftray" not in data:
                 # It contains no references, so the worker need not know its owner.
                 deps.append(Dependency(position, object_id, b"", "", value))
             else:
-                owner, endpoint = entry.owner or core.worker_id, entry.owner_endpoint or core.endpoint
+                owner, endpoint = entry.owner or core.runtime.worker_id, entry.owner_endpoint or core.runtime.endpoint
                 deps.append(Dependency(position, object_id, owner, endpoint, value))
             if data:
                 parts.append(data)
         payload = b"".join(parts)
-        if len(payload) > core.config.frame_bytes_max:
+        if len(payload) > core.runtime.config.frame_bytes_max:
             deps, payload = self._too_much(task, len(payload))
         kept = core.streams.kept(task) if task.attempt else 0
         if task.actor is not None:
@@ -274,7 +283,8 @@ class Submitter:
         error = error_payload(
             ValueError(
                 f"the small arguments of {task.function.name} have {size:,} bytes in all, more than a message may have "
-                f"(frame_bytes_max is {self.core.config.frame_bytes_max:,}): pass a list of their references, and get "
+                f"(frame_bytes_max is {self.core.runtime.config.frame_bytes_max:,}): pass a list of their "
+                "references, and get "
                 "them in the task"
             )
         )
@@ -283,7 +293,7 @@ class Submitter:
     def push(self) -> None:
         """Sends what the dispatcher decided."""
         core = self.core
-        dirty = core.reactor.dirty
+        dirty = core.runtime.reactor.dirty
         pushes = self.dispatcher.pushes
         several = core.reconstruction.enabled
         while pushes:
@@ -315,7 +325,7 @@ class Submitter:
         """Whether an argument was lost after it had been ready."""
         if self.core.reconstruction.stranded:
             self.core.recovery.on_arguments_needed(task)
-        entries = self.core.entries
+        entries = self.core.runtime.entries
         return any(entries[object_id].state is PENDING for _, object_id in task.deps)
 
     def _wait_again(self, lease: Lease, task: TaskRecord) -> None:
@@ -369,7 +379,7 @@ class Submitter:
         """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
         found = {}
         for _, object_id in cls.queue[0].deps:
-            entry = self.core.entries[object_id]
+            entry = self.core.runtime.entries[object_id]
             if entry.state is IN_STORE:
                 found[object_id] = self.core.objects.whereabouts(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
@@ -386,7 +396,7 @@ class Submitter:
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
         dispatcher.grant(message.class_id, lease, message.once)
         self.after()
-        self.core.tick_soon()
+        self.core.runtime.tick_soon()
 
     def reclaim(self, lease_id: int) -> None:
         self.dispatcher.reclaim(lease_id)
@@ -436,10 +446,10 @@ class Submitter:
         if message.class_id not in self.infeasible_classes and not message.never:
             log.warning(
                 "%s cannot be scheduled: %s. It fails in %.1f s unless a node that fits joins.",
-                cls.name, message.missing, self.core.config.infeasible_timeout_ms / 1000.0,
+                cls.name, message.missing, self.core.runtime.config.infeasible_timeout_ms / 1000.0,
             )  # fmt: skip
         self.infeasible_classes[message.class_id] = message.missing
-        self._infeasible_again(cls, 0 if message.never else self.core.config.infeasible_timeout_ms)
+        self._infeasible_again(cls, 0 if message.never else self.core.runtime.config.infeasible_timeout_ms)
 
     def _infeasible_again(self, cls: ClassQueue, after_ms: float) -> None:
         missing = self.infeasible_classes[cls.class_id]
@@ -459,7 +469,7 @@ class Submitter:
                 self.core.outcomes.fail(task, error)
             self.after()
 
-        self.core.reactor.call_later(after_ms, fail)
+        self.core.runtime.reactor.call_later(after_ms, fail)
 
     def group_is_there(self, cls: ClassQueue) -> None:
         """All bundles of a placement group are placed: a class that is infeasible now will stay so."""
@@ -467,7 +477,7 @@ class Submitter:
             self.infeasible_classes.pop(cls.class_id, None)
         elif cls.class_id in self.infeasible_classes:
             self.infeasible_classes[cls.class_id] = "no bundle of its placement group has what it needs"
-            self._infeasible_again(cls, self.core.config.infeasible_timeout_ms)
+            self._infeasible_again(cls, self.core.runtime.config.infeasible_timeout_ms)
 
     def tick(self) -> bool:
         """Housekeeping; True while there is more to do."""
@@ -485,10 +495,12 @@ class Submitter:
 
     def _tick_node_failures(self) -> bool:
         core, nodes = self.core, self.retries.nodes
-        nodes.tick(core.reactor.now_ms())
+        nodes.tick(core.runtime.reactor.now_ms())
         while nodes.reports:
             node_id, reason = nodes.reports.pop()
-            log.warning("node %s is avoided for %g s: %s", short(node_id), core.config.node_avoid_ms / 1000, reason)
+            log.warning(
+                "node %s is avoided for %g s: %s", short(node_id), core.runtime.config.node_avoid_ms / 1000, reason
+            )
             core.raylet.send(AvoidNode(node_id, reason))
         return nodes.paused
 
@@ -573,13 +585,13 @@ class Submitter:
             if message.owns:
                 self.dispatcher.owns(lease)
             for object_id in message.lost:  # a borrower does not know yet
-                entry = self.core.entries.get(object_id)
+                entry = self.core.runtime.entries.get(object_id)
                 if entry is not None and entry.owner is not None and entry.state is IN_STORE:
                     self.core.objects.report_unreadable(object_id, entry, "a worker could not read it")
             self.dispatcher.handed_back(lease, message.task_ids, message.blocked)
             self.after()
         else:
-            self.core.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")
+            self.core.runtime.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")
 
     def _on_returned(self, lease: Lease, attempt: TaskRecord, message: TaskReturns | None = None) -> TaskRecord | None:
         """Returns the task if this attempt's result counts."""
@@ -601,7 +613,7 @@ class Submitter:
         task = self._on_ended(lease, attempt, final=not is_retriable(attempt, message))
         if task is not None:
             task.cancelled = task.cancelled or message.cancelled
-            if not self.retries.on_exception(lease, task, message, self.core.reactor.now_ms()):
+            if not self.retries.on_exception(lease, task, message, self.core.runtime.reactor.now_ms()):
                 self.core.outcomes.fail(task, bytes(payload))
 
     # --- deaths ------------------------------------------------------------------------------------------------------
@@ -622,7 +634,7 @@ class Submitter:
             return
         lease.node_lost = True
         if lease.link is not None and not lease.link.closed:
-            self.core.reactor.drop(lease.link, why)
+            self.core.runtime.reactor.drop(lease.link, why)
         else:
             self._lease_lost(lease, why)
 
@@ -634,11 +646,11 @@ class Submitter:
         if self.core.recovery.on_suspects(suspects):
             self._wait_for_lost()
         self.after()
-        self.core.settle()
+        self.core.runtime.flush()
 
     def node_gone(self, node_id: bytes, why: str) -> None:
         """Treats all workers of a node as dead, even those whose channels are still open."""
-        reactor = self.core.reactor
+        reactor = self.core.runtime.reactor
         leases = [lease for lease in self.dispatcher.leases.values() if lease.node_id == node_id]
         for lease in leases:
             self.dispatcher.close(lease)  # first: no retry may go to another worker of this node
@@ -685,7 +697,7 @@ class Submitter:
                 task.solo = attempt.solo
                 tasks.append(task)
                 running = task if index == 0 and not lease.ending else running
-        if lease.node_id == self.core.node_id:
+        if lease.node_id == self.core.runtime.node_id:
             self._retry(lease, tasks, running, reason)
             return
 
@@ -704,7 +716,7 @@ class Submitter:
         self.parked.update((task.task_id, (task, "waits to learn why its worker died")) for task in tasks)
         self.core.raylet.request(ask, answered)
         self.after()
-        self.core.settle()
+        self.core.runtime.flush()
 
     def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
         """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
@@ -715,7 +727,7 @@ class Submitter:
             failing = self.retries.on_node_lost(tasks)
         else:
             self.retries.requeue_unstarted([task for task in tasks if task is not running])
-            if running is not None and not self.retries.on_crash(lease, running, self.core.reactor.now_ms()):
+            if running is not None and not self.retries.on_crash(lease, running, self.core.runtime.reactor.now_ms()):
                 failing = [running]
         if self.core.groups.is_gone(lease.cls):
             self.core.groups.end(lease.cls)
@@ -727,7 +739,7 @@ class Submitter:
         elif failing:
             self._crashed(failing, lease.worker_id, reason)
         self.after()
-        self.core.settle()
+        self.core.runtime.flush()
 
     def _crashed(self, tasks: list[TaskRecord], worker_id: bytes, reason: str) -> None:
         self.fail_with_cause(tasks, worker_id, reason, lambda task, cause: WorkerCrashedError(cause))
@@ -753,6 +765,6 @@ class Submitter:
                         task.function.name, cause.stderr_tail, cause.reason,
                     )  # fmt: skip
                 self.core.outcomes.fail(task, make(task, text))
-            self.core.settle()
+            self.core.runtime.flush()
 
         self.core.raylet.request(lambda request: AskDeathCause(request, worker_id), known)

@@ -1,0 +1,52 @@
+"""The task that the current thread or coroutine runs.
+
+Role: shell. The context gives child tasks their ids and their placement group.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import itertools
+
+from ftray.ids import children_prefix
+
+
+class TaskContext:
+    """The task running in the current thread or coroutine: the parent of the tasks it submits."""
+
+    __slots__ = (
+        "_prefix", "actor_id", "attempt", "cancelled", "counter", "function_name", "own_name", "place", "task_id",
+    )  # fmt: skip
+
+    def __init__(self, prefix: bytes, task_id: bytes, attempt: int = 0, name: str = "", actor_id: bytes = b"") -> None:
+        self._prefix = prefix
+        self.task_id = task_id
+        self.counter = itertools.count().__next__
+        self.attempt = attempt
+        self.function_name = name
+        self.actor_id = actor_id
+        self.place = b""
+        """The placement group in which the task runs, see `PushTask`."""
+        self.cancelled = False
+        """Cancellation was requested. The task may check this and stop."""
+
+    def rename(self, name: str) -> None:
+        """Sets the call's display name. `own_name` keeps the function's."""
+        self.own_name = self.function_name
+        self.function_name = name
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix of its children's ids; hashed when the first child is made, since most tasks have none."""
+        prefix = self._prefix
+        if not prefix:
+            prefix = self._prefix = children_prefix(self.task_id, self.attempt)
+        return prefix
+
+
+def task_context(task_id: bytes, attempt: int, name: str, actor_id: bytes = b"") -> TaskContext:
+    """The context in which a task runs; its children's prefix is a hash of its id and attempt."""
+    return TaskContext(b"", task_id, attempt, name, actor_id)
+
+
+current_task: contextvars.ContextVar[TaskContext | None] = contextvars.ContextVar("ftray_task", default=None)

@@ -1,0 +1,170 @@
+"""The state that all components of a driver or worker share: identity, settings, lock, reactor and reference table.
+
+Role: shell. `Runtime` refers to no component. It reaches the layers above only through `RuntimeHooks`.
+
+Rules: no code blocks, calls user code or serialises under `lock`. Each entry from a user thread begins with
+`process_releases` and ends with `flush`. Finalisers only append to `released` and `unviewed`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+
+from ftray import system
+from ftray.config import Config
+from ftray.exceptions import LocalRayletDiedError, ReentrantCallError
+from ftray.ownership.objects import ObjectTable
+from ftray.ownership.references import ReferenceTable
+from ftray.wire.loop import Background
+from ftray.wire.reactor import Reactor
+from ftray.worker.runtime.context import TaskContext, current_task
+
+IDLE_TICK_MS, IDLE_TICK_MAX_MS = 100, 800
+"""Initial and maximum interval at which an idle process handles released references."""
+
+
+class RuntimeHooks(Protocol):
+    """The work that `Runtime` delegates to the components. All of it runs under the lock."""
+
+    def run_effects(self) -> None:
+        """Carries out the effects that the reference table has queued."""
+
+    def drop_views(self) -> None:
+        """Unpins the stored objects in `Runtime.unviewed`."""
+
+    def send_demands(self) -> None:
+        """Reports changed lease demand to the raylet."""
+
+    def tick(self) -> bool:
+        """Does periodic work, and returns whether more remains."""
+
+
+class Runtime:
+    """The shared state of one driver or worker. `worker_id` identifies it in the cluster."""
+
+    hooks: RuntimeHooks
+
+    def __init__(
+        self, config: Config, token: bytes, cluster_id: bytes, worker_id: bytes, endpoint: str, is_driver: bool
+    ) -> None:
+        self.config = config
+        self.token = token
+        self.cluster_id = cluster_id
+        self.worker_id = worker_id
+        self.endpoint = endpoint
+        self.is_driver = is_driver
+        self.lock = system.RLock()
+        """Never taken recursively. An RLock tracks its owner, which `inside` needs."""
+        self.inside: Callable[[], bool] = self.lock._is_owned  # type: ignore[attr-defined]
+        """Whether this thread is already inside the runtime, interrupted by a user finaliser or signal handler. Every
+        public API call checks this to avoid a self-deadlock."""
+        self.reactor = Reactor(config, token, cluster_id, self.lock, "driver" if is_driver else "worker")
+        self.table = ReferenceTable(worker_id)
+        self.entries = self.table.entries
+        self.states = ObjectTable(self.entries)
+        self.released: deque[bytes] = deque()
+        self.unviewed: deque[bytes] = deque()
+        self.node_id = b""
+        self.job_id = b""
+        self.namespace = ""
+        self.environment = ""
+        """The packed runtime environment (JSON) that children inherit. In a driver, the job's."""
+        self.raylet_endpoint = ""
+        self.root_context = TaskContext(b"", b"")
+        self.actor_place = b""
+        """The placement group of the actor hosted here."""
+        self.closed = False
+        self.close_reason = ""
+        self._ticking = False
+        self._idle_ms = IDLE_TICK_MS
+        self._loop: Background | None = None
+
+    def context(self) -> TaskContext:
+        """The running task's context, or the root context."""
+        return current_task.get() or self.root_context
+
+    def place(self) -> bytes:
+        """The caller's placement group, plus a trailing byte if it captures child tasks; or empty."""
+        return self.context().place or self.actor_place
+
+    def process_releases(self) -> None:
+        """Processes the releases that finalisers have queued, under the lock."""
+        released = self.released
+        if released:
+            entries, release = self.entries, self.table.release
+            while released:
+                try:
+                    object_id = released.popleft()
+                except IndexError:
+                    break
+                entry = entries.get(object_id)
+                if entry is not None:
+                    entry.local -= 1
+                    if not entry.local and not entry.contained:  # else a live object keeps it, as `release` would find
+                        release(object_id, entry)
+        if self.unviewed:
+            self.hooks.drop_views()
+        if self.table.effects:
+            self.hooks.run_effects()
+
+    def run_effects(self) -> None:
+        """Carries out what the reference table decided, under the lock."""
+        self.hooks.run_effects()
+
+    def flush(self) -> None:
+        """Runs effects and flushes queued messages, under the lock."""
+        if self.table.effects:
+            self.hooks.run_effects()
+        self.hooks.send_demands()
+        if self.reactor.dirty:
+            self.reactor.flush_dirty()
+
+    def tick_soon(self) -> None:
+        """Schedules housekeeping every `recall_after_ms` while there is work, under the lock."""
+        if not self._ticking and not self.closed:
+            self._ticking = True
+            self.reactor.call_later(self.config.recall_after_ms, self._tick)
+
+    def _tick(self) -> None:
+        self._ticking = False
+        self.process_releases()
+        busy = self.hooks.tick()
+        self.flush()
+        if busy:
+            self._idle_ms = IDLE_TICK_MS
+            self.tick_soon()
+        elif self.entries and not self.closed:
+            # Only references remain, which user code may release silently: poll with backoff.
+            self._ticking = True
+            self.reactor.call_later(self._idle_ms, self._tick)
+            self._idle_ms = min(2 * self._idle_ms, IDLE_TICK_MAX_MS)
+
+    # --- the background loop -----------------------------------------------------------------------------------------
+
+    def start_loop(self) -> None:
+        """Starts the thread that drives the reactor when no user thread does."""
+        self._loop = Background(self.reactor)
+        self._loop.start()
+
+    def ask_loop(self, callback: Callable[[], object]) -> bool:
+        """Runs a function in that thread. Safe anywhere, even in signal handlers. False if there is no thread."""
+        return self._loop is not None and self._loop.ask(callback)
+
+    def stop_loop(self) -> None:
+        """Ends that thread and closes all links."""
+        if self._loop is not None:
+            self._loop.stop()
+        with self.lock:
+            self.reactor.close()
+
+    def check_entry(self) -> None:
+        """Raises ReentrantCallError when the caller has interrupted the runtime in this thread."""
+        if self.inside():
+            raise ReentrantCallError("ftray was called from a finaliser or signal handler that had interrupted ftray")
+
+    def check_open(self) -> None:
+        """Raises LocalRayletDiedError when the session has ended under the caller."""
+        if self.closed:
+            raise LocalRayletDiedError(self.close_reason)
