@@ -20,6 +20,7 @@ from ftray.ownership.references import ReferenceTable
 from ftray.wire.loop import Background
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.worker.runtime.observer import TaskObserver
 
 IDLE_TICK_MS, IDLE_TICK_MAX_MS = 100, 800
 """Initial and maximum interval at which an idle process handles released references."""
@@ -75,6 +76,8 @@ class Runtime:
         self.root_context = TaskContext(b"", b"")
         self.actor_place = b""
         """The placement group of the actor hosted here."""
+        self.observer: TaskObserver | None = None
+        """Set while the job is traced."""
         self.closed = False
         self.close_reason = ""
         self._ticking = False
