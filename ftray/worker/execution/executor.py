@@ -45,6 +45,7 @@ from ftray.worker.actor_host.migration import Moving
 from ftray.worker.actor_host.modes import TERMINATE
 from ftray.worker.actor_host.startup import become_actor
 from ftray.worker.core import Core
+from ftray.worker.execution.cancellation import WorkerCancels
 from ftray.worker.execution.environment import apply_environment, enter_job
 from ftray.worker.execution.printing import Prints
 from ftray.worker.execution.replies import Replies
@@ -58,7 +59,6 @@ from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.interrupts import TaskInterrupts
 from ftray.worker.runtime.waiting import block
-from ftray.worker.submission.cancellation import WorkerCancels
 
 if TYPE_CHECKING:
     from ftray.worker.actor_host.modes import ActorMode
