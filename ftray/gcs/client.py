@@ -400,6 +400,10 @@ class GcsClient:
         if self.on_heads is not None:
             self._call(self.on_heads, endpoints)
 
+    def has_commands(self) -> bool:
+        """Whether a command is still unanswered."""
+        return bool(self._commands)
+
     def needs_link(self) -> bool:
         """Link callback: whether any request or watch is active."""
         return bool(self._commands or self._reads or self._whole or self._keyed)

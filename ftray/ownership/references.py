@@ -37,7 +37,7 @@ travel back along it); weighted counts (a dead holder's weight is lost, and the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from ftray.ownership.reference_audit import audit, rows
 from ftray.ownership.reference_types import (
@@ -408,6 +408,16 @@ class ReferenceTable:
         ]  # fmt: skip
 
     # Queries
+
+    @property
+    def borrowed_by(self) -> Mapping[bytes, set[bytes]]:
+        """A live view: each borrower's objects that are owned here."""
+        return self._borrowed_by
+
+    @property
+    def handoffs(self) -> Mapping[Token, tuple[bytes, tuple[bytes, ...]]]:
+        """A live view: the receiver and the objects of each unacknowledged reply."""
+        return self._handoffs
 
     def holders(self) -> set[bytes]:
         """Processes that borrow this one's objects or have not acknowledged its replies."""

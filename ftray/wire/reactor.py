@@ -261,6 +261,10 @@ class Reactor:
         """The gate: readable when there are events and no other thread is reading."""
         return self._gate.fileno()
 
+    def events_fileno(self) -> int:
+        """Readable when there are events, whether or not the gate is open."""
+        return self._epoll.fileno()
+
     def close_gate(self) -> None:
         self._gate.modify(self._epoll.fileno(), 0)
 
@@ -675,6 +679,9 @@ class Reactor:
         """As `watch`, and takes the socket over: `unwatch` and `close` close it."""
         self._owned[sock.fileno()] = sock
         self.watch(sock.fileno(), callback)
+
+    def is_watching(self, fd: int) -> bool:
+        return fd in self._callbacks
 
     def unwatch(self, fd: int) -> None:
         if self._callbacks.pop(fd, None) is not None:
