@@ -315,7 +315,12 @@ class ToolReply(Message, tag=81):
 
     request: int
     error: str = ""
+    code: str = ""
+    """Classifies a head's `error`: a `Code` of the GCS, or `NO_CANDIDATE`. Empty from earlier releases."""
 
+
+NO_CANDIDATE = "no_candidate"
+"""No head at the given endpoint has asked to be added yet."""
 
 ANY_MESSAGE = (
     RegisterClient | AskDeathCause | ActorReady | Unregister | ClientAnswer | EnvironmentReady

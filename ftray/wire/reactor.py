@@ -265,6 +265,11 @@ class Reactor:
         """Readable when there are events, whether or not the gate is open."""
         return self._epoll.fileno()
 
+    @property
+    def events_fd(self) -> int:
+        """Readable when there are events, also while the gate is closed: for nesting this reactor in another loop."""
+        return self._epoll.fileno()
+
     def close_gate(self) -> None:
         self._gate.modify(self._epoll.fileno(), 0)
 
@@ -679,6 +684,9 @@ class Reactor:
         """As `watch`, and takes the socket over: `unwatch` and `close` close it."""
         self._owned[sock.fileno()] = sock
         self.watch(sock.fileno(), callback)
+
+    def is_watching(self, fd: int) -> bool:
+        return fd in self._callbacks
 
     def is_watching(self, fd: int) -> bool:
         return fd in self._callbacks
