@@ -41,10 +41,9 @@ from ftray.ownership.tasks import FunctionInfo
 from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import ActorCreation
 from ftray.worker.core import Core, core_or_none
-from ftray.worker.objects.access import Answer
 from ftray.worker.objects.refs import ObjectRef, check_current
-from ftray.worker.rpc.function_table import export
-from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.rpc.gcs_access import HANDLES
+from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import NONE_PICKLED
 from ftray.worker.submission.task_submitter import INDEX0
 
@@ -178,7 +177,7 @@ class ActorClass(Makes[T, P]):
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
             made = core.actors.creation.create(creation, register, deps, holds, wait=bool(name))
-            handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core)
+            handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core.objects)
             if made == actor_id:
                 break
             with core.runtime.lock:
@@ -211,7 +210,7 @@ class ActorClass(Makes[T, P]):
         if info is None:
             data, class_id = serialize_function(definition.cls)
             info = FunctionInfo(class_id, definition.cls.__name__)
-            export(core, info, data)
+            core.functions.export(info, data)
             definition.exported.clear()
             definition.exported[core.runtime.worker_id] = info
         return info
@@ -389,7 +388,7 @@ def _find(core: Core, name: str, namespace: str) -> ActorHandle | None:
     with core.runtime.lock:
         core.gcs.named_actor(namespace, name, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, f"looking for actor {name!r}")
+    core.gcs.wait(answer, f"looking for actor {name!r}")
     core.runtime.check_open()
     return None if answer.message is None else _handle_of(core, answer.message)
 
@@ -399,7 +398,7 @@ def _handle_of(core: Core, record: ActorRecord) -> ActorHandle | None:
     with core.runtime.lock:
         core.gcs.read_kv(HANDLES, record.actor_id, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, f"looking for actor {record.name!r}")
+    core.gcs.wait(answer, f"looking for actor {record.name!r}")
     core.runtime.check_open()
     if answer.message is None:
         return None
@@ -430,7 +429,7 @@ def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: Han
             core.runtime.table.add_borrowed(object_id, record.owner_worker_id, owner_endpoint).local += 1
             core.runtime.table.register(object_id)
         core.runtime.flush()
-    return ActorHandle(ObjectRef(object_id, core), facts)
+    return ActorHandle(ObjectRef(object_id, core.objects), facts)
 
 
 def current_actor(core: Core) -> ActorHandle:
@@ -447,7 +446,7 @@ def current_actor(core: Core) -> ActorHandle:
     with core.runtime.lock:
         core.gcs.actor(executor.actor_id, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "current_actor")
+    core.gcs.wait(answer, "current_actor")
     core.runtime.check_open()
     if answer.message is None:
         raise RuntimeError("the GCS does not know this actor any more")
@@ -468,7 +467,7 @@ def _actor_records(core: Core) -> list[ActorRecord]:
     with core.runtime.lock:
         core.gcs.actors(answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "list_named_actors()")
+    core.gcs.wait(answer, "list_named_actors()")
     core.runtime.check_open()
     if answer.message is None:
         raise ActorDiedError("no GCS answers")

@@ -12,6 +12,7 @@ import msgspec
 
 from ftray.api.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.arguments import pack
+from ftray.api.entry import running_core
 from ftray.api.generators import returned
 from ftray.api.options import (
     METHOD_OPTIONS,
@@ -111,7 +112,7 @@ class ActorHandle(Of[T_co]):
     def __init__(self, ref: ObjectRef[Any], facts: HandleFacts) -> None:
         self._ftray_ref = ref
         self._ftray_facts = facts
-        core = ref._core
+        core = running_core()
         self._ftray_core = core
         self._ftray_methods = {}
         with core.runtime.lock:
@@ -249,9 +250,9 @@ class ActorMethod(Method[P, R]):
         if kept:
             kept.clear()
         if count == 1:
-            return ObjectRef(task_id + INDEX0, core)
+            return ObjectRef(task_id + INDEX0, core.objects)
         if count == 0:
             return None
         if count < 0:
             return returned(core, task_id, count)
-        return [ObjectRef(object_id, core) for object_id in return_ids(task_id, count)]
+        return [ObjectRef(object_id, core.objects) for object_id in return_ids(task_id, count)]

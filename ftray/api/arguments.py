@@ -30,7 +30,7 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
     kept: list[Any] = []
     deps = []
     for position, serialized in packed.large:
-        ref: ObjectRef[Any] = ObjectRef(core.objects.put(serialized), core)
+        ref: ObjectRef[Any] = ObjectRef(core.objects.put(serialized), core.objects)
         kept.append(ref)
         deps.append((position, ref._id))
     data = payload.to_bytes()

@@ -22,9 +22,8 @@ from ftray.wire.process_endpoints import place_of
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
-from ftray.worker.objects.access import Answer
-from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
-from ftray.worker.runtime.waiting import block
+from ftray.worker.rpc.gcs_access import HANDLES
+from ftray.worker.runtime.waiting import Answer, block
 
 ENDS_TOLD_S = 1.0
 
@@ -250,7 +249,7 @@ def nodes() -> list[dict[str, Any]]:
     with core.runtime.lock:
         core.gcs.nodes(answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "ftray.nodes()")
+    core.gcs.wait(answer, "ftray.nodes()")
     core.runtime.check_open()
     return [
         {

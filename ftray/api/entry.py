@@ -17,6 +17,7 @@ from ftray import system
 from ftray.exceptions import NotInitializedError
 from ftray.worker import core as core_module
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime import fork_guard
 
 OWN_THREADS = "ftray-"
@@ -40,7 +41,7 @@ def running_core() -> Core:
 
 def _begin(given: Any) -> Core:
     for each in given if isinstance(given, list | tuple) else (given,):
-        if isinstance(getattr(each, "_core", None), Core):
+        if isinstance(getattr(each, "_core", None), Core) or isinstance(each, ObjectRef):
             return running_core()  # raises NotInitializedError
     if fork_guard.forked:
         raise NotInitializedError(

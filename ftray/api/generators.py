@@ -31,7 +31,7 @@ R = TypeVar("R")
 def returned(core: Core, task_id: bytes, num_returns: int) -> Any:
     """Builds the return value of a generator task call."""
     if num_returns == DYNAMIC:
-        return ObjectRef(return_id(task_id, 0), core)
+        return ObjectRef(return_id(task_id, 0), core.objects)
     return ObjectRefGenerator(core, task_id)
 
 
@@ -49,7 +49,7 @@ class ObjectRefGenerator(Generic[R]):
     def __init__(self, core: Core, task_id: bytes) -> None:
         self._core = core
         self._handle_id = return_id(task_id, HANDLE_INDEX)
-        self._generator_ref: ObjectRef[None] = ObjectRef(return_id(task_id, COMPLETION_INDEX), core)
+        self._generator_ref: ObjectRef[None] = ObjectRef(return_id(task_id, COMPLETION_INDEX), core.objects)
         self._record: StreamRecord = core.streams.records[task_id]
 
     def __del__(self) -> None:
@@ -93,7 +93,7 @@ class ObjectRefGenerator(Generic[R]):
                 done = core.objects.block(waiter, None)
         finally:
             if not done:
-                core.objects._unhang([head_id], waiter)
+                core.objects.remove_waiter([head_id], waiter)
 
     def __aiter__(self) -> ObjectRefGenerator[R]:
         return self
@@ -114,7 +114,7 @@ class ObjectRefGenerator(Generic[R]):
                 done = True
             finally:
                 if not done:
-                    core.objects._unhang([head_id], waiter)  # type: ignore[arg-type]
+                    core.objects.remove_waiter([head_id], waiter)  # type: ignore[arg-type]
 
     # --- looking -----------------------------------------------------------------------------------------------------
 

@@ -63,21 +63,12 @@ def join(
     worker_id = system.urandom(16)
     session_dir: str = info["session_dir"]
     endpoint = f"unix:{session_dir}/sockets/d-{worker_id.hex()[:12]}.sock"
-    core = Core(
-        Runtime(
-            Config(),
-            bytes.fromhex(info["token"]),
-            bytes.fromhex(info["cluster_id"]),
-            worker_id,
-            endpoint,
-            is_driver=True,
-        )
-    )
+    token, cluster_id = bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"])
+    core = assemble(Runtime(Config(), token, cluster_id, worker_id, endpoint, is_driver=True), session_dir)
     core.runtime.raylet_endpoint = info["raylet_endpoint"]
     NAMES.share(session_dir)
-    assemble(core, session_dir)
     printer = OutputPrinter() if log_to_driver else None
-    core.log_sink = printer
+    core.raylet.log_sink = printer
 
     def accept(link: Link) -> Handler | None:
         return core.peers if link.role == ROLE_PEER else None
@@ -127,7 +118,7 @@ def join(
         if trace is not None:
             from ftray.worker.diagnostics.tracing import Tracer
 
-            core.trace_sink = trace.write
+            core.raylet.trace_sink = trace.write
             Tracer(core, trace.write).begin()
         if system.owns_interpreter:
             fork_guard.install()
@@ -193,8 +184,8 @@ def leave(core: Core, node_ends: bool = True) -> None:
             core.raylet.send(Unregister("shutdown"))
             core.runtime.flush()
     if goodbye:
-        flush_before_exit(core)
-    if goodbye and (core.log_sink is not None or core.trace_sink is not None):
+        flush_before_exit(core.runtime, core.raylet.link)
+    if goodbye and (core.raylet.log_sink is not None or core.raylet.trace_sink is not None):
         block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.runtime.lock:
         if not core.runtime.closed:

@@ -29,7 +29,7 @@ def put(value: R) -> ObjectRef[R]:
     if isinstance(value, ObjectRef):
         raise TypeError("ftray.put of an ObjectRef: pass the reference itself, or put a list that contains it")
     core = get_core()
-    return ObjectRef(core.objects.put(serialize(value)), core)
+    return ObjectRef(core.objects.put(serialize(value)), core.objects)
 
 
 @overload
@@ -56,7 +56,7 @@ def get(refs: Any, *, timeout: float | None = None) -> Any:
     core = get_core(refs)
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
-        if refs._core is not core:
+        if refs._objects is not core.objects:
             check_current(refs)
         return core.objects.get_one(refs, timeout)
     if isinstance(refs, ObjectRefGenerator):
@@ -158,7 +158,7 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
         raise TypeError(f"ftray.{call} takes an ObjectRef or a list of them, not {type(refs).__name__}")
     core = get_core(refs)
     for index, ref in enumerate(refs):
-        if type(ref) is ObjectRef and ref._core is core:
+        if type(ref) is ObjectRef and ref._objects is core.objects:
             continue
         if not isinstance(ref, ObjectRef):
             if isinstance(ref, ObjectRefGenerator):
@@ -171,7 +171,7 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
                 generators.append(ref)
                 continue
             raise TypeError(f"ftray.{call} takes ObjectRefs, but item {index} is {type(ref).__name__}: {ref!r:.80}")
-        if ref._core is not core:
+        if ref._objects is not core.objects:
             check_current(ref)
     return list(refs)
 

@@ -48,9 +48,7 @@ from ftray.raylet.runtime_envs.packages import (
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.worker.core import Core
-from ftray.worker.objects.access import Answer
-from ftray.worker.rpc.function_table import export
-from ftray.worker.rpc.gcs_access import wait_for_gcs
+from ftray.worker.runtime.waiting import Answer
 
 log = logging.getLogger("ftray")
 
@@ -117,7 +115,7 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
     if hook is not None and not isinstance(hook, str):
         data, function_id = serialize_function(hook)
         name = getattr(hook, "__qualname__", type(hook).__qualname__)
-        export(core, FunctionInfo(function_id, f"the setup hook {name}"), data)
+        core.functions.export(FunctionInfo(function_id, f"the setup hook {name}"), data)
         env["worker_process_setup_hook"] = f"gcs://ftray_hook_{function_id.hex()}"
     return env
 
@@ -425,7 +423,7 @@ def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:
     with core.runtime.lock:
         core.gcs.read_kv(PACKAGES, digest, there.give)
         core.runtime.flush()
-    wait_for_gcs(core, there, "uploading a runtime_env")
+    core.gcs.wait(there, "uploading a runtime_env")
     if there.message is None:
         log.info("%s: uploading %s (%d bytes)", field, full, len(data))
         chunk_bytes = min(CHUNK_BYTES, core.runtime.config.value_bytes_max)
@@ -451,7 +449,7 @@ def _put(core: Core, what: str, namespace: str, key: bytes, value: bytes) -> Non
         core.runtime.check_open()
         core.gcs.command(KvPut(namespace, key, value), stored.give)
         core.runtime.flush()
-    wait_for_gcs(core, stored, "uploading a runtime_env")
+    core.gcs.wait(stored, "uploading a runtime_env")
     result = stored.message
     core.runtime.check_open()
     if result is None:

@@ -24,9 +24,8 @@ from ftray.scheduling.resources import ResourceSet
 from ftray.serialization.codec import serialize
 from ftray.wire.placement import LabelRule
 from ftray.worker.core import Core
-from ftray.worker.objects.access import Answer
 from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.rpc.gcs_access import wait_for_gcs
+from ftray.worker.runtime.waiting import Answer
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 
@@ -95,13 +94,13 @@ class PlacementGroup:
             core.runtime.table.add_owned(object_id)
             core.groups.when_settled(self._id, told)
             core.runtime.flush()
-        return ObjectRef(object_id, core)
+        return ObjectRef(object_id, core.objects)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
         """Waits for the group, and returns whether it became ready in time."""
         ref = self.ready()
         try:
-            ref._core.objects.get((ref,), timeout_seconds)
+            ref._objects.get((ref,), timeout_seconds)
         except (GetTimeoutError, TaskPlacementGroupRemoved):
             return False
         return True
@@ -179,7 +178,7 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
     with core.runtime.lock:
         core.gcs.named_group(core.runtime.namespace, placement_group_name, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "get_placement_group")
+    core.gcs.wait(answer, "get_placement_group")
     core.runtime.check_open()
     if answer.message is None:
         raise ValueError(
@@ -205,7 +204,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     with core.runtime.lock:
         core.gcs.groups(answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "placement_group_table")
+    core.gcs.wait(answer, "placement_group_table")
     core.runtime.check_open()
     return {record.group_id.hex(): _row(record) for record in answer.message or ()}
 
@@ -261,7 +260,7 @@ def _told(core: Core, command: Any, what: str) -> Result:
     with core.runtime.lock:
         core.gcs.command(command, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, what)
+    core.gcs.wait(answer, what)
     core.runtime.check_open()
     result: Result = answer.message
     return result
@@ -272,7 +271,7 @@ def _record(core: Core, group_id: bytes) -> GroupRecord | None:
     with core.runtime.lock:
         core.gcs.group(group_id, answer.give)
         core.runtime.flush()
-    wait_for_gcs(core, answer, "the placement group")
+    core.gcs.wait(answer, "the placement group")
     core.runtime.check_open()
     record: GroupRecord | None = answer.message
     return record

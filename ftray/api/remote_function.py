@@ -34,7 +34,6 @@ from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import STREAMING
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.rpc.function_table import export
 from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
 
@@ -112,7 +111,7 @@ class RemoteFunction(Runs[F]):
         if info is None:
             data, function_id = serialize_function(self._function)
             info = FunctionInfo(function_id, self._function.__qualname__)
-            export(core, info, data)
+            core.functions.export(info, data)
             self._shared.clear()
             self._shared[core.runtime.worker_id] = info
         name = self._options.get("name")
@@ -186,12 +185,12 @@ class RemoteFunction(Runs[F]):
         if kept:
             kept.clear()
         if count == 1:
-            return ObjectRef(task_id + INDEX0, core)
+            return ObjectRef(task_id + INDEX0, core.objects)
         if count == 0:
             return None
         if count < 0:
             return returned(core, task_id, count)
-        return [ObjectRef(object_id, core) for object_id in return_ids(task_id, count)]
+        return [ObjectRef(object_id, core.objects) for object_id in return_ids(task_id, count)]
 
     def __getattr__(self, name: str) -> Any:
         if name in _LATE:

@@ -313,8 +313,7 @@ def _check_actor(actor: Any, what: str) -> None:
 def _death(result: Any) -> ActorDiedError | None:
     """Returns a finished call's error if it shows that the actor is permanently dead."""
     for ref in result if isinstance(result, list | tuple) else [result]:
-        core = ref._core
-        entry = core.runtime.entries.get(ref._id)
+        entry = ref._objects.runtime.entries.get(ref._id)
         if entry is not None and isinstance(entry.value, ActorDiedError):
             return entry.value
     return None

@@ -34,7 +34,7 @@ def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[st
     core = get_core(given)
     checked = check_refs(given, "util.prefetch")
     wanted = _node_ids(nodes)
-    begun = Prefetch(core, checked, wanted)
+    begun = Prefetch(core.objects, core.raylet, checked, wanted)
     begun.begin()
     return begun.future
 

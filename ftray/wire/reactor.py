@@ -688,9 +688,6 @@ class Reactor:
     def is_watching(self, fd: int) -> bool:
         return fd in self._callbacks
 
-    def is_watching(self, fd: int) -> bool:
-        return fd in self._callbacks
-
     def unwatch(self, fd: int) -> None:
         if self._callbacks.pop(fd, None) is not None:
             self._epoll.unregister(fd)

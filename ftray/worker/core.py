@@ -1,55 +1,45 @@
-"""The core of a driver or worker: one lock, one reactor, the reference table, and their components.
+"""The core of a driver or worker: all of its components, as the public API uses them.
 
-Role: shell. `Core` connects the components and runs the effects of the reference table:
-- `objects.ObjectPlane`: values, `get`, `wait`, `put`, the node's store
-- `submit.Submitter`: tasks, leases, retries
-- `actors.ActorClient`: actors created and called here
-- `liveness.Liveness`: peer connections and failure detection
-- `peers.Peers`: borrowing, and serving values to borrowers
-- `raylet_client.RayletClient`: the link to this node's raylet
-- `outcomes.Outcomes`: results of tasks and calls
-- `recovery.Recovery`: recovers lost objects; `reconstruction` is its logic
-- `cancelling.Canceller`: cancels tasks submitted here
-- `execution.Executor`: runs pushed tasks, in workers
-- `callbacks.Callbacks`: threads for work that must not run under the lock
-
-Rules: no code blocks, calls user code or serialises under `lock`. Each entry from a user thread begins with `drain`
-(released references) and ends with `settle` (effects). Finalisers only append to `released` and `unviewed`.
+Role: wiring. `Core` builds the lower layers, and passes each event that concerns several components to them in a fixed
+order: the effects of the reference table, and the deaths of processes and nodes. `assembly.py` adds the upper layers.
+No component refers to `Core`.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.config import Config
-from ftray.exceptions import LocalRayletDiedError, NotInitializedError
-from ftray.ownership.objects import PENDING
+from ftray.exceptions import LocalRayletDiedError
+from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.references import (
     AckReturns,
     AddBorrower,
     BorrowLost,
+    Entry,
     Forgot,
     Freed,
     PinAtOwner,
     RemoveBorrower,
     TaskMayReply,
 )
-from ftray.worker.rpc.peer_queries import Questions
-from ftray.worker.rpc.recent_exports import RecentExports
+from ftray.wire.messages import GcsEndpoints
+from ftray.wire.node_messages import NodeGone
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import Borrowing
+from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.node_losses import log_summary
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
-from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.state import Runtime, current, not_initialized
 
 if TYPE_CHECKING:
     from ftray.ownership.reconstruction import Reconstruction
     from ftray.worker.execution.executor import Executor
-    from ftray.worker.objects.access import ObjectPlane
-    from ftray.worker.objects.borrowing import Peers
-    from ftray.worker.rpc.gcs_access import GcsAccess
-    from ftray.worker.rpc.liveness import Liveness
-    from ftray.worker.rpc.raylet_client import RayletClient
     from ftray.worker.submission.actor_submitter import ActorClient
     from ftray.worker.submission.cancellation import Canceller
     from ftray.worker.submission.placement_groups import Groups
@@ -58,49 +48,44 @@ if TYPE_CHECKING:
     from ftray.worker.submission.task_manager import Outcomes
     from ftray.worker.submission.task_submitter import Submitter
 
-log = logging.getLogger("ftray.worker")
+HANDLE_INDEX = bytes(4)
+"""The end of the id of the object that stands for an actor's handle."""
 
 
 class Core:
     """The runtime state of one driver or worker. `worker_id` identifies it in the cluster."""
 
-    objects: ObjectPlane
     outcomes: Outcomes
     submitter: Submitter
     actors: ActorClient
-    liveness: Liveness
-    peers: Peers
     streams: Streams
-    raylet: RayletClient
     reconstruction: Reconstruction
     recovery: Recovery
-    gcs: GcsAccess
     groups: Groups
     canceller: Canceller
     executor: Executor | None
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectPlane] = ObjectPlane) -> None:
         self.runtime = runtime
         runtime.hooks = self
         self.executor = None
-        self.sites: dict[bytes, str] | None = None
-        """Where objects were created, for `ftray memory`; None unless `record_call_sites` is set."""
-        self.log_sink: Callable[[Any], None] | None = None
-        self.trace_sink: Callable[[bytes], None] | None = None
-        """Receives event log lines, in a driver that traces."""
-        self.on_let_go: Callable[[], None] | None = None
-        """Called after effects such as freeing or forgetting objects, which an exiting worker may await."""
-        self.callbacks = Callbacks(self)
-        self.questions = Questions()
-        self.exports = RecentExports()
-
+        self.gcs = gcs
+        self.callbacks = Callbacks(runtime)
+        self.raylet = RayletClient(runtime, self.fail_all)
+        self.liveness = Liveness(runtime, self.raylet, gcs, self._on_process_dead)
+        self.peers = Peers(runtime, self.liveness)
+        self.functions = FunctionTable(runtime, gcs, self.peers)
+        self.objects = objects_type(runtime, self.raylet, gcs, self.peers, self.callbacks)
+        self.borrowing = Borrowing(runtime, self.peers, self.objects)
+        self.raylet.router.register(NodeGone, self._on_node_dead)
+        self.raylet.router.register(GcsEndpoints, lambda message: gcs.set_endpoints(message.endpoints))
         self.adopt_config(runtime.config)
 
     def adopt_config(self, config: Config) -> None:
         """Applies the session's settings, which a driver receives when it registers."""
         self.runtime.config = config
-        if config.record_call_sites and self.sites is None:
-            self.sites = {}
+        if config.record_call_sites and self.objects.sites is None:
+            self.objects.sites = {}
 
     # --- entry points -----------------------------------------------------------------------------------------------
 
@@ -114,23 +99,36 @@ class Core:
         while table.effects:
             for effect in table.take_effects():
                 if isinstance(effect, Freed):
-                    self.objects.freed(effect.object_id, effect.entry)
+                    self._on_freed(effect.object_id, effect.entry)
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
+                    if effect.object_id.endswith(HANDLE_INDEX):
+                        self.actors.handle_freed(effect.object_id)
                 elif isinstance(effect, AddBorrower):
-                    self.peers.add_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
+                    self.borrowing.add_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, RemoveBorrower):
-                    self.peers.remove_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
+                    self.borrowing.remove_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, PinAtOwner):
-                    self.peers.pin_at_owner(effect.owner, effect.owner_endpoint, effect.object_ids)
+                    self.borrowing.pin_at_owner(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, BorrowLost):
                     self.objects.borrow_lost(effect.object_id, effect.entry)
                 elif isinstance(effect, AckReturns):
-                    self.peers.ack_returns(effect.token)
+                    self.borrowing.ack_returns(effect.token)
                 elif isinstance(effect, TaskMayReply) and self.executor is not None:
                     self.executor.replies.may_reply(effect.token)
-        if self.on_let_go is not None:
-            self.on_let_go()
+        if self.runtime.on_effects_run is not None:
+            self.runtime.on_effects_run()
+
+    def _on_freed(self, object_id: bytes, entry: Entry) -> None:
+        self.objects.freed(object_id, entry)
+        if entry.state is IN_STORE:
+            self.recovery.on_freed(object_id, entry.value.node_id)
+        elif entry.task is not None:
+            self.streams.let_go(object_id, entry.task)
+        elif (moved := self.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
+            self.recovery.on_freed(object_id, None)
+        if object_id.endswith(HANDLE_INDEX):
+            self.actors.handle_freed(object_id)
 
     def drop_views(self) -> None:
         self.objects.drop_views()
@@ -141,6 +139,31 @@ class Core:
 
     def tick(self) -> bool:
         return self.submitter.tick()
+
+    def on_fork(self) -> None:
+        set_core(None)
+        if self.executor is not None:
+            self.executor.forked = True
+            self.executor.reactor.abandon()
+
+    # --- failures -----------------------------------------------------------------------------------------------------
+
+    def _on_process_dead(self, worker_id: bytes, endpoint: str, why: str) -> None:
+        dialled = self.peers.close_dead(worker_id, why)
+        self.runtime.table.process_died(worker_id)
+        self.objects.owner_died(worker_id, endpoint or dialled, why)
+
+    def _on_node_dead(self, message: NodeGone) -> None:
+        node_id, why = message.node_id, message.why
+        processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
+        objects = self.recovery.on_node_dead(node_id, why)
+        self.submitter.node_gone(node_id, why)
+        lost = self.submitter.interrupted.pop(node_id, 0), objects, self.actors.node_gone(node_id, why)
+        log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
+        if self.executor is not None:
+            self.executor.node_gone(node_id, why)
+        self.liveness.on_node_dead(node_id, why, processes, message.heirs)
+        self.runtime.flush()
 
     def stop_loop(self) -> None:
         """Ends the service loop and the callback threads, and closes all links."""
@@ -170,16 +193,14 @@ process = system.process_local(_Process)
 def set_core(core: Core | None) -> None:
     """Sets this process's core."""
     process.core = core
+    current.runtime = core.runtime if core is not None else None
 
 
 def get_core() -> Core:
     """This process's core. Raises NotInitializedError."""
     core = process.core
     if core is None:
-        raise NotInitializedError(
-            "ftray is not running in this process: call ftray.init() first (and not after ftray.shutdown(), "
-            "nor in a child made by os.fork)"
-        )
+        raise not_initialized()
     return core
 
 

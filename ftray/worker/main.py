@@ -19,8 +19,7 @@ from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
 from ftray.worker import core as core_module
 from ftray.worker.actor_host.modes import leaves
-from ftray.worker.assembly import assemble
-from ftray.worker.core import Core
+from ftray.worker.assembly import assemble, attach_executor
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import install_stack_signal
 from ftray.worker.execution.executor import Executor
@@ -64,14 +63,15 @@ def worker_main(start: WorkerStart) -> None:
         install_stack_signal()
     config: Config = start.config
     endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
-    core = Core(Runtime(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False))
+    core = assemble(
+        Runtime(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False), start.session_dir
+    )
     core.runtime.node_id = start.node_id
     core.runtime.raylet_endpoint = start.raylet_endpoint
     executor = Executor(core, prints)
     executor.interrupts.install()
-    core.executor = executor
+    attach_executor(core, executor)
     NAMES.share(start.session_dir)
-    assemble(core, start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
     core.peers.absent = start.heir
 
@@ -83,7 +83,7 @@ def worker_main(start: WorkerStart) -> None:
 
     core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept).accept)
     core_module.set_core(core)
-    import_paths.install(core)
+    import_paths.install(core.runtime, core.peers)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
     try:
         core.raylet.connect(start.raylet_endpoint, hello)

@@ -26,8 +26,7 @@ from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
 from ftray.runtime_env import THREAD_VARIABLES, RuntimeEnv
 from ftray.worker.core import get_core
-from ftray.worker.objects.access import Answer
-from ftray.worker.runtime.waiting import block
+from ftray.worker.runtime.waiting import Answer, block
 
 SESSION = {"num_cpus": 2, "runtime_env": {"env_vars": {"WHOSE": "job", "JOB": "yes"}}}
 pytestmark = pytest.mark.usefixtures("session")

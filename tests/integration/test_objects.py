@@ -510,7 +510,7 @@ def test_a_long_wait_says_what_it_waits_for(caplog: pytest.LogCaptureFixture, mo
     from ftray.worker.core import get_core
 
     core = get_core()
-    monkeypatch.setattr(core, "config", msgspec.structs.replace(core.runtime.config, wait_warning_ms=50))
+    monkeypatch.setattr(core.runtime, "config", msgspec.structs.replace(core.runtime.config, wait_warning_ms=50))
 
     @ftray.remote
     def slow() -> int:

@@ -57,7 +57,7 @@ class Core:
 def test_a_thread_for_calls_is_started_as_soon_as_there_can_be_one(no_threads: pytest.MonkeyPatch) -> None:
     core: Any = Core()
     begun = threading.Event()
-    until_started(core, lambda: threading.Thread(target=begun.set).start())
+    until_started(core.runtime, lambda: threading.Thread(target=begun.set).start())
     core.due.pop()()
     no_threads.undo()
     core.due.pop()()
@@ -90,7 +90,7 @@ def test_the_output_of_workers_is_printed_with_what_comes_next(
 
 def test_callbacks_that_are_queued_when_the_session_ends_are_called(no_threads: pytest.MonkeyPatch) -> None:
     core: Any = Core()
-    callbacks = Callbacks(core)
+    callbacks = Callbacks(core.runtime)
     called: list[int] = []
     with core.runtime.lock:
         callbacks.submit(lambda: called.append(1))

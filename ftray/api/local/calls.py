@@ -102,7 +102,7 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
     """Deserializes a call's arguments. Its dependencies must be ready. Call without the lock."""
     if not payload:
         return [], {}
-    with loading_refs(core.peers.ref_loader(None)):
+    with loading_refs(core.objects.ref_loader(None)):
         given, kwargs = deserialize_args(payload)
     args = list(given)
     for position, object_id in deps:

@@ -13,6 +13,7 @@ from ftray.gcs.state.commands import AnyCommand, BundlesCommitted, BundlesPrepar
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, ActorState, GroupRecord, Table
 from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.runtime.state import Runtime
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore
@@ -30,11 +31,11 @@ class _Client:
 class LocalControl(GcsAccess):
     """Applies GCS commands and answers queries from an in-process `GcsState`."""
 
-    def __init__(self, core: LocalCore) -> None:
+    def __init__(self, core: LocalCore, runtime: Runtime) -> None:
         client: Any = _Client()
-        super().__init__(client)
+        super().__init__(runtime.reactor, client)
         self.core = core
-        self.state = GcsState(core.runtime.cluster_id)
+        self.state = GcsState(runtime.cluster_id)
         self._followed: dict[bytes, Callable[[GroupRecord | None, bytes], None]] = {}
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
@@ -44,7 +45,7 @@ class LocalControl(GcsAccess):
                 self._followed[change.key](change.record, change.key)  # type: ignore[arg-type]
             if change.table is not Table.ACTORS:
                 continue
-            self._changed(change)
+            self._on_actor_record(change)
             if isinstance(change.record, ActorRecord) and change.record.state is ActorState.DEAD:
                 self.core.actors.ended(change.key)
         callback(result)

@@ -26,10 +26,6 @@ from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble_recovery
 from ftray.worker.core import Core
 from ftray.worker.objects.access import ObjectPlane
-from ftray.worker.objects.borrowing import Peers
-from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.rpc.function_table import fetch
-from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -92,8 +88,10 @@ class LocalCore(Core):
     gcs: LocalControl
 
     def __init__(self, config: Any) -> None:
+        from ftray.api.local.control import LocalControl
+
         runtime = Runtime(config, b"", os.urandom(16), os.urandom(WORKER_ID_BYTES), "", is_driver=True)
-        super().__init__(runtime)
+        super().__init__(runtime, LocalControl(self, runtime), LocalObjects)
         self.runtime.node_id = os.urandom(NODE_ID_BYTES)
         self.runtime.job_id = os.urandom(JOB_ID_BYTES)
         self.runtime.root_context = TaskContext(driver_prefix(self.runtime.job_id, self.runtime.worker_id), b"")
@@ -114,7 +112,7 @@ class LocalCore(Core):
         """Returns an exported function or class. Call without the lock."""
         function = self._functions.get(function_id)
         if function is None:
-            function = self._functions[function_id] = fetch(self, function_id)
+            function = self._functions[function_id] = self.functions.fetch(function_id)
         return function
 
     def ask_node(self, what: str, arguments: Mapping[str, Any]) -> Any:
@@ -152,10 +150,10 @@ class LocalCore(Core):
 class LocalObjects(ObjectPlane):
     """Local-mode objects. Results are ready when a call returns, except for unfinished coroutines and generators."""
 
-    core: LocalCore
+    streams: LocalStreams
 
     def wait_ready(self, refs: Sequence[Any], timeout_s: float | None) -> Entry | None:
-        self.core.streams.drive([ref._id for ref in refs])
+        self.streams.drive([ref._id for ref in refs])
         return super().wait_ready(refs, timeout_s)
 
     def wait(self, refs: list[Any], num_returns: int, timeout_s: float | None) -> tuple[list[Any], list[Any]]:
@@ -165,16 +163,16 @@ class LocalObjects(ObjectPlane):
             if ready >= num_returns:
                 break
             if self.is_pending(object_id):
-                self.core.streams.drive([object_id])
+                self.streams.drive([object_id])
                 ready += not self.is_pending(object_id)
         return super().wait(refs, num_returns, timeout_s)
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
-        self.core.streams.drive([object_id])
+        self.streams.drive([object_id])
         super().when_ready(object_id, fn)
 
     def is_pending(self, object_id: bytes) -> bool:
-        entry = self.core.runtime.entries.get(object_id)
+        entry = self.runtime.entries.get(object_id)
         return entry is not None and entry.state is PENDING
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
@@ -192,20 +190,15 @@ def begin(
     for `runtime_env` the errors of `packaging.pack_environment`."""
     from ftray.api.local.actors import LocalActors, LocalCanceller
     from ftray.api.local.calls import LocalSubmitter
-    from ftray.api.local.control import LocalControl
     from ftray.api.local.items import LocalStreams
 
     core = LocalCore(config_from(os.environ, {**(system_config or {}), "inline_bytes_max": NO_LIMIT}))
-    core.objects = LocalObjects(core)
-    core.peers = Peers(core, ObjectRef)
-    core.raylet = RayletClient(core)
     core.outcomes = Outcomes(core)
     core.submitter = LocalSubmitter(core)
-    core.streams = LocalStreams(core)
+    core.streams = core.objects.streams = LocalStreams(core)
     core.actors = LocalActors(core)
     core.canceller = LocalCanceller(core)
     assemble_recovery(core)
-    core.gcs = LocalControl(core)
     core.groups = Groups(core)
     core.runtime.namespace = namespace or os.urandom(16).hex()
     spec = NodeSpec(**{name: value for name, value in new_node.items() if name != "object_store_memory"})
@@ -231,7 +224,7 @@ def begin(
             ),
         ):
             core.gcs.command(command, lambda result: None)
-    set_default_ref_loader(core.peers.ref_loader(None))
+    set_default_ref_loader(core.objects.ref_loader(None))
     core_module.set_core(core)
     fork_guard.install()
     core.runtime.start_loop()

@@ -293,7 +293,7 @@ class Engine:
         pickled = serialize(batch.items, "items")
         core = self.core
         if pickled.refs or pickled.size > core.runtime.config.inline_bytes_max:
-            return batch.kind, ObjectRef(core.objects.put(pickled), core)
+            return batch.kind, ObjectRef(core.objects.put(pickled), core.objects)
         return batch.kind | PICKLED, pickled.to_bytes()
 
     # --- answers -----------------------------------------------------------------------------------------------------

@@ -128,7 +128,9 @@ class Lane:
         try:
             if message.deps and any(dep.value.kind == IN_STORE for dep in message.deps):  # large, or even on disk
                 prepare = partial(mode.prepare, executor, message, payload)
-                args, kwargs, held = await in_thread(executor.core, prepare, partial(mode.unprepare, executor, message))
+                args, kwargs, held = await in_thread(
+                    executor.core.callbacks, prepare, partial(mode.unprepare, executor, message)
+                )
             else:
                 args, kwargs, held = mode.prepare(executor, message, payload)
             result = mode.method(message)(*args, **kwargs)
@@ -217,7 +219,7 @@ class LoopMode(BaseMode):
         """Reads until actor exit, work for the main thread, or `end_reading`; then calls `stop_main`."""
         self._reading = True
         self._reader = None
-        until_started(self.executor.core, self._start_reader)
+        until_started(self.executor.core.runtime, self._start_reader)
 
     def _start_reader(self) -> None:
         with self.starting:
@@ -256,7 +258,7 @@ class LoopMode(BaseMode):
                 self._queued[message.task_id] = link, message
                 lane.post((link, message, payload))
                 if lane is not self.main and lane.thread is None:
-                    until_started(executor.core, lane.begin)
+                    until_started(executor.core.runtime, lane.begin)
         if executor.exiting:
             self.leave_in_time()
         self.stop_main()

@@ -292,7 +292,7 @@ class ThreadMode(BaseMode):
         pool.queue.put((executor, link, message, payload))
         pool.dispatched += 1
         if pool.short:
-            until_started(executor.core, partial(self._grow, pool))
+            until_started(executor.core.runtime, partial(self._grow, pool))
 
     def _grow(self, pool: _Pool) -> None:
         """Adds a thread if needed. Raises RuntimeError."""

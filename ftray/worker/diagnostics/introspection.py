@@ -18,9 +18,9 @@ from ftray.ownership.reference_audit import reasons
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
-from ftray.worker.objects.wait_reasons import describe
 from ftray.worker.rpc import import_paths
 from ftray.worker.submission.idle import give_back
+from ftray.worker.submission.wait_reasons import describe
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -87,7 +87,7 @@ def _references(core: Core, limit: int) -> dict[str, Any]:
                 "state": _STATES[entry.state],
                 "size_bytes": size,
                 "reasons": list(reasons(entry)),
-                "site": shown(core.sites.get(object_id, "")) if core.sites is not None else "",
+                "site": shown(core.objects.sites.get(object_id, "")) if core.objects.sites is not None else "",
             }
         )
     pinned = [object_id.hex() for object_id in core.objects.pins]

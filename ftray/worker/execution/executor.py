@@ -51,14 +51,12 @@ from ftray.worker.execution.printing import Prints
 from ftray.worker.execution.replies import Replies
 from ftray.worker.execution.shutdown import Ending
 from ftray.worker.execution.task_events import TaskEvents
-from ftray.worker.objects.access import Answer
 from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.rpc.function_table import fetch
 from ftray.worker.runtime.context import current_task, task_context
 from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.interrupts import TaskInterrupts
-from ftray.worker.runtime.waiting import block
+from ftray.worker.runtime.waiting import Answer, block
 
 if TYPE_CHECKING:
     from ftray.worker.actor_host.modes import ActorMode
@@ -343,7 +341,7 @@ class Executor:
         function = self.functions.get(function_id)
         if function is None:
             self.ending.install()
-            function = fetch(self.core, function_id, submitter)
+            function = self.core.functions.fetch(function_id, submitter)
             self.functions[function_id] = function
         return function
 
@@ -444,7 +442,7 @@ class Executor:
         core = self.core
         token = (message.task_id, message.attempt)
         offset = message.args_bytes
-        with loading_refs(core.peers.task_ref_loader(token)):
+        with loading_refs(core.objects.task_ref_loader(token)):
             args, kwargs = deserialize_args(payload[:offset])
         stored: list[tuple[int | str, bytes]] = []
         for dep in message.deps:

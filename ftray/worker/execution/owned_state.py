@@ -179,7 +179,7 @@ class Owning:
                     core.raylet.send(keeps)
                 core.runtime.flush()
             if said is None:
-                core.on_let_go = executor.wake
+                core.runtime.on_effects_run = executor.wake
                 executor.functions.clear()
                 system.collect_garbage()  # what the functions kept may be large
             said = keeps

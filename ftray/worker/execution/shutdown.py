@@ -24,8 +24,10 @@ from functools import partial
 from types import CodeType, FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+import msgspec
+
 from ftray import system
-from ftray.wire.messages import Unregister
+from ftray.wire.messages import ClientAnswer, Unregister
 from ftray.wire.process_endpoints import place_of
 from ftray.wire.termination import termination_flags
 from ftray.worker.runtime import interrupts
@@ -103,7 +105,8 @@ class Ending:
         self.hands_over = True
         self._await_submitted()
         with core.runtime.lock:
-            core.raylet.say_events()
+            if core.raylet.link is not None and (rows := executor.events.rows(executor.events.kept_max)):
+                core.raylet.link.send(ClientAnswer(0), msgspec.json.encode({"events": rows}))
             core.raylet.send(Unregister(executor.exiting, executor.exit_code))
             core.runtime.flush()
         self._run_exit_functions()
@@ -188,7 +191,7 @@ class Ending:
             if not self._finished:
                 self._finished = True
                 self._hand_over()
-                flush_before_exit(self.executor.core)
+                flush_before_exit(self.executor.core.runtime, self.executor.core.raylet.link)
 
     def _hand_over(self) -> None:
         """Transfers ownership to a successor if others hold this process's objects."""

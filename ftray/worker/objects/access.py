@@ -11,7 +11,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from pickle import loads
+from typing import Any, Protocol
 
 from ftray import system
 from ftray.exceptions import (
@@ -25,7 +26,8 @@ from ftray.exceptions import (
 )
 from ftray.ids import PUT_INDEX, return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
-from ftray.ownership.references import Entry
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import load_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
@@ -35,10 +37,21 @@ from ftray.wire.messages import (
     ResolveObjects,
     Value,
 )
-from ftray.worker.execution.cpu_release import Lending
+from ftray.wire.store_messages import UNREACHABLE
 from ftray.worker.objects.call_sites import note_site
-from ftray.worker.objects.store_client import ARGUMENT_PATIENCE_S, ArgumentsPendingError, StoreClient
-from ftray.worker.objects.wait_reasons import describe
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.objects.store_client import (
+    ARGUMENT_PATIENCE_S,
+    ArgumentsPendingError,
+    StoreClient,
+    UnreadableError,
+    raise_if_full,
+)
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback, GetWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
@@ -47,21 +60,41 @@ READ_PATIENCE_S = 1.0
 """Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
 perhaps a restore from disk. With less, `get(..., timeout=0)` would fail for an object that `wait` reports ready."""
 PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
+TRIES_MAX = 12
+"""How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
 
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+
+class LossHandler(Protocol):
+    """The owner's recovery of lost objects, as `ObjectPlane` uses it."""
+
+    def enable(self) -> None: ...
+
+    def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None: ...
 
 
 class ObjectPlane(StoreClient):
     """Implements `put`, `get` and `wait` over the reference table and the store."""
 
-    def __init__(self, core: Core) -> None:
-        super().__init__(core)
-        self.resolving: dict[bytes, set[bytes]] = {}
-        """Owner -> objects requested from it and not yet answered."""
+    recovery: LossHandler
+    reconstruction: Reconstruction
+    describe: Callable[[bytes], str]
+    """Says why an object is not ready. These three are set once the submission layer exists."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, peers: Peers, callbacks: Callbacks
+    ) -> None:
+        super().__init__(runtime, raylet)
+        self.callbacks = callbacks
+        self.released = runtime.released
+        self._gcs = gcs
+        self._peers = peers
+        self.resolving = peers.resolving
+        self.sites: dict[bytes, str] | None = None
+        """Where objects were created, for `ftray memory`; None unless `record_call_sites` is set."""
+        self.block_in_task: Callable[[Waiter, float | None, Iterable[bytes] | None], bool] | None = None
+        """How a worker blocks; None in a driver."""
         self.waits: dict[Waiter, tuple[str, list[bytes]]] = {}
         """Threads that wait in a call (`get`, `wait`) for objects, for `ftray list pending`."""
-        self.lending = Lending(core)
         self._rest = (0, 0, 0)
         """How `is_rest` recognises a list: its identity, length and last reference."""
 
@@ -69,7 +102,7 @@ class ObjectPlane(StoreClient):
 
     def take_value(self, object_id: bytes, value: Value, payload: bytes | bytearray | memoryview) -> None:
         """Records a received `Value`. If the object is unknown here, frees it in the store."""
-        entry = self.core.runtime.entries.get(object_id)
+        entry = self.runtime.entries.get(object_id)
         if entry is None:
             if value.kind == kinds.IN_STORE:
                 self.free_in_store(object_id, value.node_id)
@@ -78,12 +111,12 @@ class ObjectPlane(StoreClient):
             if entry.owner is None:
                 self.unwanted(object_id, value)
             return
-        states = self.core.runtime.states
+        states = self.runtime.states
         if value.kind == kinds.INLINE:
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
-            if value.node_id != self.core.runtime.node_id and entry.owner is None:
-                self.core.recovery.enable()
+            if value.node_id != self.runtime.node_id and entry.owner is None:
+                self.recovery.enable()
             states.resolve(object_id, entry, Location(value.node_id, value.size))
         elif value.kind == kinds.ERROR:
             states.fail(object_id, entry, bytes(payload))
@@ -93,25 +126,20 @@ class ObjectPlane(StoreClient):
     def unwanted(self, object_id: bytes, value: Value) -> None:
         """Frees an unneeded value on its node, unless it is the recorded copy."""
         if value.kind == kinds.IN_STORE:
-            location = self.core.runtime.states.location(object_id)
-            if location is not None and location.node_id == self.core.runtime.node_id != value.node_id:
-                self.core.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
+            location = self.runtime.states.location(object_id)
+            if location is not None and location.node_id == self.runtime.node_id != value.node_id:
+                self.reconstruction.moved.add(object_id)  # not now: a free also applies to this node
             elif location is None or location.node_id != value.node_id:
                 self.free_in_store(object_id, value.node_id)
 
     def freed(self, object_id: bytes, entry: Entry) -> None:
         """An object owned here has no references left."""
+        if self.runtime.observer is not None:
+            self.runtime.observer.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.unhold(object_id)
-            self.core.recovery.on_freed(object_id, entry.value.node_id)
-        elif entry.task is not None:
-            self.core.streams.let_go(object_id, entry.task)
-        elif (moved := self.core.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
-            self.core.recovery.on_freed(object_id, None)
-        if self.core.sites:
-            self.core.sites.pop(object_id, None)
-        if object_id[16:] == b"\0\0\0\0":
-            self.core.actors.handle_freed(object_id)
+        if self.sites:
+            self.sites.pop(object_id, None)
 
     def forgot(self, object_id: bytes, entry: Entry) -> None:
         """A borrowed object is not held here any more."""
@@ -120,13 +148,11 @@ class ObjectPlane(StoreClient):
             asked = self.resolving.get(entry.owner)
             if asked is not None:
                 asked.discard(object_id)
-        if object_id[16:] == b"\0\0\0\0":
-            self.core.actors.handle_freed(object_id)
 
     def borrow_lost(self, object_id: bytes, entry: Entry) -> None:
         if entry.state is PENDING:
             error = ObjectLostError(object_id.hex(), "its owner freed it before this process could register")
-            self.core.runtime.states.fail(object_id, entry, error)
+            self.runtime.states.fail(object_id, entry, error)
 
     def owner_died(self, owner: bytes, endpoint: str, why: str) -> None:
         """The link to an owner broke: its objects are lost here, under the lock.
@@ -134,45 +160,52 @@ class ObjectPlane(StoreClient):
         Small values are here, and large ones stay for as long as they are pinned; the others go from the store with it.
         """
         stored: set[bytes] = set()
-        for object_id in self.core.runtime.table.owner_died(owner):
-            entry = self.core.runtime.entries[object_id]
+        for object_id in self.runtime.table.owner_died(owner):
+            entry = self.runtime.entries[object_id]
             if entry.state is IN_STORE and object_id not in self.pins:
-                self.core.runtime.states.mark_lost(object_id, entry)
+                self.runtime.states.mark_lost(object_id, entry)
                 stored.add(object_id)
             if entry.state is PENDING:
                 error = OwnerDiedError(object_id.hex(), f"at {endpoint}: {why}", owner=owner.hex())
-                self.core.runtime.states.fail(object_id, entry, error)
+                self.runtime.states.fail(object_id, entry, error)
         self.resolving.pop(owner, None)
         if stored:  # a waiter that saw them ready may still wait for others
             for waiter in list(self.waits):
                 for ref in waiter.refs if isinstance(waiter, GetWaiter) else ():
                     if ref._id in stored:
-                        waiter.ready(ref._id, self.core.runtime.entries[ref._id])
+                        waiter.ready(ref._id, self.runtime.entries[ref._id])
+
+    def fail_objects_of(self, owner: bytes, endpoint: str) -> str:
+        """Fails the objects of an owner that is known to be dead, since some may have arrived after its death.
+        Returns the cause of the death."""
+        why = self._peers.dead.get(owner, "it is gone")
+        self.owner_died(owner, endpoint, why)
+        return why
 
     def free_leftovers(self, task_id: bytes, num_returns: int) -> None:
         """Frees what earlier attempts of a finished task stored for returns now inline or failed. Under the lock."""
         for index in range(num_returns):
             object_id = return_id(task_id, index)
-            entry = self.core.runtime.entries.get(object_id)
-            if entry is None or not (entry.state is IN_STORE or self.core.reconstruction.is_lost(object_id)):
+            entry = self.runtime.entries.get(object_id)
+            if entry is None or not (entry.state is IN_STORE or self.reconstruction.is_lost(object_id)):
                 self.free_in_store(object_id)
 
     # --- lost objects ------------------------------------------------------------------------------------------------
 
     def may_recover(self, object_ids: Iterable[bytes]) -> bool:
         """Whether reporting these objects as unreadable may help. Not under the lock."""
-        entries = self.core.runtime.entries
+        entries = self.runtime.entries
         borrowed = ((entry := entries.get(x)) is not None and entry.owner is not None for x in object_ids)
-        return self.core.reconstruction.enabled or any(borrowed)
+        return self.reconstruction.enabled or any(borrowed)
 
     def report_unreadable(self, object_id: bytes, entry: Entry, why: str) -> None:
         """Tells a stored object's owner that it cannot be read. It is pending until it is recovered. Under the lock."""
-        core = self.core
+        runtime = self.runtime
         if entry.owner is None:
-            core.recovery.on_unreadable(object_id, entry.value.node_id, why)
+            self.recovery.on_unreadable(object_id, entry.value.node_id, why)
             return
-        location = core.runtime.states.mark_lost(object_id, entry)
-        line = core.peers.link_to(entry.owner, entry.owner_endpoint)
+        location = runtime.states.mark_lost(object_id, entry)
+        line = self._peers.link_to(entry.owner, entry.owner_endpoint)
         if line is not None:
             line.send(ObjectsLost((object_id,), location.node_id, why))
 
@@ -182,37 +215,37 @@ class ObjectPlane(StoreClient):
         `lost` gives the reason for each, and `tries` the number of consecutive failures. Raises GetTimeoutError, or
         ArgumentsPendingError unless the caller is `patient`.
         """
-        core = self.core
+        runtime = self.runtime
         if tries > 1:  # a copy was found but could not be read: the network may be down for a moment
             pause_s = min(PAUSE_S * 2.0 ** min(tries, 10), PAUSE_MAX_S)
             self.block(Waiter(1), pause_s if timeout_s is None else min(pause_s, timeout_s))
-        with core.runtime.lock:
-            core.runtime.process_releases()
-            hung: list[bytes] = []
+        with runtime.lock:
+            runtime.process_releases()
+            pending: list[bytes] = []
             waiter = Waiter(0)
             for object_id, why in lost.items():
-                entry = core.runtime.entries.get(object_id)
+                entry = runtime.entries.get(object_id)
                 if entry is None:
                     raise ObjectFreedError(object_id.hex())
                 if entry.state is IN_STORE:
                     self.report_unreadable(object_id, entry, why)
                 if entry.state is PENDING:
-                    hung.append(object_id)
+                    pending.append(object_id)
                     self.hang(object_id, entry, waiter)
-            waiter.remaining += len(hung)
-            core.runtime.flush()
-        if hung and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, hung):
-            self._unhang(hung, waiter)
+            waiter.remaining += len(pending)
+            runtime.flush()
+        if pending and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, pending):
+            self.remove_waiter(pending, waiter)
             if not patient:
-                raise ArgumentsPendingError(hung) from None
-            raise GetTimeoutError(self.describe_pending(hung, timeout_s)) from None
+                raise ArgumentsPendingError(pending) from None
+            raise GetTimeoutError(self.describe_pending(pending, timeout_s)) from None
 
     def wait_while_pending(self, object_ids: Sequence[bytes]) -> None:
         """Waits until all of these objects are ready, or one had failed already. Not under the lock."""
         waiter = Waiter(0)
-        with self.core.runtime.lock:
+        with self.runtime.lock:
             waiter.remaining, _ = self.hang_all(object_ids, waiter)
-            self.core.runtime.flush()
+            self.runtime.flush()
         self.block(waiter, None)
 
     # --- put ---------------------------------------------------------------------------------------------------------
@@ -222,33 +255,33 @@ class ObjectPlane(StoreClient):
 
         Raises ObjectStoreFullError if it does not fit, OutOfDiskError if that is because the disk is full.
         """
-        core = self.core
-        if core.runtime.inside():
-            core.runtime.check_entry()
-        context = core.runtime.context()
+        runtime = self.runtime
+        if runtime.inside():
+            runtime.check_entry()
+        context = runtime.context()
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
         inner = [ref.binary() for ref in serialized.refs] if serialized.refs else None
-        if core.sites is not None:
-            note_site(core, object_id)
-        if serialized.size <= core.runtime.config.inline_bytes_max:
+        if self.sites is not None:
+            note_site(self.sites, object_id)
+        if serialized.size <= runtime.config.inline_bytes_max:
             data = serialized.to_bytes()
-            with core.runtime.lock:
-                core.runtime.process_releases()
-                core.runtime.states.resolve(object_id, core.runtime.table.add_owned(object_id), data)
+            with runtime.lock:
+                runtime.process_releases()
+                runtime.states.resolve(object_id, runtime.table.add_owned(object_id), data)
                 if inner:
-                    core.runtime.table.set_contains(object_id, inner)
-                if not core.runtime._ticking:
-                    core.runtime.tick_soon()
+                    runtime.table.set_contains(object_id, inner)
+                if not runtime.ticking:
+                    runtime.tick_soon()
             return object_id
-        self.write(object_id, serialized, core.runtime.worker_id, keep=True)
-        with core.runtime.lock:
-            core.runtime.process_releases()
-            core.runtime.states.resolve(
-                object_id, core.runtime.table.add_owned(object_id), Location(core.runtime.node_id, serialized.size)
+        self.write(object_id, serialized, runtime.worker_id, keep=True)
+        with runtime.lock:
+            runtime.process_releases()
+            runtime.states.resolve(
+                object_id, runtime.table.add_owned(object_id), Location(runtime.node_id, serialized.size)
             )
             if inner:
-                core.runtime.table.set_contains(object_id, inner)
-            core.runtime.tick_soon()
+                runtime.table.set_contains(object_id, inner)
+            runtime.tick_soon()
         return object_id
 
     # --- get ---------------------------------------------------------------------------------------------------------
@@ -258,13 +291,13 @@ class ObjectPlane(StoreClient):
 
         If several have already failed, returns the first in the list. Raises GetTimeoutError naming the missing ones.
         """
-        core = self.core
-        if core.runtime.inside():
-            core.runtime.check_entry()
-        entries = core.runtime.entries
-        hung: list[bytes] = []
-        with core.runtime.lock:
-            core.runtime.process_releases()
+        runtime = self.runtime
+        if runtime.inside():
+            runtime.check_entry()
+        entries = runtime.entries
+        pending: list[bytes] = []
+        with runtime.lock:
+            runtime.process_releases()
             for ref in refs:
                 entry = entries.get(ref._id)
                 if entry is None:
@@ -273,14 +306,14 @@ class ObjectPlane(StoreClient):
                 if state is INLINE:
                     continue  # nearly always
                 if state is PENDING:
-                    hung.append(ref._id)
+                    pending.append(ref._id)
                 elif state is FAILED:
                     return entry
-            if not hung:
+            if not pending:
                 return None
-            waiter = GetWaiter(len(hung), refs)
+            waiter = GetWaiter(len(pending), refs)
             borrowed: list[bytes] = []
-            for object_id in hung:
+            for object_id in pending:
                 entry = entries[object_id]
                 waiters: Any = entry.waiters
                 if waiters is None:
@@ -291,25 +324,25 @@ class ObjectPlane(StoreClient):
                     borrowed.append(object_id)
             if borrowed:  # last: a request to an owner known to be dead fails at once
                 self.request_all(borrowed)
-            core.runtime.flush()
+            runtime.flush()
             waits = self.waits
-            waits[waiter] = ("get", hung)
+            waits[waiter] = ("get", pending)
         done = False
         try:
-            warning_s = core.runtime.config.wait_warning_ms / 1000.0
+            warning_s = runtime.config.wait_warning_ms / 1000.0
             if timeout_s is not None and timeout_s <= warning_s:
-                done = self.block(waiter, timeout_s, hung)
+                done = self.block(waiter, timeout_s, pending)
             else:
-                done = self.block(waiter, warning_s, hung)
+                done = self.block(waiter, warning_s, pending)
                 if not done:
-                    log.warning("still waiting: %s", self.describe_pending(hung, warning_s))
-                    done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, hung)
+                    log.warning("still waiting: %s", self.describe_pending(pending, warning_s))
+                    done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, pending)
         finally:
             waits.pop(waiter, None)
             if not done or waiter.failed is not None:
-                self._unhang(hung, waiter)
+                self.remove_waiter(pending, waiter)
         if not done:
-            raise GetTimeoutError(self.describe_pending(hung, timeout_s))
+            raise GetTimeoutError(self.describe_pending(pending, timeout_s))
         return waiter.failed
 
     def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None = None) -> bool:
@@ -317,27 +350,25 @@ class ObjectPlane(StoreClient):
 
         `object_ids` names them, or is None if they are known to be unfinished.
         """
-        core = self.core
-        executor = core.executor
-        if executor is None:
-            return block(core.runtime.reactor, waiter, timeout_s)
-        return self.lending.block(executor, waiter, timeout_s, object_ids)
+        if self.block_in_task is None:
+            return block(self.runtime.reactor, waiter, timeout_s)
+        return self.block_in_task(waiter, timeout_s, object_ids)
 
-    def _unhang(self, object_ids: list[bytes], waiter: Waiter) -> None:
-        with self.core.runtime.lock:
+    def remove_waiter(self, object_ids: list[bytes], waiter: Waiter) -> None:
+        with self.runtime.lock:
             for object_id in object_ids:
-                entry = self.core.runtime.entries.get(object_id)
+                entry = self.runtime.entries.get(object_id)
                 waiters: Any = entry.waiters if entry is not None else None
                 if waiters is not None and waiter in waiters:
                     waiters.remove(waiter)
 
     def describe_pending(self, object_ids: list[bytes], timeout_s: float | None) -> str:
         """Describes what a timed-out `get` was waiting for."""
-        core = self.core
-        with core.runtime.lock:
-            left = [x for x in object_ids if (e := core.runtime.entries.get(x)) is not None and e.state is PENDING]
-            lines = [f"  {short_object(x)}: {describe(core, x)}" for x in left[:5]]
-            trouble = core.gcs.trouble()
+        runtime = self.runtime
+        with runtime.lock:
+            left = [x for x in object_ids if (e := runtime.entries.get(x)) is not None and e.state is PENDING]
+            lines = [f"  {short_object(x)}: {self.describe(x)}" for x in left[:5]]
+            trouble = self._gcs.trouble()
         more = f"\n  and {len(left) - 5} more" if len(left) > 5 else ""
         more += f"\n{trouble}" if trouble else ""
         head = f"{len(left)} of the objects were not ready within {timeout_s} s; waiting for:\n"
@@ -357,27 +388,27 @@ class ObjectPlane(StoreClient):
 
         If one has failed, returns it instead and registers nothing: the dependent work fails with it.
         """
-        entries = self.core.runtime.entries
-        pending: list[Entry] = []
+        entries = self.runtime.entries
+        unready: list[Entry] = []
         for object_id in object_ids:
             entry = entries[object_id]
             if entry.state is PENDING and entry.owner is not None:
                 self.request(object_id, entry)  # first: a request to an owner known to be dead fails at once
             if entry.state is PENDING:
-                pending.append(entry)
+                unready.append(entry)
             elif entry.state is FAILED:
                 return 0, entry
-        for entry in pending:
+        for entry in unready:
             waiters: Any = entry.waiters
             if waiters is None:
                 entry.waiters = [waiter]
             else:
                 waiters.append(waiter)
-        return len(pending), None
+        return len(unready), None
 
     def request_all(self, object_ids: list[bytes]) -> None:
         """Like `request` for many objects, with one message per owner."""
-        entries, peers = self.core.runtime.entries, self.core.peers
+        entries, peers = self.runtime.entries, self._peers
         by_owner: dict[bytes, dict[bytes, None]] = {}
         for object_id in object_ids:
             owner = entries[object_id].owner
@@ -402,13 +433,19 @@ class ObjectPlane(StoreClient):
         asked = self.resolving.setdefault(owner, set())
         if object_id not in asked:
             asked.add(object_id)
-            self.core.peers.resolve(owner, entry.owner_endpoint, object_id)
+            line = self._peers.link_to(owner, entry.owner_endpoint)
+            if line is not None:
+                line.send(ResolveObjects((object_id,)))
+                return
+            why = self.fail_objects_of(owner, entry.owner_endpoint)
+            if entry.state is PENDING:
+                self.runtime.states.fail(object_id, entry, OwnerDiedError(object_id.hex(), why, owner=owner.hex()))
 
     def get_one(self, ref: Any, timeout_s: float | None) -> Any:
         """The value of one reference; raises its error."""
-        core = self.core
-        entry = core.runtime.entries.get(ref._id)
-        if entry is not None and not core.runtime.released and not core.runtime.inside():
+        runtime = self.runtime
+        entry = runtime.entries.get(ref._id)
+        if entry is not None and not runtime.released and not runtime.inside():
             if entry.state is INLINE:
                 return self.load(ref._id, entry.value)
             if entry.state is IN_STORE:
@@ -422,7 +459,7 @@ class ObjectPlane(StoreClient):
         failed = self.wait_ready(refs, timeout_s)
         if failed is not None:
             raise self.error_of(failed)
-        entries = self.core.runtime.entries
+        entries = self.runtime.entries
         values: list[Any] = []
         stored: list[int] = []
         for index, ref in enumerate(refs):
@@ -458,12 +495,12 @@ class ObjectPlane(StoreClient):
     def _load(self, object_id: bytes, data: Any) -> Any:
         if b"ftray" not in data:  # no reference can be inside: each names its loader
             return deserialize(data)
-        with loading_refs(self.core.peers.ref_loader(object_id)):
+        with loading_refs(self.ref_loader(object_id)):
             return deserialize(data)
 
     def load_ready(self, object_id: bytes, timeout_s: float | None, patient: bool = True) -> Any:
         """The value of an object that was ready, in its current state. Not under the lock. Raises its error."""
-        entry = self.core.runtime.entries.get(object_id)
+        entry = self.runtime.entries.get(object_id)
         if entry is None:
             raise ObjectFreedError(object_id.hex())
         if entry.state is INLINE:
@@ -471,6 +508,45 @@ class ObjectPlane(StoreClient):
         if entry.state is FAILED:
             raise self.error_of(entry)
         return self.load_stored([object_id], timeout_s, patient=patient)[0]
+
+    def load_stored(
+        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
+    ) -> list[Any]:
+        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
+        task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
+        tries = failures = 0
+        while True:
+            try:
+                # Open all views first: each pin counts one, and an error in the first value must not leak the others.
+                views = self.views_of(object_ids, timeout_s, arguments)
+                break
+            except UnreadableError as error:
+                for object_id, code in error.codes.items():
+                    raise_if_full(code, error.why[object_id])
+                tries += 1
+                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
+                if failures > TRIES_MAX or not self.may_recover(error.why):
+                    raise error.error from None
+                self.wait_for_recovery(error.why, timeout_s, tries, patient)
+                if deadline is not None:
+                    timeout_s = deadline - system.monotonic()
+                    if timeout_s <= 0:
+                        raise _fetch_timeout(error) from None
+                entries = self.runtime.entries
+                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
+                    return [self.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
+        views.reverse()
+        load: Callable[..., Any] = loads
+        if system.get_ident() in self.callbacks.threads:  # an event loop may be waiting for this one
+            from ftray.serialization.chunked_load import loads_gently
+
+            load = loads_gently
+        values = []
+        for object_id in object_ids:
+            with loading_refs(self.ref_loader(object_id)):
+                values.append(deserialize(views.pop(), load=load))
+        return values
 
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""
@@ -490,38 +566,34 @@ class ObjectPlane(StoreClient):
 
         Raises ForeignRefError if it meets a reference of another session. Not every reference is checked.
         """
-        core = self.core
-        if core.runtime.inside():
-            core.runtime.check_entry()
-        if (
-            num_returns == 1
-            and (entry := core.runtime.entries.get(refs[0]._id)) is not None
-            and entry.state is not PENDING
-        ):
+        runtime = self.runtime
+        if runtime.inside():
+            runtime.check_entry()
+        if num_returns == 1 and (entry := runtime.entries.get(refs[0]._id)) is not None and entry.state is not PENDING:
             rest = refs[1:]
             if rest:
                 self._rest = id(rest), len(rest), id(rest[-1])
             return [refs[0]], rest
-        with core.runtime.lock:
-            core.runtime.process_releases()
+        with runtime.lock:
+            runtime.process_releases()
             ready = self._ready(refs, num_returns)
             if len(ready) < num_returns:
                 refs = refs.copy()  # other threads of the program may change the list meanwhile
-                entries = core.runtime.entries
+                entries = runtime.entries
                 waiter = Waiter(num_returns - len(ready))
-                hung = [object_id for ref in refs if (object_id := ref._id) in entries]
-                for object_id in hung:
+                pending = [object_id for ref in refs if (object_id := ref._id) in entries]
+                for object_id in pending:
                     entry = entries[object_id]
                     if entry.state is PENDING:
                         self.hang(object_id, entry, waiter)
-            core.runtime.flush()
+            runtime.flush()
         if len(ready) < num_returns:
-            self.waits[waiter] = ("wait", hung)
+            self.waits[waiter] = ("wait", pending)
             try:
-                self.block(waiter, timeout_s, hung)
+                self.block(waiter, timeout_s, pending)
             finally:
                 self.waits.pop(waiter, None)
-                self._unhang(hung, waiter)
+                self.remove_waiter(pending, waiter)
             ready = self._ready(refs, num_returns)
         rest = []
         start = 0
@@ -535,13 +607,13 @@ class ObjectPlane(StoreClient):
 
     def _ready(self, refs: list[Any], most: int) -> list[int]:
         """The indexes of at most `most` ready references."""
-        core = self.core
-        entries = core.runtime.entries
+        runtime = self.runtime
+        entries = runtime.entries
         ready: list[int] = []
         for index, ref in enumerate(refs):
             entry = entries.get(ref._id)
             if entry is None or entry.state is not PENDING:
-                if entry is None and ref._core is not core:
+                if entry is None and ref._objects is not self:
                     raise ForeignRefError(f"{ref!r} belongs to a session that is over or to another cluster")
                 ready.append(index)
                 if len(ready) == most:
@@ -562,7 +634,7 @@ class ObjectPlane(StoreClient):
         if known[0] != id(refs) or type(refs) is not list or known[1] != len(refs) or known[2] != id(refs[-1]):
             return None
         first = refs[0]
-        entry = self.core.runtime.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
+        entry = self.runtime.entries.get(getattr(first, "_id", b""))  # the program may have changed the list
         if entry is None or entry.state is PENDING:
             return None
         rest = refs[1:]
@@ -571,33 +643,59 @@ class ObjectPlane(StoreClient):
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
         """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
-        core = self.core
-        core.runtime.check_entry()
-        with core.runtime.lock:
-            core.runtime.process_releases()
-            entry = core.runtime.entries.get(object_id)
+        runtime = self.runtime
+        runtime.check_entry()
+        with runtime.lock:
+            runtime.process_releases()
+            entry = runtime.entries.get(object_id)
             if entry is None or entry.state is not PENDING:
                 fn()
             else:
                 self.hang(object_id, entry, Callback(lambda _object_id, _entry: fn()))
-            core.runtime.flush()
+            runtime.flush()
+
+    # --- references that arrive inside values ------------------------------------------------------------------------
+
+    def ref_loader(self, outer_id: bytes | None) -> Callable[[bytes, bytes, str], Any]:
+        """What deserialisation calls for each reference inside the value of `outer_id` (None: out of band)."""
+        runtime = self.runtime
+        lock, entries = runtime.lock, runtime.entries
+
+        def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:
+            with lock:
+                entry = entries.get(object_id)
+                if entry is not None and (entry.owner is None or entry.registration >= REGISTERED):
+                    entry.local += 1  # no message needed: the common case, up to ten thousand times in one value
+                    return ObjectRef(object_id, self)
+                if outer_id is not None:
+                    entry = runtime.table.note_from_outer(outer_id, object_id, owner, endpoint)
+                    entry.local += 1
+                else:
+                    entry = runtime.table.add_borrowed(object_id, owner, endpoint)
+                    entry.local += 1
+                    runtime.table.register(object_id)
+                runtime.tick_soon()
+                runtime.flush()
+            return ObjectRef(object_id, self)
+
+        return load
+
+    def task_ref_loader(self, token: Any) -> Callable[[bytes, bytes, str], Any]:
+        """The same for references inside the arguments of a running task."""
+        runtime = self.runtime
+
+        def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:
+            with runtime.lock:
+                entry = runtime.table.note_task_ref(token, object_id, owner, endpoint)
+                entry.local += 1
+                runtime.tick_soon()
+            return ObjectRef(object_id, self)
+
+        return load
 
 
-class Answer:
-    """A slot in which a thread waits for the reply to one request."""
-
-    __slots__ = ("error", "message", "payload", "waiter")
-
-    def __init__(self) -> None:
-        self.waiter = Waiter(1)
-        self.message: Any = None
-        self.payload: Any = None
-        self.error: BaseException | None = None
-
-    def give(self, message: Any, payload: Any = b"") -> None:
-        self.message, self.payload = message, payload
-        self.waiter.ready(b"", None)  # type: ignore[arg-type]
-
-    def fail(self, error: BaseException) -> None:
-        self.error = error
-        self.waiter.ready(b"", None)  # type: ignore[arg-type]
+def _fetch_timeout(error: UnreadableError) -> GetTimeoutError:
+    return GetTimeoutError(
+        f"{len(error.why)} of the objects could not be fetched in time: {next(iter(error.why.values()))}. They are not "
+        "known to be lost: call get again, or check the node with `ftray status`"
+    )

@@ -8,18 +8,14 @@ from __future__ import annotations
 import os
 import sys
 from types import FrameType
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
 
 _PACKAGE = os.path.abspath(__file__).rsplit(os.sep, 3)[0] + os.sep
 
 
-def note_site(core: Core, object_id: bytes) -> None:
-    """Records the innermost frame outside this package. Requires `core.sites`."""
+def note_site(sites: dict[bytes, str], object_id: bytes) -> None:
+    """Records the innermost frame outside this package."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
         frame = frame.f_back
-    if frame is not None and core.sites is not None:
-        core.sites[object_id] = f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"
+    if frame is not None:
+        sites[object_id] = f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"

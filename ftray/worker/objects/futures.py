@@ -11,11 +11,13 @@ from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from ftray.worker.objects.refs import ObjectRef
+    from collections.abc import Callable
+
+    from ftray.worker.runtime.callbacks import Callbacks
 
 T = TypeVar("T")
 
-_TOLD = "CANCELLED_AND_NOTIFIED"
+_NOTIFIED = "CANCELLED_AND_NOTIFIED"
 
 
 class PromptFuture(Future[T]):
@@ -33,40 +35,41 @@ class PromptFuture(Future[T]):
     def set_running_or_notify_cancel(self) -> bool:
         """False if it was cancelled. May be called again."""
         with self._condition:
-            return self._state != _TOLD and super().set_running_or_notify_cancel()
+            return self._state != _NOTIFIED and super().set_running_or_notify_cancel()
 
 
 class ObjectFuture(PromptFuture[T]):
     """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
 
-    def __init__(self, ref: ObjectRef[T]) -> None:
+    def __init__(self, get: Callable[[], list[T]], callbacks: Callbacks) -> None:
         super().__init__()
-        self._ref: ObjectRef[T] | None = ref
+        self._get: Callable[[], list[T]] | None = get
+        """Holds the reference."""
+        self._callbacks = callbacks
 
     def cancel(self) -> bool:
         cancelled = super().cancel()
         if cancelled:
-            self._ref = None  # stop keeping the object alive
+            self._get = None  # stop keeping the object alive
         return cancelled
 
     def arrived(self) -> None:
-        """The object is ready, under the core's lock."""
-        ref = self._ref
-        if ref is not None:
-            ref._core.callbacks.submit(self.deliver)
+        """The object is ready, under the runtime's lock."""
+        if self._get is not None:
+            self._callbacks.submit(self.deliver)
 
     def deliver(self) -> None:
         """Loads the value and completes the future, which runs its callbacks. Not under the lock."""
-        ref, self._ref = self._ref, None
-        if ref is None or not self.set_running_or_notify_cancel():
+        get, self._get = self._get, None
+        if get is None or not self.set_running_or_notify_cancel():
             return
         value: Any = None
         failure: BaseException | None = None
         try:
-            value = ref._core.objects.get((ref,), None)[0]
+            value = get()[0]
         except BaseException as error:
             failure = error
-        ref = None
+        get = None
         try:
             if failure is None:
                 self.set_result(value)

@@ -21,9 +21,10 @@ from typing import TYPE_CHECKING, Any
 from ftray.exceptions import LocalRayletDiedError, ObjectFetchTimedOutError
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects, Whereabouts
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.rpc.raylet_client import RayletClient
 
 if TYPE_CHECKING:
-    from ftray.worker.core import Core
     from ftray.worker.objects.refs import ObjectRef
 
 TRIES_MAX = 8
@@ -32,12 +33,16 @@ PAUSE_MS, PAUSE_MAX_MS = 10.0, 1_000.0
 
 
 class Prefetch:
-    """One prefetch request. Methods run under the core's lock unless noted."""
+    """One prefetch request. Methods run under the runtime's lock unless noted."""
 
-    def __init__(self, core: Core, refs: Sequence[ObjectRef[Any]], node_ids: Iterable[bytes]) -> None:
+    def __init__(
+        self, objects: ObjectPlane, raylet: RayletClient, refs: Sequence[ObjectRef[Any]], node_ids: Iterable[bytes]
+    ) -> None:
         self.future: Future[None] = Future()
         self.future.set_running_or_notify_cancel()
-        self._core = core
+        self._runtime = objects.runtime
+        self._objects = objects
+        self._raylet = raylet
         self._refs = {ref._id: ref for ref in refs}
         self._missing = {object_id: set(node_ids) for object_id in self._refs}
         """Object -> nodes that still lack it. Finished objects are removed."""
@@ -47,78 +52,79 @@ class Prefetch:
 
     def begin(self) -> None:
         """Not under the lock."""
-        core = self._core
-        core.callbacks.prepare()
+        self._objects.callbacks.prepare()
         object_ids = list(self._refs)  # Another thread clears them if one has failed.
         if not object_ids:
             self._finish(None)
         for object_id in object_ids:
-            core.objects.when_ready(object_id, partial(self._look, object_id))
+            self._objects.when_ready(object_id, partial(self._advance, object_id))
 
-    def _look(self, object_id: bytes) -> None:
+    def _advance(self, object_id: bytes) -> None:
         """Advances an object that is ready or has failed."""
-        entry = self._core.runtime.entries.get(object_id)
+        entry = self._runtime.entries.get(object_id)
         if object_id not in self._missing:
             return
         if entry is not None and entry.state is PENDING:
-            self._core.objects.hang(object_id, entry, self)
+            self._objects.hang(object_id, entry, self)
         elif entry is not None and entry.state is IN_STORE:
             if not self._ready:
-                self._core.runtime.reactor.call_later(0, self._ask)
+                self._runtime.reactor.call_later(0, self._send_requests)
             self._ready.append(object_id)
         elif entry is not None and entry.state is FAILED:
             self._end(self._refs[object_id])
         else:  # an inline value needs no transfer
-            self._there(object_id, set(self._missing[object_id]))
+            self._mark_fetched(object_id, set(self._missing[object_id]))
 
     def ready(self, object_id: bytes, entry: Any) -> None:
         """Implements the waiter interface."""
-        self._look(object_id)
+        self._advance(object_id)
 
-    def _ask(self) -> None:
-        core = self._core
+    def _send_requests(self) -> None:
+        runtime = self._runtime
         ids, self._ready = self._ready, []
         by_node: dict[bytes, dict[bytes, Whereabouts]] = {}
         for object_id in ids:
-            entry = core.runtime.entries.get(object_id)
+            entry = runtime.entries.get(object_id)
             if entry is None or entry.state is not IN_STORE:
-                self._look(object_id)
+                self._advance(object_id)
                 continue
-            place = core.objects.whereabouts(entry)
+            place = self._objects.whereabouts(entry)
             for node_id in sorted(self._missing.get(object_id, ())):
                 by_node.setdefault(node_id, {})[object_id] = place
         for node_id, objects in by_node.items():
-            core.raylet.request(partial(_question, objects, node_id), partial(self._answered, node_id, objects))
-        core.runtime.flush()
+            self._raylet.request(partial(_request, objects, node_id), partial(self._on_reply, node_id, objects))
+        runtime.flush()
 
-    def _answered(self, node_id: bytes, asked: dict[bytes, Whereabouts], message: Any, payload: Any) -> None:
+    def _on_reply(self, node_id: bytes, asked: dict[bytes, Whereabouts], message: Any, payload: Any) -> None:
         if not isinstance(message, ObjectsPrefetched):
-            self._end(LocalRayletDiedError(self._core.runtime.close_reason))
+            self._end(LocalRayletDiedError(self._runtime.close_reason))
             return
         for object_id in asked:
             if object_id not in message.lost:
-                self._there(object_id, {node_id})
+                self._mark_fetched(object_id, {node_id})
         for object_id, why in message.lost.items():
             if object_id in self._missing:
-                self._lost(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
+                self._on_fetch_failed(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
 
-    def _lost(self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str, unreachable: bool) -> None:
+    def _on_fetch_failed(
+        self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str, unreachable: bool
+    ) -> None:
         """A node could not fetch the object from its location."""
-        core = self._core
+        runtime = self._runtime
         tries = self._tries[object_id] = min(self._tries.get(object_id, 0), TRIES_MAX) + 1
         if tries > TRIES_MAX and not unreachable:
             self._end(ObjectFetchTimedOutError(object_id.hex(), why, node_id=node_id.hex()))
             return
-        entry = core.runtime.entries.get(object_id)
-        if entry is not None and entry.state is IN_STORE and core.objects.whereabouts(entry).node_id == place.node_id:
-            core.objects.report_unreadable(object_id, entry, why)
-        core.runtime.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._again, object_id))
+        entry = runtime.entries.get(object_id)
+        if entry is not None and entry.state is IN_STORE and self._objects.whereabouts(entry).node_id == place.node_id:
+            self._objects.report_unreadable(object_id, entry, why)
+        runtime.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._retry, object_id))
 
-    def _again(self, object_id: bytes) -> None:
-        self._look(object_id)
-        self._core.runtime.flush()
+    def _retry(self, object_id: bytes) -> None:
+        self._advance(object_id)
+        self._runtime.flush()
 
-    def _there(self, object_id: bytes, node_ids: set[bytes]) -> None:
+    def _mark_fetched(self, object_id: bytes, node_ids: set[bytes]) -> None:
         missing = self._missing.get(object_id)
         if missing is not None:
             missing -= node_ids
@@ -130,7 +136,7 @@ class Prefetch:
     def _end(self, outcome: BaseException | ObjectRef[Any] | None) -> None:
         """Finishes with success (None), this error, or the error of this reference."""
         self._missing.clear()
-        self._core.callbacks.submit(partial(self._finish, outcome))
+        self._objects.callbacks.submit(partial(self._finish, outcome))
 
     def _finish(self, outcome: BaseException | ObjectRef[Any] | None) -> None:
         """Completes the future, which runs its callbacks. Not under the lock."""
@@ -139,7 +145,7 @@ class Prefetch:
         error = outcome if isinstance(outcome, BaseException) else None
         try:
             if outcome is not None and error is None:
-                self._core.objects.get((outcome,), None)
+                self._objects.get((outcome,), None)
         except BaseException as failure:
             error = failure
         self._refs.clear()
@@ -149,5 +155,5 @@ class Prefetch:
             self.future.set_exception(error)
 
 
-def _question(objects: dict[bytes, Whereabouts], node_id: bytes, request: int) -> PrefetchObjects:
+def _request(objects: dict[bytes, Whereabouts], node_id: bytes, request: int) -> PrefetchObjects:
     return PrefetchObjects(request, objects, node_id)

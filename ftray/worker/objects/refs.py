@@ -12,24 +12,40 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from ftray.exceptions import ForeignRefError
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.messages import Ref
-from ftray.worker.core import core_or_none
 from ftray.worker.objects.futures import ObjectFuture
 from ftray.worker.runtime.coroutines import asyncio_loop, in_thread, waker
+from ftray.worker.runtime.state import Runtime, current, not_initialized
 
 if TYPE_CHECKING:
     import concurrent.futures
+    from collections import deque
+    from collections.abc import Callable, Sequence
 
-    from ftray.worker.core import Core
+    from ftray.worker.runtime.callbacks import Callbacks
 
 R_co = TypeVar("R_co", covariant=True)
 """Covariant: a reference to a list is a reference to a sequence."""
+
+
+class RefSession(Protocol):
+    """What a reference needs from the session that created it."""
+
+    runtime: Runtime
+    callbacks: Callbacks
+    released: deque[bytes]
+
+    def get(self, refs: Sequence[Any], timeout_s: float | None) -> list[Any]: ...
+
+    def get_one(self, ref: Any, timeout_s: float | None) -> Any: ...
+
+    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None: ...
 
 
 @stable_name
@@ -40,17 +56,17 @@ class ObjectRef(Generic[R_co]):
     as an argument passes the value; inside another value it stays a reference.
     """
 
-    __slots__ = ("__weakref__", "_core", "_id")
+    __slots__ = ("__weakref__", "_id", "_objects")
     if TYPE_CHECKING:
         _exactly: list[R_co]  # for `api/typed.py`
 
-    def __init__(self, object_id: bytes, core: Core) -> None:
+    def __init__(self, object_id: bytes, objects: RefSession) -> None:
         self._id = object_id
-        self._core = core
+        self._objects = objects
 
     def __del__(self) -> None:
         try:
-            self._core.runtime.released.append(self._id)
+            self._objects.released.append(self._id)
         except AttributeError:
             pass  # created without __init__
 
@@ -80,21 +96,21 @@ class ObjectRef(Generic[R_co]):
 
     def wire(self) -> Ref:
         """The wire form: the object's id, and its owner's id and endpoint."""
-        core = self._core
-        entry = core.runtime.entries.get(self._id)
+        objects = self._objects
+        entry = objects.runtime.entries.get(self._id)
         if entry is None or entry.owner is None:
-            return Ref(self._id, core.runtime.worker_id, core.runtime.endpoint)
+            return Ref(self._id, objects.runtime.worker_id, objects.runtime.endpoint)
         return Ref(self._id, entry.owner, entry.owner_endpoint)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        core = self._core
+        objects = self._objects
         check_current(self)
         contained = note_ref(self)
         wire = self.wire()
         if not contained:
-            with core.runtime.lock:
-                core.runtime.table.pin_forever(self._id)
-                core.runtime.flush()
+            with objects.runtime.lock:
+                objects.runtime.table.pin_forever(self._id)
+                objects.runtime.flush()
         return load_ref, (wire.object_id, wire.owner, wire.endpoint)
 
     def __copy__(self) -> ObjectRef[R_co]:
@@ -107,50 +123,48 @@ class ObjectRef(Generic[R_co]):
 
     def future(self) -> concurrent.futures.Future[R_co]:
         """A `concurrent.futures.Future` of the value. Cancelling it does not cancel the task."""
-        core = self._core
+        objects = self._objects
         check_current(self)
-        core.runtime.check_entry()
-        future = ObjectFuture(self)
-        entry = core.runtime.entries.get(self._id)
+        objects.runtime.check_entry()
+        future = ObjectFuture(partial(objects.get, (self,), None), objects.callbacks)
+        entry = objects.runtime.entries.get(self._id)
         if entry is not None and entry.state in (INLINE, FAILED):
             future.deliver()
         else:
-            core.callbacks.prepare()
-            core.objects.when_ready(self._id, future.arrived)
+            objects.callbacks.prepare()
+            objects.when_ready(self._id, future.arrived)
         return future
 
     def __await__(self) -> Generator[Any, Any, R_co]:
         return self._wait().__await__()
 
     async def _wait(self) -> R_co:
-        core = self._core
+        objects = self._objects
         check_current(self)
-        entry = core.runtime.entries.get(self._id)
+        entry = objects.runtime.entries.get(self._id)
         waited = False
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
-            core.objects.when_ready(self._id, wake)
+            objects.when_ready(self._id, wake)
             await wait()
             waited = True
-            entry = core.runtime.entries.get(self._id)
+            entry = objects.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:
             import trio
 
             await trio.lowlevel.checkpoint()  # every trio await must be a checkpoint
         if entry is not None and entry.state is IN_STORE:
             # Restoring from disk or unpickling may be slow, and must not block the loop.
-            return await in_thread(core, partial(core.objects.get_one, self, None))
-        value: R_co = core.objects.get((self,), None)[0]
+            return await in_thread(objects.callbacks, partial(objects.get_one, self, None))
+        value: R_co = objects.get((self,), None)[0]
         return value
 
 
 def check_current(ref: ObjectRef[Any]) -> None:
     """Raises ForeignRefError for a reference of an earlier session or another cluster."""
-    core = core_or_none()
-    if ref._core is not core:
-        from ftray.worker.core import get_core
-
-        get_core()  # raises if no session is running
+    if ref._objects.runtime is not current.runtime:
+        if current.runtime is None:
+            raise not_initialized()
         raise ForeignRefError(
             f"{ref!r} belongs to a session that is over or to another cluster; "
             "references do not outlive ftray.shutdown()"

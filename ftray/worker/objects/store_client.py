@@ -5,8 +5,8 @@ read-only map for each reader.
 
 Pins: this process holds one pin at the raylet for each object that it created or mapped. The pin is released when both
 the entry and the last zero-copy view are gone (`arena.read_view` reports that), or when the raylet needs space and
-there is no view (`let_go`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object that does
-not fit in memory is written to a file, and read from there into private memory.
+there is no view (`on_store_pressure`). The raylet holds the owner's primary pin, which `FreeObjects` drops. An object
+that does not fit in memory is written to a file, and read from there into private memory.
 
 Rejected: a pin per view (two messages per `get`); copying on `get` (20 ms for an 80 MB array); no pin without a view (a
 message per `put`, and a request per `get` of an object put here).
@@ -14,15 +14,13 @@ message per `put`, and a request per `get` of an object put here).
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
-from pickle import loads
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
-from ftray.ownership.objects import IN_STORE, Location, location_of
-from ftray.serialization.codec import Serialized, deserialize, loading_refs
+from ftray.ownership.objects import Location, location_of
+from ftray.serialization.codec import Serialized
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
 from ftray.wire.messages import (
     AbortObject,
@@ -34,20 +32,20 @@ from ftray.wire.messages import (
     PinObjects,
     ReleaseObjects,
     SealObject,
+    StorePressure,
 )
 from ftray.wire.process_endpoints import place_of
-from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, UNREACHABLE, Whereabouts
+from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, Whereabouts
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
 
 if TYPE_CHECKING:
     from ftray.ownership.references import Entry
     from ftray.store.arena import Arena
-    from ftray.worker.core import Core
 
 
 ARGUMENT_PATIENCE_S = 0.25
 """How long a task or a constructor keeps its resources while it waits for lost arguments."""
-TRIES_MAX = 12
-"""How often in a row an object may be located but unreadable. An unreachable node is retried without limit."""
 
 
 class UnreadableError(Exception):
@@ -89,8 +87,9 @@ class Pin:
 class StoreClient:
     """Writes, pins, reads and frees objects in the node's store."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    def __init__(self, runtime: Runtime, raylet: RayletClient) -> None:
+        self.runtime = runtime
+        self._raylet = raylet
         self.arena: Arena | None = None
         self.pins: dict[bytes, Pin] = {}
         self.freeing: list[bytes] = []
@@ -98,23 +97,24 @@ class StoreClient:
         """Position in `freeing` -> the object's node, if remote."""
         self.asked: dict[int, tuple[bytes, ...]] = {}
         """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
+        raylet.router.register(StorePressure, self.on_store_pressure)
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
         if not self.freeing:
-            self.core.runtime.reactor.call_later(0, self._send_frees)
-        if node_id != self.core.runtime.node_id:
+            self.runtime.reactor.call_later(0, self._send_frees)
+        if node_id != self.runtime.node_id:
             self._freeing_at[len(self.freeing)] = node_id
         self.freeing.append(object_id)
 
     def free_run(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
         """Frees the values that one attempt stored on a node. Other attempts' values stay."""
-        nodes = {} if node_id == self.core.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
-        self.core.raylet.send(FreeObjects(object_ids, nodes, attempt))
+        nodes = {} if node_id == self.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
+        self._raylet.send(FreeObjects(object_ids, nodes, attempt))
 
     def _send_frees(self) -> None:
         if self.freeing:
-            self.core.raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
+            self._raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
             self.freeing.clear()
             self._freeing_at = {}
 
@@ -129,11 +129,11 @@ class StoreClient:
 
     def _release(self, object_id: bytes) -> None:
         del self.pins[object_id]
-        self.core.raylet.send(ReleaseObjects((object_id,)))
+        self._raylet.send(ReleaseObjects((object_id,)))
 
     def drop_views(self) -> None:
         """Processes the dead views that finalisers have queued, under the lock."""
-        unviewed = self.core.runtime.unviewed
+        unviewed = self.runtime.unviewed
         while unviewed:
             try:
                 object_id = unviewed.popleft()
@@ -145,19 +145,19 @@ class StoreClient:
                 if pin.views == 0 and not pin.held:
                     self._release(object_id)
 
-    def let_go(self, request: int) -> None:
+    def on_store_pressure(self, message: StorePressure) -> None:
         """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
-        self.core.runtime.process_releases()
+        self.runtime.process_releases()
         idle = [object_id for object_id, pin in self.pins.items() if not pin.views]
         for object_id in idle:
             del self.pins[object_id]
-        self.core.raylet.send(ReleaseObjects(tuple(idle), request))
+        self._raylet.send(ReleaseObjects(tuple(idle), message.request))
 
     def open_view(self, object_id: bytes, pin: Pin) -> memoryview:
         """A read-only view that keeps an object pinned while any part of it lives. Not under the lock."""
         arena = self.arena
         assert arena is not None
-        unviewed = self.core.runtime.unviewed
+        unviewed = self.runtime.unviewed
         view: memoryview = arena.read_view(pin.offset, pin.size, lambda: unviewed.append(object_id))
         return view
 
@@ -172,19 +172,19 @@ class StoreClient:
         `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
         remote. Raises ObjectStoreFullError or OutOfDiskError if there is no space.
         """
-        core = self.core
+        runtime = self.runtime
         size = serialized.size
-        with core.runtime.lock:
-            core.runtime.process_releases()
+        with runtime.lock:
+            runtime.process_releases()
             self._send_frees()  # first: just-freed space is warm, and may be all there is
-        created = self._ask_for_room(object_id, size, owner, attempt, owner_node)
+        created = self._request_space(object_id, size, owner, attempt, owner_node)
         if created.offset == IN_FILE:
             asked_s = system.monotonic()
             while created.offset == IN_FILE:
                 if self._write_file(object_id, serialized, created.path):
                     return
                 waited_ms = (system.monotonic() - asked_s) * 1000.0
-                created = self._ask_for_room(object_id, size, owner, attempt, owner_node, waited_ms)
+                created = self._request_space(object_id, size, owner, attempt, owner_node, waited_ms)
         if created.offset == EXISTS:
             return  # this or a later attempt already creates it; its owner's pin keeps it
         arena = self.arena
@@ -201,87 +201,52 @@ class StoreClient:
         except BaseException:
             self._abort(AbortObject(object_id))
             raise
-        with core.runtime.lock:
-            core.raylet.send(SealObject(object_id))
+        with runtime.lock:
+            if runtime.observer is not None:
+                runtime.observer.on_object_stored(object_id)
+            self._raylet.send(SealObject(object_id))
             if keep:
                 self.pins[object_id] = Pin(created.offset, size)
             else:
-                core.raylet.send(ReleaseObjects((object_id,)))
-            core.runtime.reactor.flush_dirty()
+                self._raylet.send(ReleaseObjects((object_id,)))
+            runtime.reactor.flush_dirty()
 
-    def _ask_for_room(
+    def _request_space(
         self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0
     ) -> ObjectCreated:
-        created: ObjectCreated = self.core.raylet.ask(
+        created: ObjectCreated = self._raylet.ask(
             lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node)
         )
         if created.offset < 0:
-            _raise_if_full(created.offset, created.error)
+            raise_if_full(created.offset, created.error)
         return created
 
     def _write_file(self, object_id: bytes, serialized: Serialized, path: str) -> bool:
         """Writes an object that does not fit in memory to a file. False if the write fails."""
-        core = self.core
+        runtime = self.runtime
         try:
-            checksum = write_file(path, serialized.pieces(), lambda: core.runtime.closed)
+            checksum = write_file(path, serialized.pieces(), lambda: runtime.closed)
         except OSError as error:
             self._abort(AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False
         except BaseException:
-            core.runtime.check_open()
+            runtime.check_open()
             self._abort(AbortObject(object_id))
             raise
-        with core.runtime.lock:
-            core.raylet.send(SealObject(object_id, checksum))
-            core.raylet.send(ReleaseObjects((object_id,)))
-            core.runtime.reactor.flush_dirty()
+        with runtime.lock:
+            if runtime.observer is not None:
+                runtime.observer.on_object_stored(object_id)
+            self._raylet.send(SealObject(object_id, checksum))
+            self._raylet.send(ReleaseObjects((object_id,)))
+            runtime.reactor.flush_dirty()
         return True
 
     def _abort(self, message: AbortObject) -> None:
-        with self.core.runtime.lock:
-            self.core.raylet.send(message)
-            self.core.runtime.flush()
+        with self.runtime.lock:
+            self._raylet.send(message)
+            self.runtime.flush()
 
     # --- reading -----------------------------------------------------------------------------------------------------
-
-    def load_stored(
-        self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False, patient: bool = True
-    ) -> list[Any]:
-        """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
-        task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
-        deadline = None if timeout_s is None else system.monotonic() + timeout_s
-        tries = failures = 0
-        while True:
-            try:
-                # Open all views first: each pin counts one, and an error in the first value must not leak the others.
-                views = self.views_of(object_ids, timeout_s, arguments)
-                break
-            except UnreadableError as error:
-                for object_id, code in error.codes.items():
-                    _raise_if_full(code, error.why[object_id])
-                tries += 1
-                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
-                if failures > TRIES_MAX or not self.core.objects.may_recover(error.why):
-                    raise error.error from None
-                self.core.objects.wait_for_recovery(error.why, timeout_s, tries, patient)
-                if deadline is not None:
-                    timeout_s = deadline - system.monotonic()
-                    if timeout_s <= 0:
-                        raise _late(error) from None
-                entries = self.core.runtime.entries
-                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
-                    return [self.core.objects.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
-        views.reverse()
-        load: Callable[..., Any] = loads
-        if system.get_ident() in self.core.callbacks.threads:  # an event loop may be waiting for this one
-            from ftray.serialization.chunked_load import loads_gently
-
-            load = loads_gently
-        values = []
-        for object_id in object_ids:
-            with loading_refs(self.core.peers.ref_loader(object_id)):
-                values.append(deserialize(views.pop(), load=load))
-        return values
 
     def views_of(
         self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False
@@ -290,22 +255,22 @@ class StoreClient:
         pins, files = self.pin_now(object_ids, timeout_s, arguments)
         copies: dict[bytes, memoryview] = {}
         if files:
-            core = self.core
+            runtime = self.runtime
             try:
                 for object_id, (path, checksum, size) in files.items():
-                    copies[object_id] = _read_copy(object_id, path, checksum, size, core.runtime.node_id)
+                    copies[object_id] = _read_copy(object_id, path, checksum, size, runtime.node_id)
             except BaseException as error:
-                with core.runtime.lock:
+                with runtime.lock:
                     self._unview(object_ids, pins)
                     if isinstance(error, UnreadableError) and error.damaged:
                         for object_id, why in error.why.items():
-                            core.raylet.send(FileDamaged(object_id, why))
-                    core.runtime.reactor.flush_dirty()
+                            self._raylet.send(FileDamaged(object_id, why))
+                    runtime.reactor.flush_dirty()
                 raise
             finally:
-                with core.runtime.lock:
-                    core.raylet.send(ReleaseObjects(tuple(files)))
-                    core.runtime.reactor.flush_dirty()
+                with runtime.lock:
+                    self._raylet.send(ReleaseObjects(tuple(files)))
+                    runtime.reactor.flush_dirty()
         return [
             self.open_view(object_id, pin) if pin is not None else copies[object_id]
             for object_id, pin in zip(object_ids, pins, strict=True)
@@ -319,38 +284,38 @@ class StoreClient:
         An object without a pin is in a file: path, checksum and size. These are pinned as well, until the caller
         releases them. Raises UnreadableError.
         """
-        core = self.core
+        runtime = self.runtime
         files: dict[bytes, tuple[str, int, int]] = {}
-        with core.runtime.lock:
+        with runtime.lock:
             found = [self._view(object_id) for object_id in object_ids]
         wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
         if not wanted:
             return found, files
-        elsewhere = self._elsewhere(wanted)
+        elsewhere = self._remote_locations(wanted)
         self.asked[id(wanted)] = wanted
         try:
-            answer: ObjectsPinned = core.raylet.ask(
+            answer: ObjectsPinned = self._raylet.ask(
                 lambda request: PinObjects(request, wanted, elsewhere, arguments), timeout_s
             )
         except BaseException as error:
-            with core.runtime.lock:
+            with runtime.lock:
                 self._unview(object_ids, found)
             if isinstance(error, GetTimeoutError):
                 raise GetTimeoutError(
                     f"{len(wanted)} of the objects are ready, but could not be read within {timeout_s:.3g} s: they "
-                    "have to come back from disk or from another node, or this node is overloaded. `ftray memory` "
-                    "shows what its store does"
+                    "are being restored from disk or fetched from another node, or this node is overloaded. "
+                    "`ftray memory` shows the state of its store"
                 ) from None
             raise
         finally:
             del self.asked[id(wanted)]
-        with core.runtime.lock:
+        with runtime.lock:
             lost: UnreadableError | None = None
             for index, (object_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
                 if offset >= 0 and object_id not in self.pins:
                     self.pins[object_id] = Pin(offset, size)
                 elif offset >= 0:
-                    core.raylet.send(ReleaseObjects((object_id,)))  # another thread was faster
+                    self._raylet.send(ReleaseObjects((object_id,)))  # another thread was faster
                 elif offset == -2:
                     files[object_id] = *answer.files[index], size
                 else:
@@ -364,8 +329,8 @@ class StoreClient:
             if lost is not None:
                 self._unview(object_ids, found)
                 if files:
-                    core.raylet.send(ReleaseObjects(tuple(files)))
-            core.runtime.reactor.flush_dirty()
+                    self._raylet.send(ReleaseObjects(tuple(files)))
+            runtime.reactor.flush_dirty()
         if lost is not None:
             try:
                 raise lost
@@ -373,40 +338,40 @@ class StoreClient:
                 del lost  # a cycle would keep this frame, and the retrying caller's views, until a GC
         return found, files
 
-    def _elsewhere(self, wanted: tuple[bytes, ...]) -> dict[int, Whereabouts]:
+    def _remote_locations(self, wanted: tuple[bytes, ...]) -> dict[int, Whereabouts]:
         """The locations of the objects on other nodes, by position."""
-        core = self.core
+        runtime = self.runtime
         found = {}
         for position, object_id in enumerate(wanted):
-            entry = core.runtime.entries.get(object_id)
+            entry = runtime.entries.get(object_id)
             location = location_of(entry)
-            if entry is not None and location is not None and location.node_id != core.runtime.node_id:
+            if entry is not None and location is not None and location.node_id != runtime.node_id:
                 found[position] = self.whereabouts(entry, location)
         return found
 
     def whereabouts(self, entry: Entry, location: Location | None = None) -> Whereabouts:
         """A stored object's location and owner. A caller without the lock passes the `location` it has read."""
-        core = self.core
+        runtime = self.runtime
         node_id, size = location or entry.value
         if entry.owner is None:
-            return Whereabouts(node_id, size, core.runtime.worker_id, core.runtime.node_id)
+            return Whereabouts(node_id, size, runtime.worker_id, runtime.node_id)
         return Whereabouts(node_id, size, entry.owner, place_of(entry.owner_endpoint).node_id)
 
     def _lost(self, object_id: bytes, why: str) -> ObjectLostError:
         """Why an object that is ready is not in the store, under the lock."""
-        entry = self.core.runtime.entries.get(object_id)
+        entry = self.runtime.entries.get(object_id)
         if not why and entry is not None and entry.owner is not None:  # held here, so only its owner's death frees it
             owner = entry.owner.hex()
             return OwnerDiedError(object_id.hex(), f"at {entry.owner_endpoint}: it is gone", owner=owner)
         why = why or "it is not in this node's store any more"
-        return ObjectLostError(object_id.hex(), why, node_id=self.core.runtime.node_id.hex())
+        return ObjectLostError(object_id.hex(), why, node_id=self.runtime.node_id.hex())
 
     def _view(self, object_id: bytes) -> Pin | None:
         """Counts a view of an already pinned object, under the lock."""
         pin = self.pins.get(object_id)
         if pin is not None:
             pin.views += 1
-            pin.held = object_id in self.core.runtime.entries
+            pin.held = object_id in self.runtime.entries
         return pin
 
     def _unview(self, object_ids: list[bytes], pins: list[Pin | None]) -> None:
@@ -418,18 +383,11 @@ class StoreClient:
                     self._release(object_id)
 
 
-def _raise_if_full(code: int, text: str) -> None:
+def raise_if_full(code: int, text: str) -> None:
     if code == DISK_FULL:
         raise OutOfDiskError(text) from None
     if code == REFUSED:
         raise ObjectStoreFullError(text) from None
-
-
-def _late(error: UnreadableError) -> GetTimeoutError:
-    return GetTimeoutError(
-        f"{len(error.why)} of the objects could not be fetched in time: {next(iter(error.why.values()))}. They are not "
-        "known to be lost: call get again, or check the node with `ftray status`"
-    )
 
 
 def _read_copy(object_id: bytes, path: str, checksum: int, size: int, node_id: bytes) -> memoryview:

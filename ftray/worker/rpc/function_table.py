@@ -16,17 +16,19 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.tables import Code
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
-from ftray.worker.objects.access import Answer
-from ftray.worker.rpc.gcs_access import wait_for_gcs
+from ftray.wire.messages import AskClient, ClientAnswer
+from ftray.wire.reactor import Link
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.import_paths import stamped, unstamped
-from ftray.worker.rpc.recent_exports import QUESTION
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.recent_exports import QUESTION, RecentExports
 from ftray.worker.runtime.interrupts import interruptible
-from ftray.worker.runtime.waiting import block
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
 
 if TYPE_CHECKING:
     from ftray.ownership.tasks import FunctionInfo
     from ftray.wire.messages import PeerHello
-    from ftray.worker.core import Core
 
 log = logging.getLogger("ftray.worker")
 
@@ -44,71 +46,85 @@ class Refused(NamedTuple):
     why: str
 
 
-def export(core: Core, function: FunctionInfo, data: bytes) -> None:
-    """Stores a function or class for as long as its job lasts. Not under the lock.
+class FunctionTable:
+    """Exports and fetches functions and classes."""
 
-    Raises ValueError when it is too large.
-    """
-    core.runtime.check_entry()
-    data = stamped(core, data)
-    limit = min(core.runtime.config.value_bytes_max, core.runtime.config.frame_bytes_max - COMMAND_BYTES)
-    if len(data) > limit:
-        raise ValueError(
-            f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it captures a "
-            "large object. Put that with ftray.put(), and pass the reference as an argument"
-        )
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, peers: Peers) -> None:
+        self._runtime = runtime
+        self._gcs = gcs
+        self._peers = peers
+        self.recent = RecentExports()
 
-    def answered(result: Any) -> None:
-        if result is None or result.code in (Code.OK, Code.ENDED) or core.runtime.closed:
-            return
-        log.error("the GCS refused %s: %s %s", function.name, result.code, result.message)
-        reason = dump_inband(Refused(f"{function.name} could not be sent to workers: {result.message}"))
-        core.gcs.command(
-            JobKvPut(core.runtime.job_id, FUNCTIONS, function.function_id, reason, False), lambda result: None
-        )
+    def export(self, function: FunctionInfo, data: bytes) -> None:
+        """Stores a function or class for as long as its job lasts. Not under the lock.
 
-    with core.runtime.lock:
-        core.exports.add(function.function_id, data)
-        core.gcs.command(JobKvPut(core.runtime.job_id, FUNCTIONS, function.function_id, data), answered)
-        core.runtime.reactor.flush_dirty()
+        Raises ValueError when it is too large.
+        """
+        runtime = self._runtime
+        runtime.check_entry()
+        data = stamped(runtime, data)
+        limit = min(runtime.config.value_bytes_max, runtime.config.frame_bytes_max - COMMAND_BYTES)
+        if len(data) > limit:
+            raise ValueError(
+                f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it "
+                "captures a large object. Put that with ftray.put(), and pass the reference as an argument"
+            )
 
+        def answered(result: Any) -> None:
+            if result is None or result.code in (Code.OK, Code.ENDED) or runtime.closed:
+                return
+            log.error("the GCS refused %s: %s %s", function.name, result.code, result.message)
+            reason = dump_inband(Refused(f"{function.name} could not be sent to workers: {result.message}"))
+            self._gcs.command(
+                JobKvPut(runtime.job_id, FUNCTIONS, function.function_id, reason, False), lambda result: None
+            )
 
-def _read(core: Core, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
-    """The serialized function, from the GCS or the submitter, whichever answers first."""
-    answer = Answer()
-    question = 0
+        with runtime.lock:
+            self.recent.add(function.function_id, data)
+            self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, function.function_id, data), answered)
+            runtime.reactor.flush_dirty()
 
-    def received(data: bytes | None) -> None:
-        if answer.message is None:
-            answer.give(data)
+    def _read(self, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
+        """The serialized function, from the GCS or the submitter, whichever answers first."""
+        runtime = self._runtime
+        answer = Answer()
+        question = 0
 
-    with core.runtime.lock:
-        core.gcs.read_kv(FUNCTIONS, function_id, received, wait=True, immutable=True)
-        core.runtime.reactor.flush_dirty()
-    if submitter is not None and not block(core.runtime.reactor, answer.waiter, ASK_SUBMITTER_MS / 1000):
-        with core.runtime.lock:
-            line = core.peers.link_to(submitter.worker_id, submitter.endpoint)
-            if line is not None:
-                arguments = {"id": function_id.hex()}
-                question = core.questions.ask(line, QUESTION, arguments, lambda data: received(data) if data else None)
-                core.runtime.reactor.flush_dirty()
-    try:
-        wait_for_gcs(core, answer, "fetching a function that has not run here yet")
-    finally:
-        with core.runtime.lock:
-            core.questions.cancel(question)
-    data: bytes | None = answer.message
-    return data
+        def received(data: bytes | None) -> None:
+            if answer.message is None:
+                answer.give(data)
 
+        with runtime.lock:
+            self._gcs.read_kv(FUNCTIONS, function_id, received, wait=True, immutable=True)
+            runtime.reactor.flush_dirty()
+        if submitter is not None and not block(runtime.reactor, answer.waiter, ASK_SUBMITTER_MS / 1000):
+            with runtime.lock:
+                line = self._peers.link_to(submitter.worker_id, submitter.endpoint)
+                if line is not None:
+                    arguments = {"id": function_id.hex()}
+                    question = self._peers.ask(line, QUESTION, arguments, lambda data: received(data) if data else None)
+                    runtime.reactor.flush_dirty()
+        try:
+            self._gcs.wait(answer, "fetching a function that has not run here yet")
+        finally:
+            with runtime.lock:
+                self._peers.cancel_query(question)
+        data: bytes | None = answer.message
+        return data
 
-def fetch(core: Core, function_id: bytes, submitter: PeerHello | None = None) -> Any:
-    """An exported function or class. Not under the lock. Raises unpickling errors, or FtrayError if refused."""
-    data = _read(core, function_id, submitter)
-    if data is None:
-        raise FtrayError("the function could not be fetched: no GCS answers")
-    data = unstamped(data)
-    with loading_refs(core.peers.ref_loader(None)):
-        function = deserialize(data)
-    if isinstance(function, Refused):
-        raise FtrayError(function.why)
-    return interruptible(function)
+    def fetch(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
+        """An exported function or class. Not under the lock. Raises unpickling errors, or FtrayError if refused."""
+        data = self._read(function_id, submitter)
+        if data is None:
+            raise FtrayError("the function could not be fetched: no GCS answers")
+        data = unstamped(data)
+        with loading_refs(None):
+            function = deserialize(data)
+        if isinstance(function, Refused):
+            raise FtrayError(function.why)
+        return interruptible(function)
+
+    def on_query(self, link: Link, message: AskClient) -> None:
+        """Sends a worker the function that it could not fetch from the GCS. Under the lock."""
+        data = self.recent.get(bytes.fromhex(message.arguments.get("id", "")))
+        link.send(ClientAnswer(message.request, "" if data else "the function is not cached here"), data or b"")

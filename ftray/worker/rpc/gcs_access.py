@@ -1,14 +1,14 @@
 """A driver's or worker's access to the GCS.
 
-Role: a thin layer over `gcs/client.py`: exports, actor records, nodes. All methods and callbacks run under the core's
-lock.
+Role: a thin layer over `gcs/client.py`: exports, actor records, nodes. Callbacks, and all methods but `wait`, run under
+the runtime's lock.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state.commands import AnyCommand
@@ -23,11 +23,8 @@ from ftray.gcs.state.tables import (
     WorkerFailureRecord,
     kv_key,
 )
-from ftray.worker.runtime.waiting import block
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
-    from ftray.worker.objects.access import Answer
+from ftray.wire.reactor import Reactor
+from ftray.worker.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray.worker")
 
@@ -35,25 +32,16 @@ WARNING_S = 5.0
 """Healthy heads answer in milliseconds, even if one dies. A longer wait logs a warning."""
 
 
-def wait_for_gcs(core: Core, answer: Answer, what: str) -> None:
-    """Blocks until the GCS answers. After `WARNING_S`, logs that `what` is still waiting and which heads respond. Not
-    under the lock."""
-    if not block(core.runtime.reactor, answer.waiter, WARNING_S):
-        with core.runtime.lock:
-            trouble = core.gcs.trouble()
-        log.warning("%s still waits for the GCS%s", what, f": {trouble}" if trouble else ", which has not answered yet")
-        block(core.runtime.reactor, answer.waiter, None)
-
-
 class GcsAccess:
     """Typed reads, commands and watches on top of a `GcsClient`."""
 
-    def __init__(self, client: GcsClient) -> None:
+    def __init__(self, reactor: Reactor, client: GcsClient) -> None:
+        self._reactor = reactor
         self.client = client
         self._watchers: dict[bytes, Callable[[ActorRecord | None, bytes], None]] = {}
         self._watch: Watch | None = None
         self._groups: Watch | None = None
-        self._doubted: dict[bytes, tuple[bytes, Callable[[str], None]]] = {}
+        self._suspects: dict[bytes, tuple[bytes, Callable[[str], None]]] = {}
         """Remote processes suspected dead -> their node, if known, and the callback."""
         self._deaths: Watch | None = None
 
@@ -65,6 +53,14 @@ class GcsAccess:
         """If a request waits for a leader: why there is none, and which heads respond."""
         client = self.client
         return str(client.unavailable()) if client.waits() and not client.responsive else ""
+
+    def wait(self, answer: Answer, what: str) -> None:
+        """Blocks until the GCS answers. After `WARNING_S`, logs that `what` is still waiting, and why."""
+        if not block(self._reactor, answer.waiter, WARNING_S):
+            with self._reactor.lock:
+                trouble = f": {trouble}" if (trouble := self.trouble()) else ", which has not answered yet"
+            log.warning("%s still waits for the GCS%s", what, trouble)
+            block(self._reactor, answer.waiter, None)
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
         """Sends a command; `callback(result)`."""
@@ -132,7 +128,7 @@ class GcsAccess:
         """`changed(record, actor_id)` now (when it is known) and on each change."""
         self._watchers[actor_id] = changed
         if self._watch is None:
-            self._watch = self.client.watch((Table.ACTORS,), (), self._changed)
+            self._watch = self.client.watch((Table.ACTORS,), (), self._on_actor_record)
         self.client.add_watch_key(self._watch, actor_id)
 
     def unwatch_actor(self, actor_id: bytes) -> None:
@@ -141,37 +137,37 @@ class GcsAccess:
         if self._watch is not None:
             self.client.remove_watch_key(self._watch, actor_id)
 
-    def _changed(self, change: Change) -> None:
+    def _on_actor_record(self, change: Change) -> None:
         changed = self._watchers.get(change.key)
         if changed is not None and (change.record is None or isinstance(change.record, ActorRecord)):
             changed(change.record, change.key)
 
-    def watch_death(self, worker_id: bytes, node_id: bytes, told: Callable[[str], None]) -> None:
-        """Calls `told(why)` when the GCS records the death of a process, or of its node (if `node_id` is given)."""
-        self._doubted[worker_id] = (node_id, told)
+    def watch_death(self, worker_id: bytes, node_id: bytes, on_death: Callable[[str], None]) -> None:
+        """Calls `on_death(why)` when the GCS records the death of a process, or of its node (if `node_id` is given)."""
+        self._suspects[worker_id] = (node_id, on_death)
         if self._deaths is None:
-            self._deaths = self.client.watch((Table.WORKER_FAILURES, Table.NODES), (), self._dead)
+            self._deaths = self.client.watch((Table.WORKER_FAILURES, Table.NODES), (), self._on_failure_record)
         self.client.add_watch_key(self._deaths, worker_id)
         if node_id:
             self.client.add_watch_key(self._deaths, node_id)
 
     def forget_death(self, worker_id: bytes) -> None:
         """Cancels `watch_death`."""
-        if self._doubted.pop(worker_id, None) is not None and self._deaths is not None:
+        if self._suspects.pop(worker_id, None) is not None and self._deaths is not None:
             self.client.remove_watch_key(self._deaths, worker_id)
 
-    def _dead(self, change: Change) -> None:
+    def _on_failure_record(self, change: Change) -> None:
         record = change.record
         if isinstance(record, WorkerFailureRecord):
-            doubted = self._doubted.get(change.key)
-            if doubted is not None:
+            suspect = self._suspects.get(change.key)
+            if suspect is not None:
                 cause = record.cause
-                doubted[1](f"its process, pid {cause.pid}, died: {cause.reason or 'the cause is not known'}")
+                suspect[1](f"its process, pid {cause.pid}, died: {cause.reason or 'the cause is not known'}")
         elif isinstance(record, NodeRecord) and record.state is NodeState.DEAD:
             why = f"its node died: {record.cause.reason if record.cause is not None else 'it has left'}"
-            for node_id, told in list(self._doubted.values()):
+            for node_id, on_death in list(self._suspects.values()):
                 if node_id == change.key:
-                    told(why)
+                    on_death(why)
 
     def close(self) -> None:
         self.client.close()

@@ -20,7 +20,7 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -28,17 +28,15 @@ from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.paths import received, sendable
-from ftray.worker.objects.access import Answer
+from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.waiting import block
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
 
 QUESTION = "import paths"
 ANSWER_S = 5.0
 """A driver that takes longer is holding the GIL in native code, and the import fails."""
-LOOK_S = 0.2
+LIVENESS_CHECK_S = 0.2
 """How often a waiting worker checks that the driver is alive."""
 STAMP = 0x02
 """The first byte of an exported function prefixed with a `Stamp`. No pickle starts with it."""
@@ -121,19 +119,17 @@ def adopt(driver: Sequence[str]) -> None:
 # --- with functions and classes --------------------------------------------------------------------------------------
 
 
-def stamped(core: Core, data: bytes) -> bytes:
+def stamped(runtime: Runtime, data: bytes) -> bytes:
     """Prefixes an exported function or class with a `Stamp`."""
-    if core.runtime.is_driver:
+    if runtime.is_driver:
         paths = present()
-        stamp = Stamp(
-            core.runtime.worker_id, core.runtime.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR
-        )
+        stamp = Stamp(runtime.worker_id, runtime.endpoint, paths if paths != _state.at_init else (), PYTHON_MINOR)
     elif _state.finder is not None and _state.finder.driver is not None:
         stamp = _state.finder.driver
     else:
         return data
-    said = msgspec.msgpack.encode(stamp)
-    return bytes((STAMP,)) + len(said).to_bytes(LENGTH_BYTES, "little") + said + data
+    encoded = msgspec.msgpack.encode(stamp)
+    return bytes((STAMP,)) + len(encoded).to_bytes(LENGTH_BYTES, "little") + encoded + data
 
 
 def unstamped(data: bytes) -> bytes:
@@ -158,8 +154,9 @@ def unstamped(data: bytes) -> bytes:
 class JobFinder:
     """Import finder that retries a missing module with the driver's current path."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    def __init__(self, runtime: Runtime, peers: Peers) -> None:
+        self._runtime = runtime
+        self._peers = peers
         self.driver: Stamp | None = None
         """The driver's address, learned from the first function or class."""
         self._late: Answer | None = None
@@ -179,8 +176,8 @@ class JobFinder:
         return PathFinder.find_spec(name, None, target)
 
     def _may_ask(self, name: str) -> bool:
-        core = self.core
-        if core.runtime.closed or core.runtime.inside() or (self._late is not None and self._late.waiter.remaining > 0):
+        runtime = self._runtime
+        if runtime.closed or runtime.inside() or (self._late is not None and self._late.waiter.remaining > 0):
             return False
         task = current_task.get()
         if task is None or task is not self._task:
@@ -192,18 +189,18 @@ class JobFinder:
         return True
 
     def _ask(self, driver: Stamp) -> list[str] | None:
-        core = self.core
+        runtime = self._runtime
         answer = Answer()
-        with core.runtime.lock:
-            link = core.peers.link_to(driver.driver_id, driver.endpoint)
+        with runtime.lock:
+            link = self._peers.link_to(driver.driver_id, driver.endpoint)
             if link is None:
                 self.driver = None  # it is dead, so its path is final
                 return None
-            core.questions.ask(link, QUESTION, {}, answer.give)
-            core.runtime.flush()
+            self._peers.ask(link, QUESTION, {}, answer.give)
+            runtime.flush()
         deadline = system.monotonic() + ANSWER_S
-        while not block(core.runtime.reactor, answer.waiter, LOOK_S):
-            if driver.driver_id in core.liveness.dead:
+        while not block(runtime.reactor, answer.waiter, LIVENESS_CHECK_S):
+            if driver.driver_id in self._peers.dead:
                 return None
             if system.monotonic() > deadline:
                 self._late = answer
@@ -214,8 +211,8 @@ class JobFinder:
         return paths
 
 
-def install(core: Core) -> None:
+def install(runtime: Runtime, peers: Peers) -> None:
     """Installs the finder in a worker, before any user code runs."""
-    _state.finder = JobFinder(core)
+    _state.finder = JobFinder(runtime, peers)
     if system.owns_interpreter:
         sys.meta_path.append(_state.finder)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,68 +18,62 @@ from ftray.exceptions import FtrayError, GetTimeoutError, LocalRayletDiedError
 from ftray.wire.handshake import ROLE_CLIENT
 from ftray.wire.messages import (
     AbortObject,
-    AskClient,
-    ClientAnswer,
     CopiesFound,
-    CreateActor,
     CreateObject,
     DeathCauseKnown,
-    EndInOrder,
     ExitWorker,
-    GcsEndpoints,
-    Inherit,
-    LeaseEnvironmentFailed,
-    LeaseGranted,
-    LeaseInfeasible,
-    LeaseReclaim,
-    LifeKnown,
     LogLines,
     Message,
     ObjectCreated,
-    ObjectsMoved,
     ObjectsPinned,
-    OwnerGone,
     PinObjects,
     RegisterClient,
     Registered,
     ReleaseObjects,
-    StorePressure,
     TraceEvents,
-    WorkerAssigned,
-    WorkerDoomed,
 )
-from ftray.wire.node_messages import LeaseCutOff, NodeGone, PeerStates
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import IN_FILE, ObjectsPrefetched
-from ftray.worker.objects.access import Answer
-from ftray.worker.rpc import recent_exports
-from ftray.worker.runtime.waiting import block
-from ftray.worker.submission.runtime_envs import environment_failed
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.rpc.router import Router
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray.worker")
 
 
 class RayletClient:
-    """Sends requests to the raylet, and routes its messages to the core's components."""
+    """Sends requests to the raylet, and routes its messages to the registered handlers.
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    `on_lost(error)` is called when a driver loses its raylet.
+    """
+
+    def __init__(self, runtime: Runtime, on_lost: Callable[[Exception], None]) -> None:
+        self._runtime = runtime
+        self._on_lost = on_lost
         self.link: Link | None = None
         self.registered: Answer = Answer()
-        self.stops = ""
+        self._stop_reason = ""
         """Why the node is stopping, if it has reported that."""
         self.output_ended: Answer = Answer()
         """Set after a driver unregisters, once the raylet has sent all worker output."""
         self._requests: dict[int, Answer | Callable[[Any, Any], None]] = {}
         self._next_request = 0
+        self.log_sink: Callable[[LogLines], None] | None = None
+        self.trace_sink: Callable[[bytes], None] | None = None
+        """Receives event log lines, in a driver that traces."""
+        self.router = router = Router()
+        for reply in (ObjectCreated, ObjectsPinned, DeathCauseKnown, CopiesFound, ObjectsPrefetched):
+            router.register_raw(reply, self._on_reply)
+        router.register_raw(Registered, self._on_registered)
+        router.register(LogLines, self._on_log_lines)
+        router.register(TraceEvents, self._on_trace_events)
+        if runtime.is_driver:
+            router.register(ExitWorker, self._on_node_stopping)
 
     def connect(self, endpoint: str, hello: RegisterClient) -> None:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
-        with self.core.runtime.lock:
-            self.link = self.core.runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
+        with self._runtime.lock:
+            self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
             hello.wants_peer_states = True
             self.link.send(hello)
 
@@ -99,35 +93,35 @@ class RayletClient:
 
         Raises LocalRayletDiedError if the raylet dies, GetTimeoutError after `timeout_s`.
         """
-        core = self.core
-        core.runtime.check_entry()
+        runtime = self._runtime
+        runtime.check_entry()
         answer = Answer()
-        with core.runtime.lock:
-            if core.runtime.closed:
-                raise LocalRayletDiedError(core.runtime.close_reason)
-            core.runtime.process_releases()
+        with runtime.lock:
+            if runtime.closed:
+                raise LocalRayletDiedError(runtime.close_reason)
+            runtime.process_releases()
             self._next_request += 1
             request = self._next_request
             self._requests[request] = answer
             asked = make(request)
             self.send(asked)
-            core.runtime.reactor.flush_dirty()
+            runtime.reactor.flush_dirty()
         try:
-            if not block(core.runtime.reactor, answer.waiter, timeout_s):
+            if not block(runtime.reactor, answer.waiter, timeout_s):
                 raise GetTimeoutError(f"this node's store did not answer within {timeout_s} s")
         except BaseException:
             # Timed out or interrupted: release anything granted just now or later.
-            with core.runtime.lock:
+            with runtime.lock:
                 if answer.message is not None:
-                    self._give_back(asked, answer.message)
+                    self._release_granted(asked, answer.message)
                 elif answer.error is None:
-                    self._requests[request] = lambda message, payload: self._give_back(asked, message)
+                    self._requests[request] = lambda message, payload: self._release_granted(asked, message)
             raise
         if answer.error is not None:
             raise answer.error
         return answer.message
 
-    def _give_back(self, asked: Message, message: Any) -> None:
+    def _release_granted(self, asked: Message, message: Any) -> None:
         if isinstance(asked, CreateObject) and isinstance(message, ObjectCreated):
             if message.offset >= 0 or message.offset == IN_FILE:
                 self.send(AbortObject(asked.object_id))
@@ -136,99 +130,43 @@ class RayletClient:
             self.send(ReleaseObjects(tuple(object_id for object_id, (offset, _) in places if offset != -1)))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        core = self.core
-        kind = type(message)
-        if kind is LeaseGranted:
-            core.submitter.granted(message)  # type: ignore[arg-type]
-        elif kind is LeaseReclaim:
-            core.submitter.reclaim(message.lease_id)  # type: ignore[attr-defined]
-        elif kind is LeaseInfeasible:
-            core.submitter.infeasible(message)  # type: ignore[arg-type]
-        elif isinstance(message, AskClient):
-            self._asked(link, message)
-        elif isinstance(message, StorePressure):
-            core.objects.let_go(message.request)
-        elif isinstance(message, LeaseEnvironmentFailed):
-            environment_failed(core, message)
-        elif isinstance(message, OwnerGone) and core.executor is not None:
-            core.executor.cancels.abandon(message.owner)
-        elif isinstance(message, WorkerDoomed):
-            core.submitter.oom.doomed(message)
-        elif isinstance(message, ObjectCreated | ObjectsPinned | DeathCauseKnown | CopiesFound | ObjectsPrefetched):
-            waiting = self._requests.pop(message.request, None)
-            if isinstance(waiting, Answer):
-                waiting.give(message, payload)
-            elif waiting is not None:
-                waiting(message, payload)
-        elif isinstance(message, TraceEvents):
-            if core.trace_sink is not None:
-                core.trace_sink(message.lines)
-        elif isinstance(message, EndInOrder) and core.executor is not None:
-            core.executor.ending.hands_over = True
-        elif isinstance(message, Inherit):
-            from ftray.worker.submission.ownership_transfer import take_up  # hardly any worker needs it
+        if not self.router.dispatch(link, message, payload):
+            log.warning("the raylet sent an unexpected %s", type(message).__name__)
 
-            take_up(core, bytes(payload))
-        elif isinstance(message, ObjectsMoved):
-            core.recovery.on_objects_moved(message)
-        elif isinstance(message, LifeKnown):
-            core.liveness.from_raylet(message)
-        elif isinstance(message, LeaseCutOff):
-            core.submitter.cut_off(message.lease_id, "its node can't be reached")
-        elif isinstance(message, NodeGone):
-            core.liveness.node_gone(message.node_id, message.why, message.heirs, message.routine)
-        elif isinstance(message, PeerStates):
-            core.submitter.on_suspects(frozenset(message.suspects))
-        elif isinstance(message, LogLines):
-            if not message.lines and not message.dropped:
-                self.output_ended.give(None)
-            elif core.log_sink is not None:
-                core.log_sink(message)
-        elif isinstance(message, GcsEndpoints):
-            core.gcs.set_endpoints(message.endpoints)
-        elif isinstance(message, Registered):
-            self.registered.give(message, msgspec.msgpack.decode(bytes(payload), type=Config) if payload else None)
-        elif core.executor is not None and isinstance(message, WorkerAssigned | CreateActor | ExitWorker):
-            core.executor.from_raylet(message, bytes(payload))
-        elif isinstance(message, ExitWorker):
-            self.stops = message.reason
-        else:
-            log.warning("the raylet sent an unexpected %s", kind.__name__)
+    def _on_reply(self, link: Link, message: Any, payload: bytes | bytearray) -> None:
+        waiting = self._requests.pop(message.request, None)
+        if isinstance(waiting, Answer):
+            waiting.give(message, payload)
+        elif waiting is not None:
+            waiting(message, payload)
 
-    def _asked(self, link: Link, message: AskClient) -> None:
-        if message.what == recent_exports.QUESTION:
-            data = self.core.exports.get(bytes.fromhex(message.arguments.get("id", "")))
-            link.send(ClientAnswer(message.request, "" if data else "the function is not cached here"), data or b"")
-            return
-        from ftray.worker.diagnostics.introspection import answer
+    def _on_registered(self, link: Link, message: Registered, payload: bytes | bytearray) -> None:
+        self.registered.give(message, msgspec.msgpack.decode(bytes(payload), type=Config) if payload else None)
 
-        try:
-            payload = msgspec.json.encode(answer(self.core, message.what, message.arguments))
-        except Exception as error:
-            log.warning("the question %r of a tool could not be answered", message.what, exc_info=True)
-            link.send(ClientAnswer(message.request, str(error) or type(error).__name__))
-            return
-        link.send(ClientAnswer(message.request), payload)
+    def _on_log_lines(self, message: LogLines) -> None:
+        if not message.lines and not message.dropped:
+            self.output_ended.give(None)
+        elif self.log_sink is not None:
+            self.log_sink(message)
 
-    def say_events(self) -> None:
-        """Sends an exiting worker's task events to the raylet, under the lock."""
-        executor = self.core.executor
-        if executor is not None and self.link is not None:
-            rows = executor.events.rows(executor.events.kept_max)
-            if rows:
-                self.link.send(ClientAnswer(0), msgspec.json.encode({"events": rows}))
+    def _on_trace_events(self, message: TraceEvents) -> None:
+        if self.trace_sink is not None:
+            self.trace_sink(message.lines)
+
+    def _on_node_stopping(self, message: ExitWorker) -> None:
+        self._stop_reason = message.reason
 
     def on_closed(self, link: Link, reason: str) -> None:
-        core = self.core
+        runtime = self._runtime
         error = link.error if isinstance(link.error, FtrayError) else None
-        if not core.runtime.is_driver:
+        if not runtime.is_driver:
             # A worker without its raylet has no resources and no owner to answer to.
-            system.exit_now(0 if core.runtime.closed else 1)
+            system.exit_now(0 if runtime.closed else 1)
         self.link = None
         self.output_ended.give(None)
-        if not core.runtime.closed:
-            what = f"has ended: {self.stops}" if self.stops else f"has lost its node process: {reason}"
-            core.fail_all(error or LocalRayletDiedError(f"this session {what}"))
+        if not runtime.closed:
+            what = f"has ended: {self._stop_reason}" if self._stop_reason else f"has lost its node process: {reason}"
+            self._on_lost(error or LocalRayletDiedError(f"this session {what}"))
 
     def fail_all(self, error: BaseException) -> None:
         """Fails all outstanding requests, under the lock."""

@@ -1,4 +1,4 @@
-"""Thread pool for work that must not run under the core's lock or in its loop: loading values, and user callbacks.
+"""Thread pool for work that must not run under the runtime's lock or in its loop: loading values, and user callbacks.
 
 Role: shell. Code that holds the lock passes such work to `submit`.
 
@@ -18,30 +18,27 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.wire.threads import start_thread
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
 THREADS_KEPT = 4
 """Threads beyond this number exit when idle."""
-PATIENCE_MS = 5.0
+STALL_MS = 5.0
 """How long the queue may stall before another thread starts. Doubles with each thread beyond `THREADS_KEPT`."""
-PATIENCE_MS_MAX = 1_000.0
+STALL_MAX_MS = 1_000.0
 
 
 class Callbacks:
-    """The callback thread pool. Methods run under the core's lock unless noted."""
+    """The callback thread pool. Methods run under the runtime's lock unless noted."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self._todo: deque[Callable[[], object]] = deque()
-        self._bell: system.SimpleQueue[None] = system.SimpleQueue()
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._queue: deque[Callable[[], object]] = deque()
+        self._wakeups: system.SimpleQueue[None] = system.SimpleQueue()
         """Gets one item for each idle thread to wake."""
         self.threads: set[int] = set()
         """Their identifiers."""
@@ -49,46 +46,52 @@ class Callbacks:
         self._taken = 0
         self._watching = False
         self._closed = False
-        self._at_rest: system.Event | None = None
+        self._finished: system.Event | None = None
         """Set when nothing is queued or running. The exiting program waits for it."""
 
     def prepare(self) -> None:
         """Starts the first thread. Not under the lock. Raises RuntimeError if it cannot start."""
         if not self.threads:
-            with self._core.runtime.lock:
+            with self._runtime.lock:
                 if not self.threads:
                     self._start()
-            if self._core.runtime.is_driver:
+            if self._runtime.is_driver:
                 system.at_exit(self.finish)  # registered after the session's, so it runs first
 
     def submit(self, work: Callable[[], object]) -> None:
         """Runs `work()` in a thread. Exceptions are logged."""
-        if self._at_rest is not None and self._core.runtime.closed:
+        if self._finished is not None and self._runtime.closed:
             return  # the program is exiting, and no waiter is left to notify
-        self._todo.append(work)
+        self._queue.append(work)
         if self._idle:
             self._idle -= 1
-            self._bell.put(None)
+            self._wakeups.put(None)
         elif not self._watching:
-            self._watch(0.0 if not self.threads else PATIENCE_MS)
+            self._watch(0.0 if not self.threads else STALL_MS)
+
+    def submit_from_outside(self, work: Callable[[], object]) -> None:
+        """`prepare` and `submit`, for a caller that does not hold the lock."""
+        self.prepare()
+        with self._runtime.lock:
+            self.submit(work)
 
     def _watch(self, delay_ms: float) -> None:
         self._watching = True
         taken = self._taken
         if not self._closed:
-            self._core.runtime.reactor.call_later(delay_ms, lambda: self._look(taken))
+            self._runtime.reactor.call_later(delay_ms, lambda: self._check_stall(taken))
             return
 
-        def look() -> None:
-            with self._core.runtime.lock:
+        def check() -> None:
+            with self._runtime.lock:
                 try:
-                    self._look(taken)
+                    self._check_stall(taken)
                     return
                 except RuntimeError:
                     pass
             self._run()  # no thread could be started
 
-        timer = system.Timer(delay_ms / 1000.0, look)
+        timer = system.Timer(delay_ms / 1000.0, check)
         timer.daemon = True
         try:
             timer.start()
@@ -96,19 +99,19 @@ class Callbacks:
             self._watching = False
             raise
 
-    def _look(self, taken: int) -> None:
+    def _check_stall(self, taken: int) -> None:
         """Starts a thread if no work was taken since the last check."""
         self._watching = False
-        if not self._todo:
+        if not self._queue:
             return
         if self._taken == taken:
             try:
                 self._start()
             except RuntimeError as error:
-                log.warning("no thread can be started for callbacks, which is tried again: %s", error)
-                self._watch(PATIENCE_MS_MAX)
+                log.warning("cannot start a thread for callbacks; retrying: %s", error)
+                self._watch(STALL_MAX_MS)
                 return
-        self._watch(min(PATIENCE_MS * 2.0 ** max(0, len(self.threads) - THREADS_KEPT + 1), PATIENCE_MS_MAX))
+        self._watch(min(STALL_MS * 2.0 ** max(0, len(self.threads) - THREADS_KEPT + 1), STALL_MAX_MS))
 
     def _start(self) -> None:
         thread = start_thread("ftray-callback", self._run)
@@ -117,12 +120,12 @@ class Callbacks:
 
     def _run(self) -> None:
         """A thread's main loop."""
-        lock, todo = self._core.runtime.lock, self._todo
+        lock, queue = self._runtime.lock, self._queue
         while True:
             work: Callable[[], object] | None = None
             with lock:
-                if todo:
-                    work = todo.popleft()
+                if queue:
+                    work = queue.popleft()
                     self._taken += 1
                 else:
                     ends = self._closed or len(self.threads) > THREADS_KEPT
@@ -130,12 +133,12 @@ class Callbacks:
                         self.threads.discard(system.get_ident())
                     else:
                         self._idle += 1
-                    if self._at_rest is not None and self._idle == len(self.threads):
-                        self._at_rest.set()
+                    if self._finished is not None and self._idle == len(self.threads):
+                        self._finished.set()
                     if ends:
                         return
             if work is None:
-                self._bell.get()
+                self._wakeups.get()
                 continue
             try:
                 work()
@@ -144,26 +147,26 @@ class Callbacks:
 
     def finish(self) -> None:
         """Waits for queued work at program exit. Not under the lock."""
-        with self._core.runtime.lock:
-            self._at_rest = at_rest = system.Event()
-            if not self._todo and self._idle == len(self.threads):
-                at_rest.set()
-        at_rest.wait()
+        with self._runtime.lock:
+            self._finished = finished = system.Event()
+            if not self._queue and self._idle == len(self.threads):
+                finished.set()
+        finished.wait()
 
     def close(self) -> None:
         """Ends the threads once the queue is empty, at session end. Not under the lock."""
         system.cancel_at_exit(self.finish)
         alone = False
-        with self._core.runtime.lock:
+        with self._runtime.lock:
             self._closed = True
             self._watching = False  # the reactor's timers no longer fire
-            if self._todo:
+            if self._queue:
                 try:
-                    self._watch(PATIENCE_MS)
+                    self._watch(STALL_MS)
                 except RuntimeError:
                     alone = not self.threads
             while self._idle:
                 self._idle -= 1
-                self._bell.put(None)
+                self._wakeups.put(None)
         if alone:  # still no thread for the queued work
             self._run()

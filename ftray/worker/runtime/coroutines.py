@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 if TYPE_CHECKING:
     import asyncio
 
-    from ftray.worker.core import Core
+    from ftray.worker.runtime.callbacks import Callbacks
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ def _set(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-async def in_thread(core: Core, work: Callable[[], T], drop: Callable[[], object] | None = None) -> T:
+async def in_thread(callbacks: Callbacks, work: Callable[[], T], drop: Callable[[], object] | None = None) -> T:
     """Runs `work()` in a thread and returns or raises its outcome. A cancelled caller leaves at once; `drop()` is then
     called if the work succeeds."""
     wake, wait = waker()
@@ -101,10 +101,8 @@ async def in_thread(core: Core, work: Callable[[], T], drop: Callable[[], object
         if error is None and drop is not None:
             drop()
 
-    core.callbacks.prepare()
     context = copy_context()
-    with core.runtime.lock:
-        core.callbacks.submit(lambda: context.run(run))
+    callbacks.submit_from_outside(lambda: context.run(run))
     try:
         await wait()
     except BaseException:

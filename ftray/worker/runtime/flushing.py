@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING
 
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
 if TYPE_CHECKING:
     from ftray.wire.reactor import Link, Reactor
-    from ftray.worker.core import Core
 
 POLL_S = 0.005
 CALLER_STALL_MS = 10_000.0
@@ -43,15 +43,15 @@ def flush_links(
         poll()
 
 
-def flush_before_exit(core: Core) -> None:
+def flush_before_exit(runtime: Runtime, raylet: Link | None) -> None:
     """Writes what is queued for the raylet, other processes and the GCS. Not under the lock."""
-    reactor = core.runtime.reactor
+    reactor = runtime.reactor
 
     def poll() -> None:
         block(reactor, Waiter(1), POLL_S)
 
     def raylet_link() -> list[Link]:
-        return [] if core.raylet.link is None else [core.raylet.link]
+        return [] if raylet is None or raylet.closed else [raylet]
 
-    flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if core.runtime.is_driver else inf)
+    flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if runtime.is_driver else inf)
     flush_links(reactor, reactor.links.values, poll, PEER_STALL_MS)

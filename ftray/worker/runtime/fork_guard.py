@@ -11,8 +11,7 @@ import sys
 from typing import NoReturn
 
 from ftray.serialization.errors import remote_traceback
-from ftray.worker import core as core_module
-from ftray.worker.core import core_or_none
+from ftray.worker.runtime.state import current
 
 _registered = False
 forked = False
@@ -21,18 +20,11 @@ forked = False
 
 def _in_child() -> None:
     global forked
-    core = core_or_none()
-    if core is None:
-        return
-    forked = True
-    core_module.set_core(None)
-    core.runtime.closed = True
-    reactors = [core.runtime.reactor]
-    if core.executor is not None:
-        core.executor.forked = True
-        reactors.append(core.executor.reactor)
-    for reactor in reactors:
-        reactor.abandon()
+    runtime = current.runtime
+    if runtime is not None:
+        forked = runtime.closed = True
+        runtime.reactor.abandon()
+        runtime.hooks.on_fork()
 
 
 def end_child(error: BaseException | None = None) -> NoReturn:

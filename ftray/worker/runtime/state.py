@@ -14,7 +14,7 @@ from typing import Protocol
 
 from ftray import system
 from ftray.config import Config
-from ftray.exceptions import LocalRayletDiedError, ReentrantCallError
+from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.ownership.objects import ObjectTable
 from ftray.ownership.references import ReferenceTable
 from ftray.wire.loop import Background
@@ -40,6 +40,9 @@ class RuntimeHooks(Protocol):
 
     def tick(self) -> bool:
         """Does periodic work, and returns whether more remains."""
+
+    def on_fork(self) -> None:
+        """Ends the session in a child that user code has forked. Not under the lock."""
 
 
 class Runtime:
@@ -80,7 +83,9 @@ class Runtime:
         """Set while the job is traced."""
         self.closed = False
         self.close_reason = ""
-        self._ticking = False
+        self.on_effects_run: Callable[[], None] | None = None
+        """Called after effects such as freeing or forgetting objects, which an exiting worker may await."""
+        self.ticking = False
         self._idle_ms = IDLE_TICK_MS
         self._loop: Background | None = None
 
@@ -126,12 +131,12 @@ class Runtime:
 
     def tick_soon(self) -> None:
         """Schedules housekeeping every `recall_after_ms` while there is work, under the lock."""
-        if not self._ticking and not self.closed:
-            self._ticking = True
+        if not self.ticking and not self.closed:
+            self.ticking = True
             self.reactor.call_later(self.config.recall_after_ms, self._tick)
 
     def _tick(self) -> None:
-        self._ticking = False
+        self.ticking = False
         self.process_releases()
         busy = self.hooks.tick()
         self.flush()
@@ -140,7 +145,7 @@ class Runtime:
             self.tick_soon()
         elif self.entries and not self.closed:
             # Only references remain, which user code may release silently: poll with backoff.
-            self._ticking = True
+            self.ticking = True
             self.reactor.call_later(self._idle_ms, self._tick)
             self._idle_ms = min(2 * self._idle_ms, IDLE_TICK_MAX_MS)
 
@@ -171,3 +176,18 @@ class Runtime:
         """Raises LocalRayletDiedError when the session has ended under the caller."""
         if self.closed:
             raise LocalRayletDiedError(self.close_reason)
+
+
+class _Current:
+    runtime: Runtime | None = None
+
+
+current = system.process_local(_Current)
+"""The runtime of this process's session."""
+
+
+def not_initialized() -> NotInitializedError:
+    return NotInitializedError(
+        "ftray is not running in this process: call ftray.init() first (and not after ftray.shutdown(), "
+        "nor in a child made by os.fork)"
+    )

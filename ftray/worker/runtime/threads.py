@@ -7,29 +7,27 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
-AGAIN_MS = 100.0
+RETRY_MS = 100.0
 
 
-def until_started(core: Core, start: Callable[[], object]) -> None:
+def until_started(runtime: Runtime, start: Callable[[], object]) -> None:
     """Calls `start`, which starts a thread if one is still needed. On RuntimeError, keeps retrying from the session's
-    loop. Not under the core's lock."""
+    loop. Not under the runtime's lock."""
 
-    def again() -> None:
+    def retry() -> None:
         try:
             start()
         except RuntimeError:
-            core.runtime.reactor.call_later(AGAIN_MS, again)
+            runtime.reactor.call_later(RETRY_MS, retry)
 
     try:
         start()
     except RuntimeError as error:
-        log.warning("calls wait: %s", error)
-        with core.runtime.lock:
-            core.runtime.reactor.call_later(AGAIN_MS, again)
+        log.warning("calls are delayed until a thread can be started: %s", error)
+        with runtime.lock:
+            runtime.reactor.call_later(RETRY_MS, retry)

@@ -54,8 +54,28 @@ class GetWaiter(Waiter):
             self.lock.release()
 
 
+class Answer:
+    """A slot in which a thread waits for the reply to one request."""
+
+    __slots__ = ("error", "message", "payload", "waiter")
+
+    def __init__(self) -> None:
+        self.waiter = Waiter(1)
+        self.message: Any = None
+        self.payload: Any = None
+        self.error: BaseException | None = None
+
+    def give(self, message: Any, payload: Any = b"") -> None:
+        self.message, self.payload = message, payload
+        self.waiter.ready(b"", None)  # type: ignore[arg-type]
+
+    def fail(self, error: BaseException) -> None:
+        self.error = error
+        self.waiter.ready(b"", None)  # type: ignore[arg-type]
+
+
 class Callback:
-    """Calls `fn(object_id, entry)` under the core's lock, once."""
+    """Calls `fn(object_id, entry)` under the runtime's lock, once."""
 
     __slots__ = ("ready",)
 

@@ -25,9 +25,9 @@ from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import load_task_error
 from ftray.wire.messages import ActorCreation, Dependency
-from ftray.worker.objects.access import Answer
 from ftray.worker.objects.borrowing import value_of
-from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.rpc.gcs_access import HANDLES
+from ftray.worker.runtime.waiting import Answer
 
 if TYPE_CHECKING:
     from ftray.worker.submission.actor_submitter import ActorClient
@@ -148,7 +148,7 @@ class ActorCreator:
         """Waits for the GCS's reply about a named actor. Not under the lock."""
         core = self.core
         actor_id = creation.task_id
-        wait_for_gcs(core, answer, f"the creation of actor {register.name!r}")
+        core.gcs.wait(answer, f"the creation of actor {register.name!r}")
         result = answer.message
         if result is not None and not result.code:
             return actor_id if not result.value else bytes(result.value)

@@ -51,11 +51,11 @@ from ftray.wire.messages import (
     encode,
 )
 from ftray.wire.reactor import Link
-from ftray.worker.objects.access import Answer
 from ftray.worker.objects.call_sites import note_site
-from ftray.worker.rpc.gcs_access import HANDLES, wait_for_gcs
+from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.rpc.node_losses import ActorWaits
 from ftray.worker.runtime import waiting
+from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.task_submitter import FLUSH_BYTES, DependencyWaiter
 
@@ -143,7 +143,7 @@ class ActorClient:
                 return
             core.gcs.command(KillActor(actor_id, no_restart, "killed by ftray.kill"), answer.give)
             core.runtime.flush()
-        wait_for_gcs(core, answer, "ftray.kill")
+        core.gcs.wait(answer, "ftray.kill")
         if answer.message is None:
             raise GcsUnavailableError("the actor could not be killed: no GCS answers")
         core.runtime.check_open()
@@ -192,10 +192,10 @@ class ActorClient:
             else:
                 core.runtime.table.add_returns(return_ids(task_id, task.num_returns))
             core.runtime.table.add_submitted(task.holds)
-            if not core.runtime._ticking:
+            if not core.runtime.ticking:
                 core.runtime.tick_soon()
-            if core.sites is not None:
-                note_site(core, task_id + INDEX0)
+            if core.objects.sites is not None:
+                note_site(core.objects.sites, task_id + INDEX0)
             if calls.state == DEAD:
                 core.outcomes.fail(task, self._death_error(calls))
                 return

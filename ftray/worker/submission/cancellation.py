@@ -163,7 +163,7 @@ class Canceller:
         if message is not None:
             for index, value in enumerate(message.returns):
                 if value.refs:
-                    core.peers.ack_returns((worker_id, endpoint, task.task_id, task.attempt, index))
+                    core.borrowing.ack_returns((worker_id, endpoint, task.task_id, task.attempt, index))
         core.outcomes.fail(task, None)
 
     # --- one task ----------------------------------------------------------------------------------------------------

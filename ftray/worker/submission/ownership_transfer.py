@@ -30,7 +30,7 @@ from ftray.ownership.ownership_transfer import Estate, estate_of, inherit, let_g
 from ftray.serialization.errors import error_payload
 from ftray.wire.messages import Bequeath, ExitWorker, Inherited, decode, encode
 from ftray.wire.reactor import Link
-from ftray.worker.objects.borrowing import Line
+from ftray.worker.rpc.peers import Line
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -108,7 +108,7 @@ def _bequeath(core: Core, link: Link) -> None:
 def _functions_of(core: Core) -> dict[bytes, bytes]:
     """The serialized functions of the lineage, as far as this process still has them."""
     ids = {found.task.function.function_id for found in core.reconstruction.lineage.tasks.values()}
-    return {x: data for x in ids if (data := core.exports.get(x)) is not None}
+    return {x: data for x in ids if (data := core.functions.recent.get(x)) is not None}
 
 
 def _take_up_lineage(core: Core, packed: PackedLineage) -> None:
@@ -117,7 +117,7 @@ def _take_up_lineage(core: Core, packed: PackedLineage) -> None:
         if cls.group:
             core.groups.use(cls)
     for function_id, data in packed.functions.items():
-        core.exports.add(function_id, data)
+        core.functions.recent.add(function_id, data)
     core.reconstruction.lineage.restore(make_tasks(packed, classes, core.actors.watch))
     for node_id, why in packed.lost_nodes.items():
         core.recovery.on_node_dead(node_id, why)
@@ -164,9 +164,9 @@ def take_up(core: Core, payload: bytes) -> None:
             core.actors.creation.holds[actor_id] = holds
     for worker_id, (endpoint, told) in will.lines.items():
         if told or core.runtime.table.registering(worker_id):
-            line = core.peers.outgoing[worker_id] = Line(core.peers, worker_id, endpoint)
+            line = core.peers.outgoing[worker_id] = Line(worker_id, endpoint)
             line.outbox.restore(deque(decode(message) for message in told))
-            line.connect_anew()
+            core.peers.reconnect(line)
     for worker_id in sorted(core.runtime.table.holders()):
         endpoint, node_id = will.borrowers.get(worker_id, ("", b""))
         endpoint = endpoint or will.lines.get(worker_id, ("",))[0]

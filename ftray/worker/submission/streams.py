@@ -30,6 +30,7 @@ from ftray.serialization.codec import serialize
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire import values as kinds
 from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
+from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -216,7 +217,7 @@ class Streams:
         core = self.core
         value = message.value
         if value.refs:
-            core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
+            core.borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
         if value.kind == kinds.IN_STORE:
             record = self.records.get(message.task_id)
             # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
@@ -374,7 +375,7 @@ class Streams:
     def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:
         """Not under the lock."""
         core = self.core
-        refs = [core.peers.make_ref(object_id, core) for object_id in ids]
+        refs: list[ObjectRef[Any]] = [ObjectRef(object_id, core.objects) for object_id in ids]
         object_id = record.completion_id
         value: Resolution | None = None
         failure: FtrayError | None = None
@@ -429,7 +430,7 @@ class Streams:
             if object_id is not None:
                 if core.runtime.reactor.dirty:
                     core.runtime.flush()
-                return core.peers.make_ref(object_id, core), b"", None
+                return ObjectRef(object_id, core.objects), b"", None
             head = record.head
             if head is None or head.state is not PENDING:
                 return None, b"", None

@@ -94,7 +94,7 @@ class Outcomes:
 
     def _refuse_item(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         if message.value.refs:
-            self.core.peers.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
+            self.core.borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
         self.core.objects.unwanted(object_id, message.value)
 
     def yields(self, task: TaskRecord) -> bool:
@@ -114,7 +114,7 @@ class Outcomes:
         else:
             if message.value.refs:
                 token = (lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, message.index)
-                core.peers.ack_returns(token)
+                core.borrowing.ack_returns(token)
             if message.value.kind == kinds.IN_STORE:
                 for number in {0, attempt.attempt}:  # replayed items are stored as attempt 0
                     self._free_unused((object_id,), lease.node_id, number)
@@ -124,7 +124,9 @@ class Outcomes:
         """Releases what an attempt that lost its race has stored or returned."""
         for index, value in enumerate(message.returns if message is not None else ()):
             if value.refs:
-                self.core.peers.ack_returns((lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, index))
+                self.core.borrowing.ack_returns(
+                    (lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, index)
+                )
         self._free_unused(return_ids(attempt.task_id, max(attempt.num_returns, 0)), lease.node_id, attempt.attempt)
 
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:

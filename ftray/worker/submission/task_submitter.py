@@ -162,10 +162,10 @@ class Submitter:
                 core.runtime.table.add_returns(return_ids(task_id, task.num_returns))
             if task.holds:
                 core.runtime.table.add_submitted(task.holds)
-            if not core.runtime._ticking:
+            if not core.runtime.ticking:
                 core.runtime.tick_soon()
-            if core.sites is not None:
-                note_site(core, task_id + INDEX0)
+            if core.objects.sites is not None:
+                note_site(core.objects.sites, task_id + INDEX0)
             if task.deps and self.waits(task, payload):
                 core.runtime.flush()
                 return

@@ -1,0 +1,229 @@
+"""Links between drivers and workers, for all messages except tasks and actor calls.
+
+Role: shell, under the runtime's lock. Messages to a process use one `Line`, so that they arrive in order, and replies
+come back on it. A line outlives its link. If the link breaks and the peer is alive (`liveness.py`), the next link
+starts by resending possibly lost messages (`ownership/outbox.py`) and all unanswered requests.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from ftray import system
+from ftray.ownership.failure_detector import Word
+from ftray.ownership.outbox import Outbox
+from ftray.wire.handshake import ROLE_PEER
+from ftray.wire.messages import (
+    AddBorrowers,
+    AskClient,
+    ClientAnswer,
+    LifeKnown,
+    Message,
+    PeerHello,
+    PeerPing,
+    PeerPong,
+    RecallTasks,
+    ResolveObjects,
+)
+from ftray.wire.process_endpoints import place_of
+from ftray.wire.reactor import Link
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.router import Router
+from ftray.worker.runtime.state import Runtime
+
+log = logging.getLogger("ftray.worker")
+
+
+class Line:
+    """An ordered message channel to another process that survives reconnects."""
+
+    __slots__ = ("endpoint", "link", "outbox", "worker_id")
+
+    def __init__(self, worker_id: bytes, endpoint: str) -> None:
+        self.worker_id = worker_id
+        self.endpoint = endpoint
+        self.outbox: Outbox[Message] = Outbox()
+        self.link: Link | None = None
+        """None while it is not known whether the other process lives."""
+
+    def send(self, message: Message) -> None:
+        """Sends a message. It arrives, possibly twice, unless the peer dies."""
+        if self.link is not None:
+            self.link.send(message)
+        if type(message) is ResolveObjects:
+            return  # `resolving` tracks the unanswered ones
+        if self.outbox.tell(message):
+            self.ask(AddBorrowers(()))
+
+    def ask(self, message: AddBorrowers) -> None:
+        """Sends a request that `BorrowersAdded` answers. Without a link, it is sent on reconnect."""
+        if self.link is not None:
+            self.outbox.asked()
+            self.link.send(message)
+
+    @property
+    def out(self) -> bool:
+        """Whether output is queued."""
+        return self.link is None or bool(self.link.out)
+
+
+class Peers:
+    """Opens, accepts and reopens peer links, and routes their messages to the registered handlers."""
+
+    def __init__(self, runtime: Runtime, liveness: Liveness) -> None:
+        self._runtime = runtime
+        self._liveness = liveness
+        self.dead = liveness.dead
+        self.outgoing: dict[bytes, Line] = {}
+        self.incoming: dict[bytes, Link] = {}
+        """The latest link from each identified process."""
+        self.resolving: dict[bytes, set[bytes]] = {}
+        """Owner -> objects requested from it and not yet answered."""
+        self.absent = False
+        """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
+        self.is_successor = False
+        self._query_numbers = itertools.count(1)
+        self._queries: dict[int, Callable[[bytes | None], None]] = {}
+        self.router = Router()
+        self.router.register_raw(PeerPing, lambda link, ping, _: link.send(PeerPong(ping.number)))
+        self.router.register_raw(LifeKnown, self._on_declared_dead)
+        self.router.register_raw(ClientAnswer, self._on_query_reply)
+
+    def hello(self) -> PeerHello:
+        runtime = self._runtime
+        return PeerHello(runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid())
+
+    def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
+        """The line to a process, created on first use; None if the process is dead."""
+        line = self.outgoing.get(worker_id)
+        if line is None and worker_id not in self.dead and not self.absent:
+            line = Line(worker_id, endpoint)
+            try:
+                self._connect(line)
+            except ValueError as error:  # the endpoint came from a reference that ftray did not create
+                log.warning("%s", error)
+                return None
+            self.outgoing[worker_id] = line
+        return line
+
+    def leave(self) -> None:
+        """Closes all peer links for good, because a successor replaces this process."""
+        self.absent = True
+        lines = [line.link for line in self.outgoing.values()]
+        self.outgoing.clear()
+        incoming, self.incoming = list(self.incoming.values()), {}
+        for link in (*lines, *incoming):
+            if link is not None:
+                link.handler = None
+                link.close("this process exits, and a successor replaces it")
+
+    def processes_on(self, node_id: bytes) -> set[bytes]:
+        """The processes of a node with which this one has a link."""
+        outgoing = {line.worker_id for line in self.outgoing.values() if place_of(line.endpoint).node_id == node_id}
+        return outgoing | {worker_id for worker_id, link in self.incoming.items() if link.peer.node_id == node_id}
+
+    def close_dead(self, worker_id: bytes, why: str) -> str:
+        """Handles a dead process's remaining messages and closes its links. Returns its endpoint, if known."""
+        line, incoming = self.outgoing.pop(worker_id, None), self.incoming.pop(worker_id, None)
+        for link in (incoming, line.link if line is not None else None):
+            if link is not None:
+                self._runtime.reactor.read_rest(link)
+                link.close(why)
+        return line.endpoint if line is not None else ""
+
+    def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
+        line = self.link_to(worker_id, endpoint)
+        if line is not None:
+            line.send(RecallTasks(task_ids))
+
+    def _connect(self, line: Line) -> Link:
+        """Opens a link and sends the greeting. Raises ValueError for an invalid endpoint."""
+        line.link = link = self._liveness.dial(line.worker_id, line.endpoint, ROLE_PEER, self)
+        link.tag = line
+        link.send(self.hello())
+        return link
+
+    def reconnect(self, line: Line) -> None:
+        """Resends what may have been lost. No reference table effect may be pending: it would be sent twice."""
+        if line.link is not None or self.outgoing.get(line.worker_id) is not line:
+            return
+        link = self._connect(line)
+        unconfirmed = line.outbox.again()
+        for message in unconfirmed:
+            link.send(message)
+        registering = self._runtime.table.registering(line.worker_id)
+        if unconfirmed or registering:
+            line.ask(AddBorrowers(tuple(registering)))
+        if unanswered := self.resolving.get(line.worker_id):
+            link.send(ResolveObjects(tuple(sorted(unanswered))))
+        self._runtime.reactor.flush_dirty()
+
+    # --- queries -----------------------------------------------------------------------------------------------------
+
+    def ask(self, line: Line, what: str, arguments: dict[str, Any], callback: Callable[[bytes | None], None]) -> int:
+        """Sends a query and returns its number. `callback` gets the reply, or None if the peer refuses. It is not
+        called if the peer dies."""
+        number = next(self._query_numbers)
+        self._queries[number] = callback
+        line.send(AskClient(number, what, arguments))
+        return number
+
+    def cancel_query(self, number: int) -> None:
+        self._queries.pop(number, None)
+
+    def _on_query_reply(self, link: Link, message: ClientAnswer, payload: bytes | bytearray) -> None:
+        callback = self._queries.pop(message.request, None)  # A reply may arrive twice.
+        if callback is not None:
+            callback(None if message.error else bytes(payload))
+
+    # --- incoming messages -------------------------------------------------------------------------------------------
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        runtime = self._runtime
+        if self.absent:
+            runtime.reactor.drop(link, "a successor replaces this process")
+        elif link.incoming and link.peer is None:
+            self._on_first_message(link, message)
+        elif not self.router.dispatch(link, message, payload):
+            runtime.reactor.drop(link, f"a peer sent an unexpected {type(message).__name__}")
+        elif runtime.table.effects:
+            runtime.run_effects()
+
+    def _on_first_message(self, link: Link, message: Message) -> None:
+        reactor = self._runtime.reactor
+        if not isinstance(message, PeerHello):
+            reactor.drop(link, "a peer must identify itself first")
+        elif (why := self.dead.get(message.worker_id)) is not None:
+            link.send(LifeKnown(message.worker_id, Word.GONE, why))
+            reactor.flush_dirty()
+            reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
+        else:
+            link.peer = message
+            former, self.incoming[message.worker_id] = self.incoming.get(message.worker_id), link
+            if former is not None:
+                former.close("the peer has reconnected")  # the peer resends its unanswered requests
+
+    def _on_declared_dead(self, link: Link, message: LifeKnown, payload: bytes | bytearray) -> None:
+        if self.is_successor and not link.incoming:
+            # The peer saw the former node die before it learned of this process. It will never release anything.
+            self._liveness.on_raylet_report(LifeKnown(link.tag.worker_id, Word.GONE, "it considers this process dead"))
+        else:
+            self._runtime.reactor.drop(link, "a peer sent an unexpected LifeKnown")
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        liveness = self._liveness
+        if link.incoming:
+            peer: PeerHello | None = link.peer
+            if peer is not None and self.incoming.get(peer.worker_id) is link:
+                del self.incoming[peer.worker_id]
+                liveness.lost(peer.worker_id, peer.endpoint, reason, peer.node_id)
+        elif isinstance(link.tag, Line) and link.tag.link is link:
+            line = link.tag
+            line.link = None
+            if link.error is not None:
+                log.error("a peer refused this process: %s", link.error)
+            liveness.lost(line.worker_id, line.endpoint, reason, again=lambda: self.reconnect(line))
+        self._runtime.run_effects()
