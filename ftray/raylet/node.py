@@ -28,6 +28,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut, RegisterNode
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Result, Table, kv_key
 from ftray.ids import NODE_ID_BYTES
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.admission import Admission, reachability_warning
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import Hosting
@@ -122,7 +123,7 @@ class Node:
         # Imported after the fork, since the fork server does not need them.
         from ftray.raylet.objects.store_service import StoreService
         from ftray.raylet.objects.transfers import Transfers
-        from ftray.raylet.raylet import NodeInfo, Raylet
+        from ftray.raylet.raylet import Raylet
 
         NAMES.share(session_dir, saves=True)
         node_id = system.urandom(NODE_ID_BYTES)

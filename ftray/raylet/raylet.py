@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -28,10 +28,12 @@ from ftray.ids import WORKER_ID_BYTES, lease_base, short
 from ftray.raylet.admin.worker_queries import Asking
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.logs import LogHub
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peer_client import Cluster
-from ftray.raylet.cluster.peer_server import FarLink, Visitors
+from ftray.raylet.cluster.peer_server import Visitors
+from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.drain.draining import Draining
 from ftray.raylet.drain.successors import Heirs
@@ -42,6 +44,7 @@ from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_setup import Setups
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Transfers
 from ftray.raylet.runtime_envs.environments import Environments
@@ -51,7 +54,6 @@ from ftray.raylet.workers.liveness import Vouching
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Process, Processes
 from ftray.scheduling.leases import LeaseScheduler
-from ftray.session.gpus import NO_GPUS, Gpus
 from ftray.wire import messages as m
 from ftray.wire.descriptors import give_memory
 from ftray.wire.group_messages import GroupMessage
@@ -69,25 +71,6 @@ ASK_CAUSE_MS = 500
 LINGER_MS = 50
 """A process whose link has closed, but which is still there after this time, is killed."""
 DRAIN_READS = 16
-
-
-class NodeInfo(msgspec.Struct, kw_only=True):
-    """This node's identity, resources and endpoints."""
-
-    node_id: bytes
-    cluster_id: bytes
-    head: bool
-    resources: dict[str, float]
-    labels: dict[str, str]
-    session_dir: str
-    raylet_endpoint: str
-    gcs_endpoints: tuple[str, ...]
-    arena_fd: int
-    arena_bytes: int
-    token: bytes
-    gpus: Gpus = NO_GPUS
-    address: str = ""
-    """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""
 
 
 class Raylet:
@@ -110,7 +93,7 @@ class Raylet:
         self.node_id = info.node_id
         self.gcs = gcs
         self.store = store
-        self.stopping = False
+        self.status = NodeStatus()
         self.clients = Clients()
         self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), config)
         self.traces = Traces(info.node_id)
@@ -162,16 +145,25 @@ class Raylet:
         self.memory = MemoryMonitor(self)
         self.handlers[m.DoomedSeen] = self.memory.seen
         self.handover = Handover(reactor, self._socket_of, lambda worker_id: self.heirs.is_coming(worker_id))
-        self.cluster = Cluster(self)
+        self.peers: PeerNodes = PeerNodes(
+            reactor, info.node_id, self.status, lambda node_id: self.cluster.greeting(node_id), transfers.take_progress
+        )
+        self.copies = RemoteCopies(reactor, info.node_id, self.clients, self.peers, store)
+        self.cluster: Cluster = Cluster(self)
         self.visitors = Visitors(self)
-        self.cluster.on_death.append(self.visitors.node_died)
-        self.cluster.on_death.append(self.heirs.node_died)
-        self.cluster.on_death.append(self.draining.node_died)
         self.pulls = Pulls(self, transfers, store.arena.size_bytes)
         self.prefetches = Prefetches(self)
         self.jobs = Jobs(self)
         self.quarantine = Quarantine(reactor, self._on_quarantine)
         store.on_full = self.quarantine.begin
+
+    @property
+    def stopping(self) -> bool:
+        return self.status.stopping
+
+    @stopping.setter
+    def stopping(self, stopping: bool) -> None:
+        self.status.stopping = stopping
 
     def _on_quarantine(self, reason: str) -> None:
         self.cluster.dividing.set_avoided(self.node_id, reason)
@@ -359,20 +351,7 @@ class Raylet:
         self.pulls.client_gone(client)
         self.prefetches.client_gone(client)
         self.store.client_gone(client, heir)
-        foreign = [x for x in client.sealed if self.store.table.owner_of_primary(x) != worker_id]
-        self.announce_primaries(b"", self.node_id, foreign)
-
-    def announce_primaries(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
-        """Sends `ObjectsMoved` to the owners of those objects whose primary copy is here, and returns these objects."""
-        by_owner: dict[bytes, list[bytes]] = {}
-        for object_id in dict.fromkeys(object_ids):
-            if (owner := self.store.table.owner_of_primary(object_id)) is not None:
-                by_owner.setdefault(owner, []).append(object_id)
-        for owner, theirs in by_owner.items():
-            client = self.clients.by_id.get(owner)
-            link = client.link if client is not None else FarLink(self.visitors, self.store.home_of(owner), owner)
-            link.send(m.ObjectsMoved(from_node, to_node, tuple(theirs)))
-        return [object_id for theirs in by_owner.values() for object_id in theirs]
+        self.copies.on_client_gone(client)
 
     def _linger(self, client: Client, process: Process | None) -> None:
         same = process is not None and self.processes.by_id.get(client.worker_id) is process

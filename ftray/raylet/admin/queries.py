@@ -129,7 +129,7 @@ class ToolHandler:
 
         def got(tables: Tables, source: dict[str, Any]) -> None:
             cluster = self._raylet.cluster
-            status = _gcs_status(tables, cluster.suspicion.suspects, cluster.dividing.avoided)
+            status = _gcs_status(tables, cluster.peers.suspicion.suspects, cluster.dividing.avoided)
             read.append({**status, **source} if tables else None)
             answer_if_all()
 

@@ -13,7 +13,7 @@ from ftray.wire.messages import RegisterClient
 from ftray.wire.reactor import Link
 
 if TYPE_CHECKING:
-    from ftray.raylet.cluster.peer_server import FarLink
+    from ftray.raylet.cluster.peers import ProxyLink
     from ftray.raylet.leasing.worker_setup import ClassEnvironment
     from ftray.raylet.runtime_envs.environments import Environment
 
@@ -49,7 +49,7 @@ class Client:
         "sealed", "since_ms", "wants_peer_states", "worker_id",
     )  # fmt: skip
 
-    def __init__(self, link: Link | FarLink, hello: RegisterClient, node_id: bytes = b"") -> None:
+    def __init__(self, link: Link | ProxyLink, hello: RegisterClient, node_id: bytes = b"") -> None:
         self.link: Any = link
         self.node_id = node_id
         """The node of a remote client (`visitors.py`); empty for a local one."""

@@ -32,7 +32,7 @@ from ftray.wire.messages import LogLines
 from ftray.wire.reactor import Link, Reactor, Timer
 
 if TYPE_CHECKING:
-    from ftray.raylet.cluster.peer_server import FarLink
+    from ftray.raylet.cluster.peers import ProxyLink
 
 READ_BYTES = 65536
 LINE_BYTES_MAX = 65536
@@ -203,7 +203,7 @@ class _Outlet:
 
     __slots__ = ("dropped", "lines", "link")
 
-    def __init__(self, link: Link | FarLink) -> None:
+    def __init__(self, link: Link | ProxyLink) -> None:
         self.link = link
         self.lines: list[Line] = []
         self.dropped = 0
@@ -221,7 +221,7 @@ class LogHub:
 
     # --- drivers -----------------------------------------------------------------------------------------------------
 
-    def forward(self, job_id: bytes, link: Link | FarLink) -> None:
+    def forward(self, job_id: bytes, link: Link | ProxyLink) -> None:
         """From now on the lines of the job's workers go to `link`."""
         self._outlets[job_id] = _Outlet(link)
 

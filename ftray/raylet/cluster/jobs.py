@@ -16,7 +16,7 @@ from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvP
 from ftray.gcs.state.tables import Code, JobRecord, JobState, KvRecord, Record, Result, Table, kv_key
 from ftray.ids import JOB_ID_BYTES
 from ftray.raylet.base.clients import Client, Job
-from ftray.raylet.cluster.peer_server import FarLink
+from ftray.raylet.cluster.peers import ProxyLink
 from ftray.wire.messages import RegisterClient
 from ftray.wire.reactor import Timer
 
@@ -128,7 +128,7 @@ class Jobs:
             driver = job.driver_worker_id
             raylet.clients.add_job(Job(job_id, driver, job.namespace, facts.sys_path, facts.cwd))
             if job.node_id != raylet.node_id and job.state is JobState.RUNNING:
-                link = FarLink(raylet.visitors, job.node_id, driver)
+                link = ProxyLink(raylet.peers, job.node_id, driver)
                 raylet.logs.forward(job_id, link)
                 if facts.trace:
                     raylet.traces.begin(job_id, link)

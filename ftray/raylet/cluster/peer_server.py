@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.exceptions import ProtocolError
 from ftray.ids import NODE_ID_BYTES, short
 from ftray.raylet.base.clients import Client
+from ftray.raylet.cluster.peers import ProxyLink
 from ftray.wire.messages import (
     AskDeathCause,
     AskLife,
@@ -32,14 +33,12 @@ from ftray.wire.messages import (
     ReturnLeases,
     Unregister,
     decode,
-    encode,
 )
 from ftray.wire.node_messages import (
     AskLoad,
     AvoidNode,
     ClientGone,
     ClientSays,
-    ClientTold,
     CopiesFreed,
     DropCopies,
     FindObjects,
@@ -49,7 +48,6 @@ from ftray.wire.node_messages import (
     NodeHello,
     NodeLoad,
     Numbered,
-    ObjectsFound,
     OwnerHere,
     TakeObjects,
 )
@@ -71,36 +69,12 @@ NAMES_AT_ONCE = 50
 """The same for the number of resource names; each placement group adds its own."""
 
 
-class FarLink:
-    """A proxy link to a client through its node. Messages are lost while disconnected; `NodeHello` resynchronizes."""
-
-    __slots__ = ("_visitors", "node_id", "worker_id")
-
-    closed = False
-
-    def __init__(self, visitors: Visitors, node_id: bytes, worker_id: bytes) -> None:
-        self._visitors = visitors
-        self.node_id = node_id
-        self.worker_id = worker_id
-
-    def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
-        link = self._visitors.links.get(self.node_id)
-        if link is not None:
-            link.send(ClientTold(self.worker_id, encode(message)), payload)
-
-    @property
-    def out(self) -> bytes | bytearray:
-        """The unsent bytes, for backpressure."""
-        link = self._visitors.links.get(self.node_id)
-        return link.out if link is not None else b""
-
-
 class Visitors:
     """Handles incoming peer links, and sends this node's load reports."""
 
     def __init__(self, raylet: Raylet) -> None:
         self.raylet = raylet
-        self.links: dict[bytes, Link] = {}
+        self.links = raylet.peers.inbound
         """The newest link of each identified node."""
         leases = raylet.leases
         self._handlers: dict[type[Message], Any] = {
@@ -134,8 +108,7 @@ class Visitors:
         elif isinstance(message, DropCopies):
             self.raylet.store.drop_copies(message.object_ids)
         elif isinstance(message, KeepCopies):
-            for object_id in message.object_ids:
-                self.raylet.store.promote(object_id)
+            self.raylet.copies.on_keep(link, message)
         elif isinstance(message, HostOwner):
             self.raylet.heirs.host(node_id, message, bytes(payload))
         elif isinstance(message, OwnerHere):
@@ -153,8 +126,7 @@ class Visitors:
             if not message.heir and message.worker_id not in self.raylet.clients.by_id:
                 self.raylet.store.note_dead(message.worker_id)
         elif isinstance(message, FindObjects):
-            here = tuple(x for x in message.object_ids if self.raylet.store.has(x))
-            link.send(ObjectsFound(message.request, here, tuple(map(self.raylet.store.table.size_of, here))))
+            self.raylet.copies.on_find(link, message)
         else:
             raise ProtocolError(f"{type(message).__name__} is no message from node to node")
 
@@ -238,7 +210,7 @@ class Visitors:
     def _said_by(self, node_id: bytes, said: ClientSays) -> None:
         client = self.raylet.clients.elsewhere.get(said.worker_id)
         if client is None:
-            link = FarLink(self, node_id, said.worker_id)
+            link = ProxyLink(self.raylet.peers, node_id, said.worker_id)
             client = Client(link, RegisterClient(said.worker_id, 0, "", driver=True), node_id)
             self.raylet.clients.elsewhere[said.worker_id] = client
         client.job_id = said.job_id

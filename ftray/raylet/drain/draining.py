@@ -140,6 +140,7 @@ class Draining:
             elif self._drain is None:
                 log.info("this node is drained: %s", reason)
                 self.reason, self._programs = reason, programs
+                self.raylet.status.draining = True
                 self._drain = d.Drain(now_ms, now_ms + tasks_ms, now_ms + limit_ms)
                 self.raylet.cluster.dividing.leaves(self.raylet.node_id)
                 self.raylet.leases.serve_own_workers_only()
@@ -321,7 +322,7 @@ class Draining:
         self._tell_owners(node_id, message.object_ids)
 
     def _tell_owners(self, node_id: bytes, object_ids: Iterable[bytes]) -> None:
-        told = self.raylet.announce_primaries(self.raylet.node_id, node_id, object_ids)
+        told = self.raylet.copies.announce_primaries(self.raylet.node_id, node_id, object_ids)
         self._told.update(dict.fromkeys(told, (node_id, self.raylet.reactor.now_ms())))
 
     def receive(self, link: Link, message: TakeObjects) -> None:
@@ -340,7 +341,7 @@ class Draining:
     def node_died(self, node_id: bytes, why: str) -> None:
         """A draining node may die before it has told the owners, who would then never free the copies here."""
         if received := self._received.pop(node_id, None):
-            self.raylet.announce_primaries(node_id, self.raylet.node_id, received)
+            self.raylet.copies.announce_primaries(node_id, self.raylet.node_id, received)
 
     def _tell_again(self) -> None:
         late_ms = self.raylet.reactor.now_ms() - TELL_AGAIN_MS

@@ -25,7 +25,8 @@ from ftray.wire.node_messages import LeaseCutOff, NodeLoad
 from ftray.wire.store_messages import Whereabouts
 
 if TYPE_CHECKING:
-    from ftray.raylet.cluster.peer_client import Cluster, Other
+    from ftray.raylet.cluster.peer_client import Cluster
+    from ftray.raylet.cluster.peers import Peer
 
 NOTHING: Mapping[bytes, Whereabouts] = {}
 AWAITING_SHOWN = 10
@@ -74,7 +75,7 @@ class Dividing:
     def returned(self, client: Client, message: ReturnLeases) -> None:
         """Handles a client's returned leases."""
         own: list[int] = []
-        away: list[tuple[int, Other]] = []
+        away: list[tuple[int, Peer]] = []
         for lease_id in message.lease_ids:
             found = self._demands.leases.get(lease_id)
             if found is None:

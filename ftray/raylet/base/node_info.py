@@ -1,0 +1,42 @@
+"""The facts about this node that all of its components read."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from ftray.session.gpus import NO_GPUS, Gpus
+
+
+class NodeInfo(msgspec.Struct, kw_only=True):
+    """This node's identity, resources and endpoints."""
+
+    node_id: bytes
+    cluster_id: bytes
+    head: bool
+    resources: dict[str, float]
+    labels: dict[str, str]
+    session_dir: str
+    raylet_endpoint: str
+    gcs_endpoints: tuple[str, ...]
+    arena_fd: int
+    arena_bytes: int
+    token: bytes
+    gpus: Gpus = NO_GPUS
+    address: str = ""
+    """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""
+
+
+class NodeStatus(msgspec.Struct):
+    """How far this node is on its way out of the cluster."""
+
+    draining: bool = False
+    """No new work starts, except tasks that local workers wait for and no other node can run."""
+    drain_reason: str = ""
+    task_deadline_ms: float = math.inf
+    """From this time on, a draining node starts no work at all."""
+    ending_workers: bool = False
+    """The workers were asked to exit, and get no successors."""
+    stopping: bool = False
+    """The components ignore further events."""

@@ -1,0 +1,273 @@
+"""Tracks the other nodes of the cluster, and keeps a link to each one that the GCS lists as alive.
+
+Role: shell, under the reactor's lock. Requests go out on a node's own link and replies come back on it;
+`peer_server.py` is the other end. Tasks, calls and references go directly between processes.
+
+Rules
+- Nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is suspect
+  (`gcs/state/health.py`): nothing waits for its replies.
+- A broken link is not a death: the node reconnects, and both sides resend their state. Only the GCS declares a death.
+- Events that leave no state to resend, such as a freed object, are kept for replay (`send`).
+
+Rejected: a link from each owner to each node (thousands instead of a few, and nodes would see an owner's death at
+different times); load reports through the leader (an extra hop, and none without a leader).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterable
+from functools import partial
+
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.health import Suspicion
+from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
+from ftray.ids import short
+from ftray.ownership.failure_detector import pause_ms
+from ftray.raylet.base.clients import Client
+from ftray.raylet.base.events import Event
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.router import Router
+from ftray.wire.handshake import ROLE_RAYLET
+from ftray.wire.messages import Message, encode
+from ftray.wire.node_messages import ClientSays, ClientTold, Numbered
+from ftray.wire.reactor import Link, Reactor
+from ftray.wire.resend_buffer import Recent
+
+log = logging.getLogger("ftray.raylet")
+
+DEAD_NODES_MAX = 10_000
+EARLY_MESSAGES_MAX = 10_000
+
+
+class Peer:
+    """A live peer node."""
+
+    def __init__(self, node_id: bytes, address: str, incarnation: int) -> None:
+        self.node_id, self.address, self.incarnation = node_id, address, incarnation
+        self.link: Link | None = None
+        """None while it is not open."""
+        self.failed_dials = 0
+        self.avoidable = False
+        """Its release knows `AvoidNode`."""
+        self.routine_exit = False
+        """Set at its death: it was drained, or had no CPUs."""
+        self.received_ms = 0.0
+        self.recent = Recent()
+
+
+class ProxyLink:
+    """A link to a client through its node. Messages are lost while disconnected; `NodeHello` resynchronizes."""
+
+    def __init__(self, peers: PeerNodes, node_id: bytes, worker_id: bytes) -> None:
+        self._inbound, self._node_id, self._worker_id = peers.inbound, node_id, worker_id
+
+    def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
+        link = self._inbound.get(self._node_id)
+        if link is not None:
+            link.send(ClientTold(self._worker_id, encode(message)), payload)
+
+    @property
+    def out(self) -> bytes | bytearray:
+        """The unsent bytes, for backpressure."""
+        link = self._inbound.get(self._node_id)
+        return link.out if link is not None else b""
+
+
+class PeerNodes:
+    """Inactive, and free of cost, until `start`.
+
+    `greeting(node_id)` returns the first messages of each new link. `take_senders()` returns the addresses from which
+    object data has arrived since its last call.
+    """
+
+    def __init__(
+        self, reactor: Reactor, node_id: bytes, status: NodeStatus, greeting: Callable[[bytes], Iterable[Message]],
+        take_senders: Callable[[], Container[str]],
+    ) -> None:  # fmt: skip
+        self._reactor, self._node_id, self._status = reactor, node_id, status
+        self._greeting, self._take_senders = greeting, take_senders
+        self.started = False
+        self.alive: dict[bytes, Peer] = {}
+        self.dead: OrderedDict[bytes, str] = OrderedDict()
+        """Dead nodes, with the reason."""
+        self.inbound: dict[bytes, Link] = {}
+        """The newest link that each node has opened to this one."""
+        self.suspicion = Suspicion(reactor.config.node_late_ms, reactor.now_ms())
+        self.router: Router[Peer] = Router("another node as a reply")
+        self.on_record: Event[[NodeRecord]] = Event()
+        """The GCS has sent a node's record, possibly this node's. It precedes the events that follow from it."""
+        self.on_joined: Event[[NodeRecord]] = Event()
+        self.on_connected: Event[[Peer]] = Event()
+        self.on_disconnected: Event[[Peer]] = Event()
+        self.on_suspect: Event[[Peer]] = Event()
+        self.on_recovered: Event[[Peer]] = Event()
+        self.on_suspects_changed: Event[[]] = Event()
+        self.on_checked: Event[[float]] = Event()
+        """Emitted periodically while there are peers, with the period in ms."""
+        self.on_listed_dead: Event[[bytes, str]] = Event()
+        """Emitted also for a node that never was a peer."""
+        self.on_node_death: Event[[Peer]] = Event()
+        self._early: deque[tuple[bytes, Message]] = deque(maxlen=EARLY_MESSAGES_MAX)
+        """Messages for unknown nodes. A new node may fetch objects before this one learns that it has joined."""
+        self._listed = False
+        """The GCS has sent this node's record, and so all others."""
+        self._checking = False
+        self._sequence = 0
+
+    def start(self, gcs: GcsClient) -> None:
+        """Starts working as a member of a cluster that other nodes can join, with that cluster's settings."""
+        self.started = True
+        self.suspicion = Suspicion(self._reactor.config.node_late_ms, self._reactor.now_ms())
+        gcs.watch((Table.NODES,), None, self._on_change)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether all nodes know of this one, so that they can use it."""
+        return self._listed and all(peer.link is not None and x in self.inbound for x, peer in self.alive.items())
+
+    def reachable(self, node_id: bytes) -> Peer | None:
+        """The peer, unless it is suspect, dead or unknown."""
+        return None if node_id in self.suspicion.suspects else self.alive.get(node_id)
+
+    def is_timed_out(self, node_id: bytes) -> bool:
+        """Whether the leader would have declared the node dead, had it received as little from it as this raylet."""
+        return self.suspicion.silent_ms(node_id) > self._reactor.config.node_timeout_max_ms
+
+    # --- sending -----------------------------------------------------------------------------------------------------
+
+    def send(self, node_id: bytes, message: Message) -> None:
+        """Delivers a message exactly once, across reconnects, unless the node dies."""
+        peer = self.alive.get(node_id)
+        if peer is not None:
+            self._sequence += 1
+            numbered = Numbered(self._sequence, encode(message))
+            peer.recent.add(numbered, self._reactor.now_ms())
+            if peer.link is not None:
+                peer.link.send(numbered)
+        elif node_id not in self.dead and node_id != self._node_id:
+            self._early.append((node_id, message))
+
+    def forward(self, peer: Peer, client: Client, message: Message) -> None:
+        """Forwards a local client's message, if the peer is connected."""
+        if peer.link is not None:
+            peer.link.send(ClientSays(client.worker_id, client.job_id, encode(message)))
+
+    def broadcast(self, message: Message) -> None:
+        """Sends a message to the connected peers."""
+        for peer in self.alive.values():
+            if peer.link is not None:
+                peer.link.send(message)
+
+    def reply(self, node_id: bytes, message: Message) -> None:
+        """Sends a message on the link that the node has opened, if there is one."""
+        if (link := self.inbound.get(node_id)) is not None:
+            link.send(message)
+
+    # --- membership --------------------------------------------------------------------------------------------------
+
+    def _on_change(self, change: Change) -> None:
+        node_id, record = change.key, change.record if isinstance(change.record, NodeRecord) else None
+        if record is not None:
+            self.on_record.emit(record)
+        if node_id == self._node_id:
+            self._listed = True
+        elif record is not None and record.state is NodeState.ALIVE:
+            if node_id in self.alive and self.alive[node_id].incarnation < record.incarnation:
+                self._remove(node_id, "it was fenced and has joined again", routine=False)
+            if node_id not in self.alive and record.endpoint.startswith("tcp:"):
+                self._add(record)
+        elif node_id not in self.dead:
+            routine = record is not None and bool(record.draining or not record.resources.get("CPU"))
+            self._remove(node_id, record.cause.reason if record and record.cause else "it has left", routine)
+
+    def _add(self, record: NodeRecord) -> None:
+        node_id = record.node_id
+        peer = self.alive[node_id] = Peer(node_id, record.endpoint, record.incarnation)
+        self.dead.pop(node_id, None)
+        self.on_joined.emit(record)
+        self._dial(peer)
+        for _ in range(len(self._early)):
+            self.send(*self._early.popleft())  # which queues those for other unknown nodes again
+        self.suspicion.on_heartbeat(node_id, self._reactor.now_ms())
+        if not self._checking:
+            self.on_suspects_changed.emit()
+            self._check()
+
+    def _remove(self, node_id: bytes, cause: str, routine: bool) -> None:
+        self.suspicion.forget(node_id)
+        why = self.dead[node_id] = f"its node is dead: {cause}"
+        if len(self.dead) > DEAD_NODES_MAX:
+            self.dead.popitem(last=False)
+        self.on_listed_dead.emit(node_id, why)
+        peer = self.alive.pop(node_id, None)
+        if peer is None:
+            return
+        log.warning("node %s: %s", short(node_id), why)
+        link, peer.link, peer.routine_exit = peer.link, None, routine
+        if link is not None:
+            link.close("the node is dead")
+        self.on_node_death.emit(peer)
+
+    def _check(self) -> None:
+        suspicion = self.suspicion
+        self._checking = bool(self.alive) and not self._status.stopping
+        if not self._checking:
+            return
+        self._reactor.call_later(suspicion.period_ms, self._check)
+        now_ms, senders = self._reactor.now_ms(), self._take_senders()
+        for peer in self.alive.values():
+            if peer.address in senders and peer.node_id not in suspicion.suspects:
+                suspicion.on_heartbeat(peer.node_id, now_ms)  # on a slow link a transfer delays the heartbeats
+            if peer.link is not None:
+                peer.recent.forget(peer.received_ms - self._reactor.config.heartbeat_timeout_ms)
+        found = suspicion.check(now_ms)
+        if found:
+            self.on_suspects_changed.emit()
+        for node_id in found:
+            log.warning("node %s is suspect: it gets no new work until its next heartbeat", short(node_id))
+            self.on_suspect.emit(self.alive[node_id])
+        self.on_checked.emit(suspicion.period_ms)
+
+    # --- links -------------------------------------------------------------------------------------------------------
+
+    def _dial(self, peer: Peer) -> None:
+        if self.alive.get(peer.node_id) is peer and not self._status.stopping:
+            link = self._reactor.dial(peer.address, ROLE_RAYLET, self, partial(self._on_dial_failed, peer))
+            link.tag = peer
+            link.on_open = self._on_open
+
+    def _on_dial_failed(self, peer: Peer, link: Link, reason: str, refused: bool) -> None:
+        if self.alive.get(peer.node_id) is not peer:
+            self._reactor.drop(link, "the node is dead")
+            return
+        peer.failed_dials += 1
+        self._reactor.call_later(pause_ms(peer.failed_dials), lambda: self._reactor.dial_again(link, peer.address))
+
+    def _on_open(self, link: Link) -> None:
+        """Resends all state, since either side may have lost or missed any of it."""
+        peer: Peer = link.tag
+        if self.alive.get(peer.node_id) is not peer:
+            link.close("the node is dead")
+            return
+        peer.link, peer.failed_dials, peer.received_ms = link, 0, self._reactor.now_ms()
+        for message in (*self._greeting(peer.node_id), *peer.recent.again(peer.received_ms)):
+            link.send(message)
+        self.on_connected.emit(peer)
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        peer: Peer = link.tag
+        if peer.link is link:
+            peer.link = None
+            self.on_disconnected.emit(peer)
+        self._reactor.call_later(pause_ms(1), partial(self._dial, peer))
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        peer: Peer = link.tag
+        peer.received_ms = self._reactor.now_ms()
+        if self.suspicion.on_heartbeat(peer.node_id, peer.received_ms):
+            log.info("node %s is reachable again", short(peer.node_id))
+            self.on_suspects_changed.emit()  # before any lease from it is passed on
+            self.on_recovered.emit(peer)
+        self.router.dispatch(peer, message, payload)

@@ -1,0 +1,85 @@
+"""Finds and drops copies of objects on other nodes, and reports primary copies to their owners.
+
+Role: shell, under the reactor's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
+from ftray.raylet.objects.copy_search import Copy, CopySearches
+from ftray.raylet.objects.store_service import StoreService
+from ftray.wire.messages import ObjectsMoved, decode
+from ftray.wire.node_messages import CopiesFreed, DropCopies, FindObjects, KeepCopies, ObjectsFound
+from ftray.wire.reactor import Link, Reactor
+
+
+class RemoteCopies:
+    """Both sides of the messages about copies that raylets exchange."""
+
+    def __init__(
+        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService
+    ) -> None:
+        self._node_id, self._clients, self._peers, self._store = node_id, clients, peers, store
+        self._searches = CopySearches(reactor)
+
+    def find(
+        self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
+        origins: tuple[bytes, ...] = (),
+    ) -> None:  # fmt: skip
+        """Looks for copies on all reachable nodes. `done` gets a copy of each object that was found, and the nodes
+        that did not answer and may still have one. Those of `origins` count until they are dead."""
+        peers = self._peers
+
+        def finished(found: dict[bytes, Copy], answered: set[bytes]) -> None:
+            nodes = {x for x in peers.alive if not peers.is_timed_out(x)} | {x for x in origins if x not in peers.dead}
+            done(found, tuple(sorted(nodes - answered - {self._node_id})))
+
+        links = {x: peer.link for x, peer in peers.alive.items() if peer.link is not None and peers.reachable(x)}
+        self._searches.start(object_ids, links, finished)
+
+    def drop(self, object_ids: list[bytes]) -> None:
+        """Drops all copies of freed objects whose locations are unknown."""
+        if object_ids:
+            self._store.drop_copies(object_ids)
+            for node_id in self._peers.alive:
+                self._peers.send(node_id, DropCopies(tuple(object_ids)))
+
+    def announce_primaries(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
+        """Sends `ObjectsMoved` to the owners of those objects whose primary copy is here, and returns these objects."""
+        by_owner: dict[bytes, list[bytes]] = {}
+        for object_id in dict.fromkeys(object_ids):
+            if (owner := self._store.table.owner_of_primary(object_id)) is not None:
+                by_owner.setdefault(owner, []).append(object_id)
+        for owner, owned in by_owner.items():
+            client = self._clients.by_id.get(owner)
+            link = client.link if client is not None else ProxyLink(self._peers, self._store.home_of(owner), owner)
+            link.send(ObjectsMoved(from_node, to_node, tuple(owned)))
+        return [object_id for owned in by_owner.values() for object_id in owned]
+
+    def on_client_gone(self, client: Client) -> None:
+        """Reports the results that a dead worker stored, since their owners may not know of them."""
+        results = [x for x in client.sealed if self._store.table.owner_of_primary(x) != client.worker_id]
+        self.announce_primaries(b"", self._node_id, results)
+
+    def on_find(self, link: Link, message: FindObjects) -> None:
+        here = tuple(x for x in message.object_ids if self._store.has(x))
+        link.send(ObjectsFound(message.request, here, tuple(map(self._store.table.size_of, here))))
+
+    def on_found(self, peer: Peer, message: ObjectsFound) -> None:
+        self._searches.on_answer(peer.node_id, message)
+
+    def on_keep(self, link: Link, message: KeepCopies) -> None:
+        for object_id in message.object_ids:
+            self._store.promote(object_id)
+
+    def on_unreachable(self, peer: Peer) -> None:
+        self._searches.skip(peer.node_id)
+
+    def on_node_death(self, peer: Peer) -> None:
+        """Drops copies of freed objects, since the dead node may not have forwarded the frees."""
+        sent = (decode(each.header) for each in peer.recent)
+        freed = (each for each in sent if isinstance(each, CopiesFreed) and each.attempt < 0)
+        self.drop([object_id for each in freed for object_id in each.object_ids])
