@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from ftray.config import Config
 from ftray.gcs.files import Files
 from ftray.gcs.state.errors import JournalOpenError
+from ftray.raylet.base.services import Services
 from ftray.session.spec import NodeSpec
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.head_messages import GcsFollower, GcsHello, GcsPing
@@ -150,12 +151,12 @@ class Hosting:
             self.host.close()
             self._former = _FormerHead(where)
 
-    def resign(self, reactor: Reactor, pump: Callable[[float, Callable[[], bool]], bool]) -> None:
+    async def resign(self, services: Services) -> None:
         """Transfers leadership, if this head has it, before stopping."""
         host = self.host
         if host is None:
             return
-        with reactor.lock:
+        with services.locked():
             host.replica.resign()
             host.server.wake()
-        pump(RESIGN_TIMEOUT_MS, lambda: host.replica.resigned)
+        await services.wait_until(lambda: host.replica.resigned, RESIGN_TIMEOUT_MS)

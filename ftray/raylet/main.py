@@ -9,6 +9,7 @@ line is the last output on the launcher's pipes; later output goes to `raylet.lo
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import gc
 import json
@@ -18,6 +19,7 @@ import resource
 import signal
 import sys
 import traceback
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
@@ -94,35 +96,59 @@ def to_log(path: str) -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(levelname)s %(message)s", force=True)
 
 
-def note_stop_signals() -> list[int]:
-    """Makes SIGTERM and SIGINT only append to the returned list."""
-    noted: list[int] = []
-    for number in STOP_SIGNALS:
-        system.set_signal_handler(number, lambda signum, frame: noted.append(signum))
-    return noted
+async def _handle_signals(node: Node, signals: AsyncIterator[int]) -> None:
+    """Stops the node: gracefully for SIGTERM, at once for SIGINT."""
+    async for signum in signals:
+        with node.services.locked():
+            (node.leave if signum == signal.SIGTERM else node.stop)(f"{signal.Signals(signum).name} arrived")
 
 
-def heed(node: Node, noted: list[int]) -> None:
-    """Stops the node for a recorded signal: gracefully for SIGTERM, at once for SIGINT."""
-    while noted:
-        signum = noted.pop(0)
-        (node.leave if signum == signal.SIGTERM else node.stop)(f"{signal.Signals(signum).name} arrived")
-
-
-def watch_lifeline(node: Node) -> None:
+async def _watch_lifeline(node: Node) -> None:
     """Stops the node when its launcher exits."""
+    with contextlib.suppress(OSError):
+        while True:
+            await node.services.wait_readable(0)
+            if not system.read(0, 4096):
+                break
+    with node.services.locked():
+        node.stop("the program that had begun the session is gone")
 
-    def readable() -> None:
+
+async def _serve(node: Node, on_ready: Callable[[], None], on_failed: Callable[[Exception], None]) -> None:
+    import trio
+
+    services = node.services
+    async with services.running():
         try:
-            data = system.read(0, 4096)
-        except OSError:
-            data = b""
-        if not data:
-            node.reactor.unwatch(0)
-            node.stop("the program that had begun the session is gone")
+            await node.join()
+        except (FtrayError, OSError) as error:
+            on_failed(error)
+            node.exit_code = 1
+        else:
+            for signum in STOP_SIGNALS:  # The receiver restores these handlers, and passes them late duplicates.
+                system.set_signal_handler(signum, lambda signum, frame: None)
+            with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
+                handling = services.start(_handle_signals, node, signals)
+                if node.spec.lifeline:
+                    services.start(_watch_lifeline, node)
+                on_ready()
+                await services.wait_until(lambda: node.stopping)
+                handling.cancel()
+            system.set_signal_handler(signal.SIGINT, signal.SIG_DFL)
+        await node.shut_down()
 
-    with node.reactor.lock:
-        node.reactor.watch(0, readable)
+
+def run_node(node: Node, on_ready: Callable[[], None], on_failed: Callable[[Exception], None]) -> int:
+    """Joins the cluster, serves until the node stops, and closes it. Returns the process's exit code."""
+    import trio
+
+    try:
+        trio.run(_serve, node, on_ready, on_failed, restrict_keyboard_interrupt_to_checkpoints=True)
+    except BaseException:
+        log.exception("the node failed")
+        node.exit_code = 1
+    node.close()
+    return node.exit_code
 
 
 def run() -> int:
@@ -142,37 +168,16 @@ def run() -> int:
     except (FtrayError, OSError) as error:
         say_failure(error)
         return 1
-    try:
-        node.join()
-    except (FtrayError, OSError) as error:
-        say_failure(error)
-        node.exit_code = 1
-        node.close()
-        return 1
-    noted = note_stop_signals()  # a member stops gracefully, even if it has just joined
-    say({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning})
-    to_log(node.log_path)
-    if node.warning:
-        log.warning("%s", node.warning)
-    gc.freeze()
-    gc.enable()
-    return serve_until_stopped(node, noted)
 
+    def on_ready() -> None:
+        say({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning})
+        to_log(node.log_path)
+        if node.warning:
+            log.warning("%s", node.warning)
+        gc.freeze()
+        gc.enable()
 
-def serve_until_stopped(node: Node, noted: list[int]) -> int:
-    """Runs a node that has joined its cluster, then closes it. Returns the process's exit code."""
-    from ftray.wire.loop import serve
-
-    try:
-        if node.spec.lifeline:
-            watch_lifeline(node)
-        serve(node.reactor, lambda: bool(node.stopping), lambda: heed(node, noted))
-    except BaseException:
-        log.exception("the node failed")
-        node.exit_code = 1
-    system.set_signal_handler(signal.SIGINT, signal.SIG_DFL)  # Not SIGTERM: a duplicate of the first may still arrive.
-    node.close()
-    return node.exit_code
+    return run_node(node, on_ready, say_failure)
 
 
 def main() -> NoReturn:

@@ -29,6 +29,7 @@ from ftray.gcs.state.commands import DeathCauseRecord, KvPut, RegisterNode
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Result, Table, kv_key
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.admission import Admission, reachability_warning
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import Hosting
@@ -134,6 +135,7 @@ class Node:
             cluster_id = cluster_id_of(token) if shared else system.urandom(len(ANY_CLUSTER))
         self.reactor = Reactor(config, token, cluster_id, name="node")
         self._parts.append(self.reactor.close)
+        self.services = Services(self.reactor)
         self.hosting: Hosting | None = None
         self._started = system.wall_time()
         self._failure = ""
@@ -170,7 +172,9 @@ class Node:
         store = StoreService(self.reactor, arena, node_id, os.path.join(session_dir, "spill"))
         self._parts.append(store.close)
         transfers = Transfers(arena, node_id, token, config)
-        self.raylet = Raylet(self.reactor, self.info, self.gcs, store, transfers, template, template_spec)
+        self.raylet = Raylet(
+            self.reactor, self.services, self.info, self.gcs, store, transfers, template, template_spec
+        )
         self._parts.append(self.raylet.environments.close)
         self._parts.append(self.raylet.pulls.close)
         self._parts.append(self.raylet.handover.close)
@@ -188,11 +192,13 @@ class Node:
         self.raylet.draining.is_needed_for = self._needed_for
         self._leaving_since_ms: float | None = None
 
-    def _listen(self, port: int, accept: Callable[[Link], Handler | None], admission: Admission | None = None) -> str:
+    def _listen(
+        self, port: int, accept: Callable[[Link], Handler | None], peers: dict[str, tuple[str, ...]] | None = None
+    ) -> str:
         """Opens the node's TCP port; returns the endpoint to advertise. Raises OSError."""
         host, ipv6 = self.spec.host or LOOPBACK, self._bind != "0.0.0.0"
-        if admission is not None and self._bind in ANYWHERE:
-            host = towards(admission.peers(), ipv6)
+        if peers is not None:
+            host = towards(peers, ipv6)
         elif host.strip("[]") in ANYWHERE:
             host = outwards(ipv6)
         _, port = split_address(self.reactor.listen(tcp_endpoint(self._bind or host, port), accept))
@@ -216,48 +222,45 @@ class Node:
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
-    def join(self) -> None:
-        """Joins the cluster, driving the reactor meanwhile. Raises FtrayError, OSError."""
+    async def join(self) -> None:
+        """Joins the cluster. Raises FtrayError, OSError."""
         alone = self.spec.head and not self.several
+        self.services.every(TIDY_PERIOD_MS, self._tidy)
         if self.spec.head:
             value = msgspec.msgpack.encode((self.info.cluster_id, msgspec.structs.asdict(self.reactor.config)))
-            with self.reactor.lock:  # With several heads, the first one's settings win.
+            with self.services.locked():  # With several heads, the first one's settings win.
                 self.gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, alone), lambda result: None)
         if not alone:
-            record = self._ask_gcs(partial(self.gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
-            with self.reactor.lock:
+            record = await self._ask_gcs(partial(self.gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
+            with self.services.locked():
                 self._adopt_cluster(record)
         if self.info.address and (not alone or self.spec.gcs_dir):
-            self._admit(self._ask_gcs(partial(self.gcs.read_all, Table.NODES)))
-        with self.reactor.lock:
+            await self._admit(await self._ask_gcs(partial(self.gcs.read_all, Table.NODES)))
+        with self.services.locked():
             self.membership.register()
             self.raylet.leases.settle_soon()
-        self._wait_for_gcs(lambda: self.membership.registered)
-        with self.reactor.lock:
-            self.reactor.call_later(TIDY_PERIOD_MS, self._tidy)
-            self.reactor.call_later(SIGN_PERIOD_MS, self._show_life)
-        if self.info.address and not self._pump(ACQUAINT_MS, lambda: self.raylet.cluster.is_known):
-            self._pump(REACHED_MS, lambda: self.raylet.cluster.is_known or self._is_linked())
+        await self._wait_for_gcs(lambda: self.membership.registered)
+        self.services.every(SIGN_PERIOD_MS, self._storage.touch)
+        if self.info.address and not await self.services.wait_until(lambda: self.raylet.cluster.is_known, ACQUAINT_MS):
+            await self.services.wait_until(lambda: self.raylet.cluster.is_known or self._is_linked(), REACHED_MS)
             self.warning = self._reachability()
         self._announce()
 
-    def _ask_gcs(self, read: Callable[[Callable[[Any], None]], object]) -> Any:
+    async def _ask_gcs(self, read: Callable[[Callable[[Any], None]], object]) -> Any:
         answers: list[Any] = []
-        with self.reactor.lock:
+        with self.services.locked():
             read(answers.append)
-        self._wait_for_gcs(lambda: bool(answers))
+        await self._wait_for_gcs(lambda: bool(answers))
         return answers[0]
 
-    def _wait_for_gcs(self, done: Callable[[], bool]) -> None:
-        with self.reactor.lock:
-            self.reactor.flush_dirty()
+    async def _wait_for_gcs(self, done: Callable[[], bool]) -> None:
         limit_ms = self.spec.join_timeout_ms or (HEADS_TIMEOUT_MS if self.several else JOIN_TIMEOUT_MS)
 
         def is_over() -> bool:
             return done() or bool(self._failure or self._refusal()) or _is_deserted()
 
-        if not self._pump(limit_ms, is_over) and self.gcs.responsive:  # A leader answers, and is only slow.
-            self._pump(limit_ms, is_over)
+        if not await self.services.wait_until(is_over, limit_ms) and self.gcs.responsive:
+            await self.services.wait_until(is_over, limit_ms)  # A leader answers, and is only slow.
         if _is_deserted():
             raise SpecError("the program that was starting this node is gone")
         if self._failure:
@@ -265,16 +268,17 @@ class Node:
         if not done():
             raise self._refusal() or self.gcs.unavailable()
 
-    def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
+    async def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
         info, spec = self.info, self.spec
         heads = [] if spec.head and not self.several else [each for each in self.gcs.endpoints if each != info.address]
         alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
-        admission = Admission(self.reactor, self._pump, heads, [each for each in alive if each != info.address])
-        admission.check_python(spec.head)
+        admission = Admission(self.reactor, self.services, heads, [each for each in alive if each != info.address])
+        await admission.check_python(spec.head)
         if not spec.head:
-            info.address = self._listen(spec.port or 0, self._accept, admission)
+            peers = await admission.peers() if self._bind in ANYWHERE else None
+            info.address = self._listen(spec.port or 0, self._accept, peers)
         if not (spec.advertise and split_advertised(spec.advertise)[1]):  # A tunnel may end at a loopback port.
-            admission.check_address(info.address, spec.head)
+            await admission.check_address(info.address, spec.head)
 
     def _is_linked(self) -> bool:
         return bool(self.raylet.cluster.others) and not self._reachability()
@@ -343,17 +347,6 @@ class Node:
 
     def _refused(self, reason: str) -> None:
         self._failure = reason
-
-    def _pump(self, timeout_ms: float, until: Callable[[], bool]) -> bool:
-        """Drives the reactor until `until()` holds. False on timeout."""
-        deadline_ms = self.reactor.now_ms() + timeout_ms
-        with self.reactor.reader:
-            while not until():
-                left_ms = deadline_ms - self.reactor.now_ms()
-                if left_ms <= 0:
-                    return False
-                self.reactor.poll(min(left_ms / 1000.0, self.reactor.next_timer_s(), 1.0))
-        return True
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
@@ -435,11 +428,6 @@ class Node:
     def _tidy(self) -> None:
         self.raylet.leases.tidy(self.reactor.now_ms())
         self.raylet.groups.tidy(self.reactor.now_ms())
-        self.reactor.call_later(TIDY_PERIOD_MS, self._tidy)
-
-    def _show_life(self) -> None:
-        self._storage.touch()
-        self.reactor.call_later(SIGN_PERIOD_MS, self._show_life)
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
@@ -489,42 +477,44 @@ class Node:
             reason, limit_ms * TASKS_SHARE, limit_ms, lambda error: self.stop(reason) if error else None, programs=False
         )
 
-    def close(self) -> None:
-        """Shuts everything down. No other code may drive the reactor now."""
+    async def shut_down(self) -> None:
+        """Notifies clients and the cluster that the node stops."""
         raylet = self.raylet
-        with self.reactor.lock:
+        with self.services.locked():
             raylet.tell_drivers(self.stopping)
-            self.reactor.flush_dirty()
         if not self.spec.lifeline and self.exit_code == 0:
-            self._let_workers_go()
+            await self._let_workers_go()
         raylet.stopping = True
         if self.hosting is not None and self.exit_code == 0:
-            self.hosting.resign(self.reactor, self._pump)
+            await self.hosting.resign(self.services)
         if (self.several or not self.info.head) and self.membership.registered and self.exit_code == 0:
-            self._leave()
+            await self._leave()
+
+    def close(self) -> None:
+        """Ends all workers and closes all parts, once the reactor is no longer driven."""
+        raylet = self.raylet
+        raylet.stopping = True
         raylet.stop_reading()
         raylet.processes.forker.close()
-        with self.reactor.lock:
+        with self.services.locked():
             for process in raylet.processes.by_id.values():
                 if process.logs is not None:
                     raylet.logs.finish(process.logs)
         self._undo()
 
-    def _let_workers_go(self) -> None:
-        with self.reactor.lock:
+    async def _let_workers_go(self) -> None:
+        with self.services.locked():
             self.raylet.tell_workers_to_exit("the node stops")
-            self.reactor.flush_dirty()
-        self._pump(GRACE_MS, lambda: not self.raylet.processes.by_id)
+        await self.services.wait_until(lambda: not self.raylet.processes.by_id, GRACE_MS)
 
-    def _leave(self) -> None:
+    async def _leave(self) -> None:
         """Reports the node's exit, which the cluster would otherwise detect later."""
         info = self.info
         cause = DeathCauseRecord(info.node_id.hex(), system.getpid(), what="node", reason=self.stopping)
         left: list[Result] = []
-        with self.reactor.lock:
+        with self.services.locked():
             self.membership.leave(cause, left.append)
-            self.reactor.flush_dirty()
-        self._pump(LEAVE_TIMEOUT_MS, lambda: bool(left))
+        await self.services.wait_until(lambda: left, LEAVE_TIMEOUT_MS)
 
     def _undo(self) -> None:
         while self._parts:

@@ -29,6 +29,7 @@ from ftray.raylet.admin.worker_queries import Asking
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peer_client import Cluster
@@ -79,6 +80,7 @@ class Raylet:
     def __init__(
         self,
         reactor: Reactor,
+        services: Services,
         info: NodeInfo,
         gcs: GcsClient,
         store: StoreService,
@@ -88,6 +90,7 @@ class Raylet:
     ) -> None:
         config = reactor.config
         self.reactor = reactor
+        self.services = services
         self.config: Config = config
         self.info = info
         self.node_id = info.node_id

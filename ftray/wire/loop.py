@@ -1,136 +1,148 @@
-"""The loops that drive a reactor when no user thread does.
+"""The trio task that drives a reactor, and the thread that runs it in drivers and workers.
 
-Role: shell. `Background` is a thread in drivers and workers. It sleeps on the reactor's gate, which is closed while a
-user thread reads. `serve` runs in the main thread of a node process. It sleeps in the reactor itself, and signals wake
-it.
+Role: shell. `Poller` awaits the reactor's gate or next timer, then polls in a burst: trio wakes a task three times
+slower than epoll wakes a thread, so the replies that follow an event bypass it. Handlers stay synchronous. A node runs
+the task in its main thread (`raylet/base/services.py`); `Background` runs it beside user code.
 
-Rule: setting a new earliest timer wakes the loop, unless the loop itself sets it: the loop computes its timeout just
-before it sleeps.
+Rules: a new earliest timer wakes the task, unless it is polling: it computes its timeout just before it sleeps. Outside
+the main thread trio installs no signal handler and no wakeup descriptor, so those remain the user's.
 
-Rejected: a trio run. Importing trio in each process takes a third of a session's startup, and it wakes three times
-slower (210 us against 65).
+Rejected: a task per connection (see `reactor.py`); trio's guest mode (it needs a second thread for each wait).
 """
 
 from __future__ import annotations
 
-import os
+import contextlib
 import select
 from collections import deque
 from collections.abc import Callable
 
+import trio
+
 from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
-from ftray.wire.wakeup import Bell
 
-SLEEP_MAX_S = 3600.0
+LINGER_S = 0.001
+"""How long a burst waits for another event."""
+BURST_S = 0.004
+"""After this time a burst ends, so that other tasks run."""
 STOP_TIMEOUT_S = 5.0
 
 
+class Poller:
+    """Drives a reactor from a trio task. `poll(timeout_s)` handles events, and returns whether the burst may go on."""
+
+    def __init__(self, reactor: Reactor, poll: Callable[[float], bool]) -> None:
+        self._reactor = reactor
+        self._poll = poll
+        self._polling = False
+        self._sleep = trio.CancelScope()
+        self._thread = 0
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._callbacks: deque[Callable[[], object]] = deque()
+
+    async def run(self) -> None:
+        """Runs until it is cancelled. Propagates the reactor's exceptions."""
+        reactor, poll, gate = self._reactor, self._poll, self._reactor.fileno()
+        self._thread, self._token = system.get_ident(), trio.lowlevel.current_trio_token()
+        reactor.on_earlier_timer = self._on_earlier_timer
+        try:
+            self._wake()
+            while True:
+                self._polling = False
+                with trio.CancelScope(deadline=trio.current_time() + reactor.next_timer_s()) as self._sleep:
+                    await trio.lowlevel.wait_readable(gate)
+                self._polling = True
+                end, timeout_s = system.monotonic() + BURST_S, 0.0
+                while poll(timeout_s) and system.monotonic() < end:
+                    timeout_s = min(LINGER_S, reactor.next_timer_s())
+        finally:
+            reactor.on_earlier_timer = self._token = None
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Runs a callback in the task's thread, without a lock. Safe in any thread, signal handler or finaliser."""
+        self._callbacks.append(callback)
+        self._wake_soon()
+
+    def _on_earlier_timer(self) -> None:
+        if self._polling:
+            return
+        if system.get_ident() == self._thread:
+            self._sleep.cancel()
+        else:
+            self._wake_soon()
+
+    def _wake_soon(self) -> None:
+        if (token := self._token) is not None:
+            with contextlib.suppress(trio.RunFinishedError):
+                token.run_sync_soon(self._wake, idempotent=True)
+
+    def _wake(self) -> None:
+        self._sleep.cancel()
+        while self._callbacks:
+            self._callbacks.popleft()()
+
+
 class Background:
-    """A thread that drives the reactor whenever no other thread does, from `start` to `stop`."""
+    """A trio run in a daemon thread that drives the reactor whenever no other thread does, from `start` to `stop`."""
 
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
-        self._bell = Bell()
-        self._polling = False
-        self._over = False
-        self._errands: deque[Callable[[], object]] = deque()
+        self._poller = Poller(reactor, self._poll)
+        self._gate = system.poll()
+        self._gate.register(reactor.fileno(), select.POLLIN)
+        self._scope = trio.CancelScope()
+        self._running = self._stopped = False
+        self._started: system.SimpleQueue[OSError | None] = system.SimpleQueue()
         self._thread = system.Thread(target=self._run, name="ftray-loop", daemon=True)
 
     def start(self) -> None:
-        """Starts the thread. Raises RuntimeError (NoThreadError) if the system has no thread left."""
-        self._reactor.on_earlier_timer = self._on_earlier_timer
-        try:
-            start(self._thread)
-        except RuntimeError:
-            self._reactor.on_earlier_timer = None
-            self._over = True
-            self._bell.close()
-            raise
+        """Starts the thread. Raises NoThreadError or OSError if the system has no thread or descriptor left."""
+        start(self._thread)
+        if (error := self._started.get()) is not None:
+            raise error
 
-    def ask(self, errand: Callable[[], object]) -> bool:
+    def ask(self, callback: Callable[[], object]) -> bool:
         """Runs a callback on the thread, without a lock; False if there is no thread. Safe in signal handlers."""
-        if self._over or not self._thread.is_alive():
+        if self._stopped or not self._thread.is_alive():
             return False
-        self._errands.append(errand)
-        self._bell.ring()
+        self._poller.call_soon(callback)
         return True
 
     def stop(self) -> None:
         """Stops the thread and joins it, unless called from that thread. Idempotent."""
-        reactor = self._reactor
-        with reactor.lock:
-            if not self._over:
-                self._over = True
-                reactor.on_earlier_timer = None
-                self._bell.ring()
+        self.ask(self._scope.cancel)
+        self._stopped = True
         if self._thread.is_alive() and self._thread is not system.current_thread():
             self._thread.join(STOP_TIMEOUT_S)
 
-    def _on_earlier_timer(self) -> None:
-        if not self._polling:
-            self._bell.ring()
-
     def _run(self) -> None:
-        reactor, bell = self._reactor, self._bell
-        reader, rung = reactor.reader, bell.fileno()
-        wakers = system.poll()
-        wakers.register(reactor.fileno(), select.POLLIN)
-        wakers.register(rung, select.POLLIN)
-        while not self._over:
-            events = wakers.poll(min(reactor.next_timer_s(), SLEEP_MAX_S) * 1000.0)
-            if any(fd == rung for fd, _ in events):
-                bell.heard()
-                while self._errands:
-                    self._errands.popleft()()
-            if reader.acquire(blocking=False):
-                self._polling = True
-                try:
-                    reactor.poll(0)
-                finally:
-                    self._polling = False
-                    reader.release()
-            elif reactor.next_timer_s() == 0.0:
-                with reactor.lock:
-                    reactor.run_timers()
-        with reactor.lock:  # `stop` has finished ringing by now
-            bell.close()
+        try:
+            trio.run(self._serve)
+        except OSError as error:
+            if self._running:
+                raise
+            self._started.put(error)
 
+    async def _serve(self) -> None:
+        self._running = True
+        self._started.put(None)
+        with self._scope:
+            await self._poller.run()
 
-def serve(reactor: Reactor, over: Callable[[], bool], on_signal: Callable[[], None] = lambda: None) -> None:
-    """Drives the reactor in the main thread until `over()`. No other thread may poll the reactor.
-
-    `on_signal` is called in the loop once at the start, and after each signal that has a handler. Propagates the
-    reactor's exceptions and KeyboardInterrupt.
-    """
-    thread = system.get_ident()
-    heard, bell = system.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-
-    def rung() -> None:
-        system.read(heard, 4096)
-        on_signal()
-
-    def on_earlier_timer() -> None:
-        if system.get_ident() != thread:
+    def _poll(self, timeout_s: float) -> bool:
+        """Waits on the gate, not in the reactor: a user thread that blocks must be able to take over at once."""
+        reactor = self._reactor
+        woken = bool(timeout_s and self._gate.poll(timeout_s * 1000.0))
+        if self._stopped:
+            return False
+        if (woken or not timeout_s) and reactor.reader.acquire(blocking=False):
             try:
-                system.write(bell, b"\0")
-            except BlockingIOError:
-                pass  # a wakeup is already pending
-
-    with reactor.lock:
-        reactor.watch(heard, rung)
-        reactor.on_earlier_timer = on_earlier_timer
-    before = system.set_wakeup_fd(bell, warn_on_full_buffer=False)
-    try:
-        with reactor.reader:
-            on_signal()
-            while not over():
-                reactor.poll(min(reactor.next_timer_s(), SLEEP_MAX_S))
-    finally:
-        system.set_wakeup_fd(before)
-        with reactor.lock:
-            reactor.on_earlier_timer = None
-            reactor.unwatch(heard)
-        system.close(heard)
-        system.close(bell)
+                return reactor.poll(0) or woken
+            finally:
+                reactor.reader.release()
+        if reactor.next_timer_s() == 0.0:
+            with reactor.lock:
+                reactor.run_timers()
+        return woken

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -83,14 +83,19 @@ class Names:
                 known = self._hosts[host] = known._replace(pending_since=now)
             return known
 
-    def wait(self, hosts: Sequence[str], sleep: Callable[[float], object] | None = None) -> dict[str, tuple[str, ...]]:
+    def wait(self, hosts: Sequence[str]) -> dict[str, tuple[str, ...]]:
         """Waits up to `WAIT_S` for the addresses of these hosts; empty for a host that has none by then."""
+        for pause_s in self.pauses(hosts):
+            system.sleep(pause_s)
+        return {host: self.resolve(host).addresses for host in hosts}
+
+    def pauses(self, hosts: Sequence[str]) -> Iterator[float]:
+        """The times to sleep until these hosts are resolved, or `WAIT_S` has passed."""
         deadline = system.monotonic() + WAIT_S
-        while True:
-            known = {host: self.resolve(host) for host in hosts}
-            if all(each.addresses or each.error for each in known.values()) or system.monotonic() >= deadline:
-                return {host: each.addresses for host, each in known.items()}
-            (sleep or system.sleep)(0.005)
+        while [each for each in map(self.resolve, hosts) if not (each.addresses or each.error)]:
+            if system.monotonic() >= deadline:
+                return
+            yield 0.005
 
     def _refresh(self, host: str, before: tuple[str, ...]) -> None:
         before = before or self._load(host)

@@ -1,20 +1,20 @@
-"""What drives a reactor: a thread beside the program, and the main thread of a node."""
+"""The background loop of drivers and workers."""
 
 from __future__ import annotations
 
+import errno
 import os
+import queue
+import select
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
+import trio
 from wire_hosts import make_reactor
 
-from ftray import system
-from ftray.raylet.main import STOP_SIGNALS, heed, note_stop_signals
-from ftray.wire.loop import Background, serve
+from ftray.wire.loop import Background
 from ftray.wire.reactor import Reactor
 
 
@@ -33,9 +33,6 @@ def later(reactor: Reactor, fn: Callable[[], object], delay_ms: float = 0.0) -> 
 
 def descriptors() -> list[str]:
     return sorted(os.listdir("/proc/self/fd"))
-
-
-# --- the thread ------------------------------------------------------------------------------------------------------
 
 
 def test_the_thread_serves_timers_and_descriptors_and_leaves_nothing(reactor: Reactor) -> None:
@@ -119,42 +116,6 @@ def test_the_thread_may_stop_itself(reactor: Reactor) -> None:
     assert descriptors() == before
 
 
-# --- the node's main thread ------------------------------------------------------------------------------------------
-
-
-def test_serving_ends_when_it_is_over_and_leaves_nothing(reactor: Reactor) -> None:
-    before = descriptors()
-    ran: list[str] = []
-    later(reactor, lambda: ran.append("timer"), 1)
-    serve(reactor, lambda: bool(ran))
-    assert ran == ["timer"] and reactor.on_earlier_timer is None and not reactor.reader.locked()
-    assert descriptors() == before
-
-
-def test_a_timer_of_another_thread_wakes_it(reactor: Reactor) -> None:
-    over: list[int] = []
-    thread = threading.Thread(target=later, args=(reactor, lambda: over.append(1)))
-    later(reactor, thread.start)  # so that it starts when all is asleep but this
-    serve(reactor, lambda: bool(over))
-    thread.join()
-
-
-def test_the_loop_s_own_timers_wake_nobody(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
-    rung: list[int] = []
-    write: Any = os.write
-    monkeypatch.setattr(system, "write", lambda fd, data: (rung.append(fd), write(fd, data)))
-    left = [20]
-
-    def again() -> None:
-        left[0] -= 1
-        if left[0]:
-            later(reactor, again)
-
-    later(reactor, again)
-    serve(reactor, lambda: not left[0])
-    assert rung == []
-
-
 def test_a_cancelled_timer_is_not_waited_for(reactor: Reactor) -> None:
     with reactor.lock:
         first = reactor.call_later(1_000, lambda: None)
@@ -164,40 +125,25 @@ def test_a_cancelled_timer_is_not_waited_for(reactor: Reactor) -> None:
     assert reactor.next_timer_s() > 50
 
 
-def test_the_reactor_s_failure_and_an_interrupt_come_out(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = descriptors()
-    later(reactor, lambda: os.kill(os.getpid(), signal.SIGINT), 1)
-    with pytest.raises(BaseException) as raised:
-        serve(reactor, lambda: False)
-    assert isinstance(raised.value, KeyboardInterrupt)
-
-    def broken(timeout_s: float) -> bool:
-        raise OSError("the reactor is broken")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(reactor, "poll", broken)
-        with pytest.raises(OSError, match="the reactor is broken"):
-            serve(reactor, lambda: False)
-    assert reactor.on_earlier_timer is None and not reactor.reader.locked()
-    assert descriptors() == before
-    serve(reactor, lambda: True)  # nothing of the former runs is in the way
+def test_the_loop_runs_trio_and_leaves_signals_to_the_program(reactor: Reactor) -> None:
+    handler = signal.getsignal(signal.SIGINT)
+    loop = Background(reactor)
+    loop.start()
+    tasks: queue.SimpleQueue[object] = queue.SimpleQueue()
+    later(reactor, lambda: tasks.put(trio.lowlevel.current_task()))
+    assert tasks.get(timeout=10) is not None
+    assert signal.getsignal(signal.SIGINT) is handler
+    assert signal.set_wakeup_fd(-1) == -1
+    trio.run(trio.lowlevel.checkpoint)
+    loop.stop()
 
 
-@pytest.mark.parametrize("signum", STOP_SIGNALS)
-@pytest.mark.parametrize("early", [True, False])
-def test_a_signal_stops_the_node(reactor: Reactor, signum: signal.Signals, early: bool) -> None:
-    """Also one that comes between the node's word that it is ready and its loop."""
-    node: Any = SimpleNamespace(stopping="")
-    node.stop = node.leave = lambda reason: setattr(node, "stopping", reason)
-    before = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-    try:
-        noted = note_stop_signals()
-        if early:
-            os.kill(os.getpid(), signum)
-        else:
-            later(reactor, lambda: os.kill(os.getpid(), signum), 1)
-        serve(reactor, lambda: bool(node.stopping), lambda: heed(node, noted))
-        assert node.stopping == f"{signum.name} arrived"
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+def test_a_lack_of_descriptors_is_raised_by_start(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused() -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(select, "epoll", refused)
+    loop = Background(reactor)
+    with pytest.raises(OSError, match="Too many open files"):
+        loop.start()
+    loop.stop()

@@ -7,17 +7,19 @@ import sys
 
 import pytest
 
-DEAR = {"asyncio", "difflib", "shutil", "ssl", "trio", "urllib.parse", "zipfile"}
+DEAR = {"asyncio", "difflib", "zipfile"}
 """Modules of which each takes milliseconds, and that hardly any program needs before its first result."""
+LATER = {"msgspec", "shutil", "ssl", "trio", "typing", "urllib.parse"}
+"""The program imports these while the node starts."""
 
 
 @pytest.mark.parametrize(
     ("process", "modules", "absent"),
     [
-        ("the program, until the node's interpreter runs", "ftray.api.lifecycle", DEAR | {"msgspec", "typing"}),
+        ("the program, until the node's interpreter runs", "ftray.api.lifecycle", DEAR | LATER),
         ("the program", "ftray.api.joining, ftray.api.objects, ftray.api.remote_function", DEAR),
         ("a worker", "ftray.worker.main", DEAR),
-        ("the node, until it forks the template", "ftray.raylet.main, ftray.raylet.node", DEAR - {"urllib.parse"}),
+        ("the node, until it forks the template", "ftray.raylet.main, ftray.raylet.node", DEAR),
     ],
 )
 def test_nothing_dear_is_imported(process: str, modules: str, absent: set[str]) -> None:

@@ -1,6 +1,6 @@
 """The checks of a node that joins a cluster: its Python version and its advertised address.
 
-Role: shell. Runs before the node's main loop, and drives the reactor through `pump` while it waits.
+Role: shell. Runs in the task that joins the cluster.
 
 Rule: a node is refused only for what cannot work. A node that nobody reaches gets a warning, since a firewall may be
 deliberate or temporary.
@@ -8,8 +8,11 @@ deliberate or temporary.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+import trio
+
+from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.python_check import PythonCheck
 from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
@@ -24,43 +27,42 @@ MEMBERS_ASKED = 16
 
 
 class Admission:
-    """`heads` and `nodes` are the endpoints of the other members; `pump(timeout_ms, until)` drives the reactor."""
+    """`heads` and `nodes` are the endpoints of the other members."""
 
-    def __init__(
-        self, reactor: Reactor, pump: Callable[[float, Callable[[], bool]], bool], heads: Sequence[str],
-        nodes: Sequence[str],
-    ) -> None:  # fmt: skip
+    def __init__(self, reactor: Reactor, services: Services, heads: Sequence[str], nodes: Sequence[str]) -> None:
         self._reactor = reactor
-        self._pump = pump
+        self._services = services
         self._heads = list(heads)
         self._nodes = [each for each in dict.fromkeys(nodes) if each not in heads][:MEMBERS_ASKED]
 
-    def check_python(self, is_head: bool) -> None:
+    async def check_python(self, is_head: bool) -> None:
         """Raises SpecError on a mismatch. A head also asks the nodes, which may have outlived all heads."""
-        self._ask("head", self._heads, HEADS_ANSWER_MS)
+        await self._ask("head", self._heads, HEADS_ANSWER_MS)
         if is_head:
-            self._ask("node", self._nodes, NODES_ANSWER_MS)
+            await self._ask("node", self._nodes, NODES_ANSWER_MS)
 
-    def _ask(self, kind: str, endpoints: Sequence[str], timeout_ms: float) -> None:
-        with self._reactor.lock:
+    async def _ask(self, kind: str, endpoints: Sequence[str], timeout_ms: float) -> None:
+        with self._services.locked():
             check = PythonCheck(self._reactor, kind, endpoints)
-        self._pump(timeout_ms, lambda: check.done)
-        with self._reactor.lock:
+        await self._services.wait_until(lambda: check.done, timeout_ms)
+        with self._services.locked():
             check.close()
         if check.error:
             raise SpecError(check.error)
 
-    def peers(self, with_nodes: bool = True) -> dict[str, tuple[str, ...]]:
+    async def peers(self, with_nodes: bool = True) -> dict[str, tuple[str, ...]]:
         """The members' hosts with their numeric addresses, heads first."""
         endpoints = [*self._heads, *(self._nodes if with_nodes else ())]
         hosts = [split_address(each)[0] for each in endpoints if each.startswith("tcp:")]
-        return NAMES.wait(hosts, lambda seconds: self._pump(seconds * 1000, lambda: False))
+        for pause_s in NAMES.pauses(hosts):
+            await trio.sleep(pause_s)
+        return {host: NAMES.resolve(host).addresses for host in hosts}
 
-    def check_address(self, endpoint: str, is_head: bool) -> None:
+    async def check_address(self, endpoint: str, is_head: bool) -> None:
         """Raises SpecError if a loopback address would be advertised to another machine."""
         if not is_loopback(split_address(endpoint)[0]):
             return
-        for host, addresses in self.peers(with_nodes=not is_head).items():
+        for host, addresses in (await self.peers(with_nodes=not is_head)).items():
             if is_remote(addresses):
                 raise SpecError(
                     f"this node would advertise the loopback address {endpoint.removeprefix('tcp:')}, which the "

@@ -33,7 +33,6 @@ from ftray.sim.cluster.scenario import INVOLVED, Event, Fault
 from ftray.sim.kernel.network import Direction
 from ftray.sim.kernel.processes import WAKE_MS, Machine, Process
 from ftray.wire.handshake import ROLE_TOOL
-from ftray.wire.loop import serve
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link, Reactor
 
@@ -283,7 +282,8 @@ class Injector:
         except OSError:
             return
         link.send(ToolQuery(1, "drain", {"deadline_s": deadline_s}))
-        serve(reactor, lambda: answer.done)
+        while not answer.done:
+            reactor.poll(min(reactor.next_timer_s(), 1.0))
         if answer.error:
             self._sim.note(f"{host.name} refused to drain: {answer.error}")
             if self._draining.get(host) is node:

@@ -12,7 +12,7 @@ from ftray import system
 from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
-from ftray.raylet.main import note_stop_signals, serve_until_stopped
+from ftray.raylet.main import run_node
 from ftray.raylet.node import Node
 from ftray.session.spec import NodeSpec
 from ftray.sim.cluster.scenario import Layout
@@ -86,24 +86,25 @@ class Host:
     def _main(self) -> None:
         machine, sim = self.machine, self.machine.scheduler.sim
         self.spec.host = machine.address
-        node = None
+
+        def on_ready() -> None:
+            self.node = node
+            self.history.append(node)
+            sim.note(f"{machine.name} has joined as node {node.info.node_id.hex()[:12]}")
+
+        def on_failed(error: Exception) -> None:
+            sim.note(f"{machine.name} could not join, and will be restarted: {error}")
+
+        process, code = self.process, 1
         try:
             node = Node(self.spec, {}, SimStorage(machine))
-            node.join()
         except (FtrayError, OSError) as error:
-            sim.note(f"{machine.name} could not join, and will be restarted: {error}")
-            if node is not None:
-                node.exit_code = 1
-                node.close()
-            process = self.process
+            on_failed(error)
+        else:
+            code = run_node(node, on_ready, on_failed)
+        if self.process is process and self.node is None:
             sim.later(RESTART_MS, lambda: self.start() if self.process is process and machine.powered else None)
-            system.exit_now(1)
-        signals = note_stop_signals()
-        self.node = node
-        self.history.append(node)
-        sim.note(f"{machine.name} has joined as node {node.info.node_id.hex()[:12]}")
-        code = serve_until_stopped(node, signals)
-        if not self.expects_exit:
+        elif not self.expects_exit:
             self.on_unexpected_exit(f"the node on {machine.name} stopped by itself: {node.stopping}")
         system.exit_now(code)
 

@@ -45,7 +45,7 @@ def redirect_libraries(scheduler: Scheduler) -> None:
     _replace(queue, SimpleQueue=system.SimpleQueue, time=clock)
     _replace(
         signal, signal=system.set_signal_handler, getsignal=system.get_signal_handler,
-        set_wakeup_fd=system.set_wakeup_fd,
+        set_wakeup_fd=system.set_wakeup_fd, raise_signal=lambda signum: system.kill(system.getpid(), signum),
     )  # fmt: skip
     _replace(select, epoll=system.epoll)
     _replace(selectors.EpollSelector, _selector_cls=system.epoll)

@@ -1,0 +1,169 @@
+"""The node's trio nursery: the task that drives the reactor, and the service tasks of the components.
+
+Role: shell. All tasks and all message handlers run in the node's main thread, so they interleave only at `await`.
+
+Rules: a task touches reactor state only inside `with services.locked():`, which has no `await` in it. A task awaits at
+least every few milliseconds, and leaves blocking calls to `in_thread`. An exception ends only its own task, and is
+recorded like a handler's. A burst of the poller ends when a task is runnable, but it does not see trio's own I/O: a
+task that waits for that may wake a few milliseconds late, unless it is `urgent`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any, TypeVar
+
+import trio
+
+from ftray.wire.loop import Poller
+from ftray.wire.reactor import Reactor
+from ftray.wire.threads import NONE_LEFT, NoThreadError
+
+log = logging.getLogger("ftray.raylet")
+
+T = TypeVar("T")
+
+THREADS_STOP_S = 2.0
+"""How long a stopping node waits for its threads: a hung disk must not block its exit."""
+
+
+class Services:
+    """Starts tasks in the node's nursery. Only the main thread may use it."""
+
+    def __init__(self, reactor: Reactor) -> None:
+        self._reactor = reactor
+        self._nursery: trio.Nursery | None = None
+        self._queued: list[tuple[Any, ...]] = []
+        """Tasks that were started before the nursery opened."""
+        self._conditions: dict[trio.Event, Callable[[], object]] = {}
+        self._threads: set[trio.CancelScope] = set()
+        self._urgent = 0
+        self.stopping = False
+        """The tasks have been cancelled. Any thread may read it."""
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Drives the reactor and runs the tasks during the block, then cancels them and waits for them."""
+        with self._reactor.reader:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(Poller(self._reactor, self._poll).run)
+                while self._queued:
+                    nursery.start_soon(self._run_task, *self._queued.pop(0))
+                try:
+                    yield
+                finally:
+                    self._nursery, self.stopping = None, True
+                    for scope in self._threads:
+                        scope.deadline = trio.current_time() + THREADS_STOP_S
+                    nursery.cancel_scope.cancel()
+
+    def start(self, task: Callable[..., Awaitable[object]], *args: object) -> trio.CancelScope:
+        """Runs `task(*args)` until it returns, the returned scope is cancelled or the node stops. Constructors and
+        handlers may call it."""
+        scope = trio.CancelScope()
+        if self._nursery is None:
+            self._queued.append((scope, task, args))
+        else:
+            self._nursery.start_soon(self._run_task, scope, task, args, name=task)
+        return scope
+
+    def every(self, period_ms: float, callback: Callable[[], object]) -> trio.CancelScope:
+        """Calls `callback` under the lock after each period, also if it has raised before."""
+
+        async def repeat() -> None:
+            while True:
+                await trio.sleep(period_ms / 1000.0)
+                with self._recording_errors(), self.locked():
+                    callback()
+
+        return self.start(repeat)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Holds the reactor's lock, and then flushes the messages that were sent."""
+        with self._reactor.lock:
+            try:
+                yield
+            finally:
+                self._reactor.flush_dirty()
+        self._check_conditions()
+
+    @contextlib.contextmanager
+    def urgent(self) -> Iterator[None]:
+        """Suspends the poller's bursts, so that trio notices I/O and finished threads at once."""
+        self._urgent += 1
+        try:
+            yield
+        finally:
+            self._urgent -= 1
+
+    async def wait_until(self, condition: Callable[[], object], timeout_ms: float = math.inf) -> bool:
+        """Waits until handlers, timers or `locked` blocks have made a cheap condition true. False on timeout."""
+        with trio.move_on_after(timeout_ms / 1000.0):
+            while not condition():
+                event = trio.Event()
+                self._conditions[event] = condition
+                try:
+                    await event.wait()
+                finally:
+                    del self._conditions[event]
+        return bool(condition())
+
+    async def wait_readable(self, fd: int) -> None:
+        """Waits for a descriptor through the reactor: for long waits that must end promptly."""
+        event = trio.Event()
+        self._reactor.watch(fd, event.set)
+        try:
+            await event.wait()
+        finally:
+            self._reactor.unwatch(fd)
+
+    async def in_thread(self, function: Callable[..., T], *args: object) -> T:
+        """Calls a blocking function in a thread. Cancellation waits for it, so a long one should poll `stopping`.
+        Raises NoThreadError, before the call, if the system has no thread left."""
+        called = False
+
+        def call() -> T:
+            nonlocal called
+            called = True
+            return function(*args)
+
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with trio.CancelScope(shield=True) as scope, self.urgent():
+            self._threads.add(scope)
+            try:
+                return await trio.to_thread.run_sync(call, abandon_on_cancel=True, thread_name="ftray-blocking")
+            except RuntimeError:
+                if called:
+                    raise
+                raise NoThreadError(f"a thread can't be started: {NONE_LEFT}") from None
+            finally:
+                self._threads.remove(scope)
+        log.warning("the node stops without waiting for a blocked thread: its disk may not respond")
+        await trio.sleep_forever()
+
+    async def _run_task(self, scope: trio.CancelScope, task: Callable[..., Awaitable[object]], args: Any) -> None:
+        with self._recording_errors(), scope:
+            await task(*args)
+
+    @contextlib.contextmanager
+    def _recording_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            log.exception("%s: a service task failed", self._reactor.name)
+            self._reactor.handler_errors.append(repr(error))
+
+    def _poll(self, timeout_s: float) -> bool:
+        active = self._reactor.poll(timeout_s)
+        self._check_conditions()
+        return active and not self._urgent and not trio.lowlevel.current_statistics().tasks_runnable
+
+    def _check_conditions(self) -> None:
+        for event, condition in self._conditions.items():
+            if condition():
+                event.set()
