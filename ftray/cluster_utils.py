@@ -48,6 +48,9 @@ RAYS_STORE_BYTES = 150 << 20
 class ClusterError(FtrayError):
     """A process of a test cluster failed to start or misbehaved."""
 
+    kind = ""
+    """After a failed start, the name of the errno or exception class that the process reported."""
+
 
 class NodeProcess:
     """One process of the cluster: a head, or a node that has joined."""
@@ -84,7 +87,9 @@ class NodeProcess:
             try:
                 self.ready = self._node.ready(timeout_s)
             except launcher.NotStartedError as error:
-                raise ClusterError(str(error)) from None
+                failure = ClusterError(str(error))
+                failure.kind = error.kind
+                raise failure from None
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Sends a signal and waits for the process to exit. Kills it on timeout."""

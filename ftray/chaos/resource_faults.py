@@ -19,7 +19,9 @@ from ftray.chaos.network import NO_BOARD
 from ftray.chaos.target import Scene
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
+from ftray.gcs.raft.errors import ReplicaRefusedError
 from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
+from ftray.gcs.state.errors import JournalCorruptError
 
 STORE_SHARE = 0.6
 """The fraction of a node's object store to fill."""
@@ -127,11 +129,10 @@ def _spoil_journal(scene: Scene, emptied: bool) -> Made | str:
             shutil.rmtree(journal.parent)
         else:
             flip(journal, 0.5)
-        expected = "another disk" if emptied else "is damaged at byte"
         try:
             cluster.restart_head(index)
         except ClusterError as error:
-            if expected not in str(error):
+            if error.kind != (ReplicaRefusedError if emptied else JournalCorruptError).__name__:
                 raise
         else:
             raise ClusterError(f"head {index} started although its journal was damaged or lost")

@@ -20,6 +20,8 @@ from ftray.cli.options import addresses, json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
 from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, FtrayError, ProtocolError
+from ftray.gcs.state.tables import Code
+from ftray.wire.messages import NO_CANDIDATE
 
 ASK_TIMEOUT_S = 3.0
 CHANGE_TIMEOUT_S = 20.0
@@ -29,6 +31,8 @@ ALIAS_TRIES = 12
 GUEST_TIMEOUT_S = 5.0
 """Time allowed for a new, ready head to find the leader."""
 POLL_S = 0.05
+_LEGACY_CODES = {"(not_leader)": Code.NOT_LEADER, "under way": Code.UNAVAILABLE, "waits to be added": NO_CANDIDATE}
+"""Heads of releases before `ToolReply.code` send only these texts. The CLI meets them during a rolling upgrade."""
 _SHOWN = ("role", "term", "last_index", "commit_index", "applied_index", "pid")
 
 address_option = click.option("--address", metavar="HOST:PORT[,..]", help="Heads of the cluster.  [default: local]")
@@ -237,8 +241,9 @@ class _Heads:
                 return self.ask(self.leader(), what, **arguments)
             except ToolError as error:
                 text = str(error)
-                wait = "(not_leader)" in text or "does not lead" in text or "under way" in text
-                if "waits to be added" in text and self._status(arguments["endpoint"]) is not None:
+                code = error.code or next((code for words, code in _LEGACY_CODES.items() if words in text), "")
+                wait = code in (Code.NOT_LEADER, Code.UNAVAILABLE)
+                if code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
                     wait = time.monotonic() < began + GUEST_TIMEOUT_S  # it is still finding the leader
             except (OSError, FtrayError) as error:
                 text, wait = str(error), True

@@ -26,6 +26,10 @@ from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
 class ToolError(FtrayError):
     """The node answered a query with an error."""
 
+    def __init__(self, message: str, code: str = "") -> None:
+        super().__init__(message)
+        self.code = code
+
 
 class ToolClient:
     """An authenticated connection to a node.
@@ -74,7 +78,7 @@ class ToolClient:
             message, payload = self._next()
             if isinstance(message, ToolReply) and message.request == self._request:
                 if message.error:
-                    raise ToolError(message.error)
+                    raise ToolError(message.error, message.code)
                 return json.loads(bytes(payload)) if payload else None
 
     def send(self, message: Message) -> None:
