@@ -1,8 +1,8 @@
 """The operating system as raylets, workers and drivers use it: clocks, threads, sockets, files, processes and signals.
 
-Role: shell, and the seam for the simulator. In production each name is the standard library's own object, so a call
+Role: shell, and the seam for fault injection. In production each name is the standard library's own object, so a call
 through this module costs the same as a direct call. The simulator replaces all of them with `bind`, and then runs many
-processes in one interpreter.
+processes in one interpreter. The chaos layer replaces a few with `override`, to inject faults into real processes.
 
 Rules: write `system.monotonic()`, never `from ftray.system import monotonic`. Constants and exceptions still come from
 the standard library. State that belongs to one process is declared with `process_local`. Changes to the interpreter as
@@ -217,7 +217,20 @@ def process_name(pid: int) -> str:
         return ""
 
 
-# --- for the simulator ------------------------------------------------------------------------------------------------
+def machine_memory() -> tuple[int, int]:
+    """The machine's used and total bytes. Memory that is available without swapping counts as unused."""
+    total = available = 0
+    with open("/proc/meminfo", "rb") as file:
+        for line in file:
+            if line.startswith(b"MemTotal:"):
+                total = int(line.split()[1]) * 1024
+            elif line.startswith(b"MemAvailable:"):
+                available = int(line.split()[1]) * 1024
+                break
+    return total - available, total
+
+
+# --- for the simulator and the chaos layer ----------------------------------------------------------------------------
 
 PROCESS_LOCALS: list[Any] = []
 THREAD_LOCALS: list[threading.local] = []
@@ -237,8 +250,8 @@ def thread_local(state: Any) -> None:
 
 
 def replaceable() -> set[str]:
-    """The names that `bind` must be given."""
-    own = ("process_local", "thread_local", "replaceable", "bind", "annotations", "cache")
+    """The names that `bind` must be given. The simulator does not model memory."""
+    own = ("process_local", "thread_local", "replaceable", "bind", "override", "machine_memory", "annotations", "cache")
     skipped = (*own, "T", "PROCESS_LOCALS", "THREAD_LOCALS", "Any", "Callable", "Mapping", "NoReturn", "TypeVar")
     public = (name for name, value in globals().items() if name[0] != "_" and type(value) is not type(os))
     return {name for name in public if name not in skipped}
@@ -250,3 +263,10 @@ def bind(calls: Mapping[str, object]) -> None:
     if difference := replaceable() ^ calls.keys():
         raise ValueError(f"these system calls are missing or unknown: {', '.join(sorted(difference))}")
     globals().update(calls)
+
+
+def override(calls: Mapping[str, object]) -> dict[str, object]:
+    """Replaces some names, and returns their previous values. Raises KeyError for an unknown name."""
+    previous = {name: globals()[name] for name in calls}
+    globals().update(calls)
+    return previous

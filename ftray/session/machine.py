@@ -14,6 +14,7 @@ import resource
 from collections.abc import Iterable
 from functools import cache
 
+from ftray import system
 from ftray.scheduling.control_groups import Group, cpus_allowed, groups_of, memory_of
 from ftray.scheduling.memory import Usage
 
@@ -45,22 +46,9 @@ def memory_groups() -> tuple[Group, ...]:
 
 def memory_readings(groups: Iterable[Group]) -> list[Usage]:
     """The memory usage of the machine, and of each group with a limit. Raises OSError."""
-    readings = [_of_machine()]
+    readings = [Usage(*system.machine_memory(), "this machine")]
     readings += [usage for group in groups if (usage := memory_of(read_file, group)) is not None]
     return readings
-
-
-def _of_machine() -> Usage:
-    """The machine's usage: total minus the memory available without swapping."""
-    total = available = 0
-    with open("/proc/meminfo", "rb") as file:
-        for line in file:
-            if line.startswith(b"MemTotal:"):
-                total = int(line.split()[1]) * 1024
-            elif line.startswith(b"MemAvailable:"):
-                available = int(line.split()[1]) * 1024
-                break
-    return Usage(total - available, total, "this machine")
 
 
 @cache
