@@ -172,10 +172,10 @@ def torn_tail_accepted(patch: Patch) -> None:
 
     def read(journal: Journal, file: Any, offset: int, end: int) -> Any:
         place = place_crc(file.salt_crc, offset)
-        head = decode_frame_head(journal._files.pread(file.fd, FRAME_HEAD_BYTES, offset), place)
+        head = decode_frame_head(journal.files.pread(file.fd, FRAME_HEAD_BYTES, offset), place)
         if head is None:
             return None
-        return head, journal._files.pread(file.fd, head.length, offset + FRAME_HEAD_BYTES)
+        return head, journal.files.pread(file.fd, head.length, offset + FRAME_HEAD_BYTES)
 
     patch.setattr(Journal, "_read_frame", read)
 
@@ -330,12 +330,12 @@ def an_outage_is_death(patch: Patch) -> None:
 
 def background_sync_not_awaited(patch: Patch) -> None:
     """A sync counts as complete as soon as its thread has started."""
-    real = Journal._start
+    real = Journal.start_timed_sync
 
     def start(journal: Journal, *ways: Any) -> None:
         real(journal, *ways)
 
-    patch.setattr(Journal, "_start", start)
+    patch.setattr(Journal, "start_timed_sync", start)
 
 
 def _options(*kinds: str, heads: int = 3, pause_ms: float = 180.0, small: bool = False, nodes: int = 1) -> Options:

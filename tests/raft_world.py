@@ -196,7 +196,7 @@ class Host:
 
     @property
     def engine(self) -> Any:
-        return None if self.replica is None else self.replica._engine
+        return None if self.replica is None else self.replica.engine
 
 
 class Client:
@@ -380,8 +380,8 @@ class World:
     # --- what must hold -----------------------------------------------------------------------------------------------
 
     def applied(self, replica: RaftReplica, index: int, term: int, command: bytes) -> None:
-        assert replica._engine is not None
-        self.committed_in.setdefault(index, replica._engine.term)
+        assert replica.engine is not None
+        self.committed_in.setdefault(index, replica.engine.term)
         known = self.committed.setdefault(index, (term, command))
         assert known == (term, command), f"entry {index} is {term, command} at {replica.endpoint}, and was {known}"
 
@@ -400,8 +400,8 @@ class World:
 
     def _check_complete(self, host: Host) -> None:
         assert host.replica is not None
-        entries = {index: (term, command) for command, index, term in host.replica._log[0:]}
-        first = host.replica._log[0][1]
+        entries = {index: (term, command) for command, index, term in host.replica.raft_log[0:]}
+        first = host.replica.raft_log[0][1]
         for index, entry in self.committed.items():
             # One who gets its votes late leads in an old term, and does no harm.
             if index > first and self.committed_in[index] < host.engine.term:
@@ -409,7 +409,7 @@ class World:
 
     def check_logs(self) -> None:
         """Log matching, among those that run."""
-        logs = [host.replica._log[1:] for host in self.hosts.values() if host.replica is not None and host.engine]
+        logs = [host.replica.raft_log[1:] for host in self.hosts.values() if host.replica is not None and host.engine]
         for number, log in enumerate(logs):
             for other in logs[:number]:
                 theirs = {index: (term, command) for command, index, term in other}

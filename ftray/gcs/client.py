@@ -245,6 +245,16 @@ class GcsClient:
         return self._links.open and self._links.leads
 
     @property
+    def pending_commands(self) -> int:
+        """The number of commands without a result."""
+        return len(self._commands)
+
+    @property
+    def tracked_count(self) -> int:
+        """For leak checks: the number of commands, reads and watched tables."""
+        return len(self._commands) + len(self._reads) + len(self._keyed)
+
+    @property
     def responsive(self) -> bool:
         """Whether the client is `connected` and no ping is overdue."""
         return self.connected and not self._links.silent

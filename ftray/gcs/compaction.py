@@ -35,7 +35,7 @@ import zlib
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from ftray.gcs.files import Files, Syncing
 from ftray.gcs.journal_format import (
@@ -55,9 +55,6 @@ from ftray.gcs.journal_format import (
 )
 from ftray.gcs.state.checksums import joined_crc
 from ftray.gcs.state.errors import JournalFailedError, JournalWriteError
-
-if TYPE_CHECKING:
-    from ftray.gcs.journal import Journal
 
 log = logging.getLogger("ftray.gcs")
 
@@ -133,27 +130,48 @@ class SnapshotFile:
             self._files.close_later(fd)
 
 
+class LiveJournal(Protocol):
+    """The journal in use, as a compaction sees it; implemented by `Journal`."""
+
+    path: Path
+    new_path: Path
+    cluster_id: bytes
+    replica_id: bytes
+    files: Files
+    fsync: bool
+
+    @property
+    def size_bytes(self) -> int: ...
+    @property
+    def busy(self) -> bool: ...
+    def frame_body_at(self, offset: int) -> bytes | None: ...
+    def start_timed_sync(self, blocking: Callable[[], None], background: Callable[[], Syncing]) -> Syncing | None: ...
+    def poll_timed_sync(self, syncing: Syncing) -> bool: ...
+    def on_compaction_closed(self, was_syncing: bool) -> None: ...
+    def switch_file(
+        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotPlace | None, wait: bool
+    ) -> None: ...
+
+
 class Compaction:
     """One new journal file being written. Created by `Journal.begin_compaction`."""
 
     def __init__(
-        self, journal: Journal, source: Source, term: int, index: int, keep: Iterable[Record], wait: bool
+        self, journal: LiveJournal, source: Source, term: int, index: int, keep: Iterable[Record], wait: bool
     ) -> None:
         """With `wait`, syncs block and the caller takes all steps at once. Raises OSError."""
-        file = journal._file
-        assert file is not None
         self.index = index
         self.snapshot_bytes = source.head_bytes
         """Snapshot bytes written so far."""
         self._journal = journal
-        self._files = journal._files
+        self._files = journal.files
         self._source: Source | None = source
         self._head_of = source.head
         self._term = term
         self._keep = list(keep)
         self._keep.reverse()
         self._wait = wait
-        self._carried = file.size_bytes
+        self._carried = journal.size_bytes
         """The old journal is copied up to this offset."""
         self._seen = -1
         """Its length at the last copy; -1 before the first."""
@@ -206,14 +224,11 @@ class Compaction:
     def abandon(self) -> None:
         """Closes the file as it is."""
         fd, self._fd = self._fd, -1
+        if not self._over:
+            self._journal.on_compaction_closed(self.finishing)
         self._over = True
-        self._source = None
+        self._source = self._last_sync = None
         self._keep.clear()
-        if self._last_sync is not None:
-            self._last_sync = None
-            self._journal._record_end()
-        if self._journal._compaction is self:
-            self._journal._compaction = None
         if fd >= 0:
             self._close(fd)
 
@@ -222,7 +237,7 @@ class Compaction:
             syncing, snapshot = self._last_sync
             if self._carried != self._journal.size_bytes:
                 self._syncing, self._last_sync = syncing, None  # A blocking sync added a frame: copy that too.
-            elif self._journal._has_ended(syncing):
+            elif self._journal.poll_timed_sync(syncing):
                 self._last_sync = None
                 self._rename(snapshot)
             return self._over
@@ -295,15 +310,12 @@ class Compaction:
 
     def _copy(self, at_least_bytes: int) -> int:
         """Copies frames from the old journal, verifying each so that damage does not get a fresh checksum."""
-        file = self._journal._file
-        assert file is not None
         bodies: list[bytes] = []
         size, start = 0, self._carried
         while self._carried - start < at_least_bytes:
-            frame = self._journal._read_frame(file, self._carried, file.size_bytes)
-            if frame is None:
+            body = self._journal.frame_body_at(self._carried)
+            if body is None:
                 raise OSError(errno.EIO, f"what is at byte {self._carried} can't be read back")
-            body = frame[1]
             bodies.append(body)
             size += len(body)
             self._carried += FRAME_HEAD_BYTES + len(body)
@@ -319,7 +331,7 @@ class Compaction:
     def _write(self, parts: list[bytes]) -> None:
         before = self._size
         self._size = write_all(self._files, self._fd, parts, before)
-        if self._journal._fsync:
+        if self._journal.fsync:
             self._unsynced_bytes += self._size - before
 
     def _begin_sync(self) -> None:
@@ -351,7 +363,7 @@ class Compaction:
         )  # fmt: skip
         if self._wait:
             self._make_durable()
-        elif (syncing := journal._start(self._make_durable, partial(self._files.begin_sync, self._fd))) is not None:
+        elif syncing := journal.start_timed_sync(self._make_durable, partial(self._files.begin_sync, self._fd)):
             self._last_sync = (syncing, snapshot)
             return
         self._rename(snapshot)
@@ -359,7 +371,7 @@ class Compaction:
     def _rename(self, snapshot: SnapshotPlace) -> None:
         fd, self._fd = self._fd, -1
         try:
-            self._journal._take_new(fd, self._salt_crc, self._size, self._sequence, snapshot, self._wait)
+            self._journal.switch_file(fd, self._salt_crc, self._size, self._sequence, snapshot, self._wait)
         except JournalFailedError:
             self._over = True
             raise
@@ -367,7 +379,7 @@ class Compaction:
 
     def _make_durable(self) -> None:
         """Syncs before the rename."""
-        if self._journal._fsync:
+        if self._journal.fsync:
             self._files.fdatasync(self._fd)
 
     def _close(self, fd: int) -> None:

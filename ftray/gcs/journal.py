@@ -103,20 +103,23 @@ class Journal:
     """One replica's journal. Open it with `Journal.open`, exhaust `replay`, then `append` and `sync`."""
 
     __slots__ = (
-        "cluster_id", "replica_id", "note", "path", "_buffer", "_buffer_bytes", "_compaction", "_file", "_files",
-        "_fsync", "_lock_fd", "_now_ms", "_replaced_fd", "_snapshot", "_syncing", "sync_policy",
+        "cluster_id", "replica_id", "note", "path", "new_path", "files", "fsync", "sync_policy", "_buffer",
+        "_buffer_bytes", "_compaction", "_file", "_lock_fd", "_now_ms", "_replaced_fd", "_snapshot", "_syncing",
     )  # fmt: skip
 
     def __init__(
-        self, path: Path, cluster_id: bytes, replica_id: bytes, fsync: bool, lock_fd: int, files: Files
-    ) -> None:
+        self, path: Path, cluster_id: bytes, replica_id: bytes | None, fsync: bool, lock_fd: int, files: Files,
+        now_ms: Callable[[], float] | None,
+    ) -> None:  # fmt: skip
         self.path = path
+        self.new_path = path.with_name(path.name + ".new")
+        """The path of a new file before it is renamed to the journal."""
         self.cluster_id = cluster_id
-        self.replica_id = replica_id
+        self.replica_id = replica_id or files.urandom(REPLICA_ID_BYTES)
         self.note = ""
         """Log message about a tail truncated during replay; empty if none."""
-        self._files = files
-        self._fsync = fsync
+        self.files = files
+        self.fsync = fsync
         self._lock_fd = lock_fd
         self._file: _File | None = None
         self._buffer: list[bytes] = []
@@ -126,11 +129,12 @@ class Journal:
         self._snapshot: SnapshotPlace | None = None
         """The snapshot in the file, if this process has written it."""
         self.sync_policy = SyncPolicy()
-        self._now_ms: Callable[[], float] | None = None
+        self._now_ms = now_ms if fsync else None
         self._syncing: Syncing | None = None
         """The background sync of the last frame, or of the journal's name. Nothing is written until it ends."""
         self._replaced_fd = -1
         """The file that a compaction replaced, until the new name is durable."""
+        self._attach(any_replica=replica_id is None)
 
     @classmethod
     def open(
@@ -157,39 +161,29 @@ class Journal:
             raise ValueError(f"a cluster id has {CLUSTER_ID_BYTES} bytes and a replica id {REPLICA_ID_BYTES}")
         target = Path(path)
         try:
-            journal = cls._open(target, cluster_id, replica_id, fsync, files)
+            files.make_directory(target.parent, fsync)
+            # Lock a separate file, because compaction replaces the journal.
+            lock_fd = files.lock(target.with_name(target.name + ".lock"))
+            return cls(target, cluster_id, replica_id, fsync, lock_fd, files, now_ms)
         except OSError as error:
             raise JournalOpenError(
                 f"the journal {target} can't be opened or made: {error.strerror or error}"
                 f"{f' ({error.filename})' if error.filename not in (None, str(target)) else ''}; "
                 f"{_OPEN_REMEDIES.get(error.errno or 0, 'check the directory and its disk')}"
             ) from error
-        journal._now_ms = now_ms if fsync else None
-        return journal
 
-    @classmethod
-    def _open(cls, target: Path, cluster_id: bytes, replica_id: bytes | None, fsync: bool, files: Files) -> Journal:
-        """Raises OSError, too."""
-        files.make_directory(target.parent, fsync)
-        # Lock a separate file, because compaction replaces the journal.
-        lock_fd = files.lock(target.with_name(target.name + ".lock"))
-        journal = cls(target, cluster_id, replica_id or files.urandom(REPLICA_ID_BYTES), fsync, lock_fd, files)
+    def _attach(self, any_replica: bool) -> None:
+        """Opens or creates the file. On failure, releases the lock."""
         try:
             # Left by a crash during compaction; the old journal is still valid.
-            files.unlink(journal.new_path)
-            if files.exists(target):
-                journal._open_file(any_replica=replica_id is None)
+            self.files.unlink(self.new_path)
+            if self.files.exists(self.path):
+                self._open_file(any_replica)
             else:
-                journal._make()
+                self._make()
         except BaseException:
-            journal._release()
+            self._release()
             raise
-        return journal
-
-    @property
-    def new_path(self) -> Path:
-        """The path of a new file before it is renamed to the journal."""
-        return self.path.with_name(self.path.name + ".new")
 
     @property
     def size_bytes(self) -> int:
@@ -207,7 +201,7 @@ class Journal:
         file = self._file
         if file is None:
             raise JournalClosedError(f"the journal {self.path} is closed")
-        end = self._files.size(file.fd)
+        end = self.files.size(file.fd)
         if end < file.born_bytes:
             raise self._corrupt(end, f"it was made with {file.born_bytes} bytes and has fewer")
         offset, sequence, sealed = HEADER_BYTES, 0, False
@@ -229,17 +223,17 @@ class Journal:
         # A process killed before its sync leaves data that is readable but would not survive a power loss.
         try:
             self._make_durable(file.fd)
-            if self._fsync:
-                self._files.sync_directory(self.path.parent)
+            if self.fsync:
+                self.files.sync_directory(self.path.parent)
         except OSError as error:
             self._fail(f"made durable ({error})", error)
         self._file = file._replace(size_bytes=offset, sequence=sequence, sealed=sealed)
 
     def _open_file(self, any_replica: bool) -> None:
-        fd = self._files.open(self.path, os.O_RDWR)
+        fd = self.files.open(self.path, os.O_RDWR)
         self._file = _File(fd, 0, 0, 0, 0)
-        self._files.drop_cached(fd)
-        header = decode_header(self._files.pread(fd, HEADER_BYTES, 0))
+        self.files.drop_cached(fd)
+        header = decode_header(self.files.pread(fd, HEADER_BYTES, 0))
         if isinstance(header, str):
             raise self._corrupt(0, header)
         if header.version > JOURNAL_VERSION:
@@ -264,13 +258,19 @@ class Journal:
     def _read_frame(self, file: _File, offset: int, end: int) -> tuple[FrameHead, bytes] | None:
         """The frame at `offset`, or None if there is no good one."""
         place = place_crc(file.salt_crc, offset)
-        head = decode_frame_head(self._files.pread(file.fd, FRAME_HEAD_BYTES, offset), place)
+        head = decode_frame_head(self.files.pread(file.fd, FRAME_HEAD_BYTES, offset), place)
         if head is None or head.length > end - offset - FRAME_HEAD_BYTES:
             return None
-        body = _pread_all(self._files, file.fd, head.length, offset + FRAME_HEAD_BYTES)
+        body = _pread_all(self.files, file.fd, head.length, offset + FRAME_HEAD_BYTES)
         if len(body) != head.length or zlib.crc32(body, place) != head.body_crc:
             return None
         return head, body
+
+    def frame_body_at(self, offset: int) -> bytes | None:
+        """The body of the frame at `offset`, or None if the frame is damaged."""
+        file = self._writable()
+        frame = self._read_frame(file, offset, file.size_bytes)
+        return None if frame is None else frame[1]
 
     def _cut(self, file: _File, offset: int, end: int) -> None:
         """Truncates the bad tail of the file, after checking that none of it was acknowledged."""
@@ -280,7 +280,7 @@ class Journal:
         if later is not None:
             raise self._corrupt(offset, f"a bad frame, though the one at byte {later} is good")
         try:
-            self._files.ftruncate(file.fd, offset)
+            self.files.ftruncate(file.fd, offset)
             self._make_durable(file.fd)
         except OSError as error:
             raise JournalWriteError(f"the unfinished end of journal {self.path} can't be cut off: {error}") from error
@@ -293,7 +293,7 @@ class Journal:
         """The offset of the first good frame at or after `start`."""
         base = start
         while base < end:
-            chunk = self._files.pread(file.fd, _CHUNK_BYTES + len(MARKER) - 1, base)
+            chunk = self.files.pread(file.fd, _CHUNK_BYTES + len(MARKER) - 1, base)
             if not chunk:
                 return None
             found = chunk.find(MARKER)
@@ -339,7 +339,9 @@ class Journal:
         except OSError as error:
             self._take_back(file, error)
         try:
-            self._syncing = self._start(partial(self._make_durable, file.fd), partial(self._files.begin_sync, file.fd))
+            self._syncing = self.start_timed_sync(
+                partial(self._make_durable, file.fd), partial(self.files.begin_sync, file.fd)
+            )
         except OSError as error:
             self._fail(f"made durable ({error})", error)
         end = file.size_bytes + FRAME_HEAD_BYTES + length
@@ -355,12 +357,12 @@ class Journal:
         """Whether everything written is durable. Raises JournalFailedError."""
         if self._syncing is not None:
             try:
-                if not self._has_ended(self._syncing):
+                if not self.poll_timed_sync(self._syncing):
                     return False
             except OSError as error:
                 self._fail(f"made durable ({error})", error)
             self._syncing = None
-            self._close_replaced(self._files.close_later)
+            self._close_replaced(self.files.close_later)
         return True
 
     def _wait(self) -> None:
@@ -368,8 +370,8 @@ class Journal:
             self._syncing.wait(None)
             self.poll()
 
-    def _start(self, blocking: Callable[[], None], background: Callable[[], Syncing]) -> Syncing | None:
-        """Syncs in one of two ways. Returns None if the sync has completed. Raises OSError."""
+    def start_timed_sync(self, blocking: Callable[[], None], background: Callable[[], Syncing]) -> Syncing | None:
+        """Syncs inline or in the background, as `sync_policy` decides. Returns None if done. Raises OSError."""
         wait_ms = None if self._now_ms is None else self.sync_policy.start(self._now_ms())
         if wait_ms is not None:
             try:
@@ -378,12 +380,12 @@ class Journal:
                 pass  # Without a free thread or descriptor, the loop has to wait.
             else:
                 syncing.wait(wait_ms)
-                return None if self._has_ended(syncing) else syncing
+                return None if self.poll_timed_sync(syncing) else syncing
         blocking()
         self._record_end()
         return None
 
-    def _has_ended(self, syncing: Syncing) -> bool:
+    def poll_timed_sync(self, syncing: Syncing) -> bool:
         done = syncing.done()
         if done:
             self._record_end()
@@ -436,6 +438,12 @@ class Journal:
             raise JournalWriteError(f"the journal {self.path} could not be compacted: {error}") from error
         return self._compaction
 
+    def on_compaction_closed(self, was_syncing: bool) -> None:
+        """The running compaction has ended without replacing the file."""
+        self._compaction = None
+        if was_syncing:
+            self._record_end()
+
     def compact(self, snapshot: bytes, term: int, index: int, keep: Iterable[Record] = ()) -> None:
         """Compacts in one blocking call, from a snapshot in memory.
 
@@ -449,7 +457,7 @@ class Journal:
 
         Raises OSError.
         """
-        return None if self._snapshot is None else SnapshotFile(self._files, self.path, self._snapshot)
+        return None if self._snapshot is None else SnapshotFile(self.files, self.path, self._snapshot)
 
     def forget_snapshot(self) -> None:
         """Stops serving the snapshot, because it read back damaged."""
@@ -472,28 +480,22 @@ class Journal:
     def _write_frame(self, file: _File, body: list[bytes], length: int) -> None:
         place = place_crc(file.salt_crc, file.size_bytes)
         parts = [encode_frame_head(place, file.sequence, body, length), *body]
-        write_all(self._files, file.fd, parts, file.size_bytes)
+        write_all(self.files, file.fd, parts, file.size_bytes)
 
     def _make(self) -> None:
         """Creates an empty journal. Raises OSError, JournalFailedError."""
-        salt = self._files.urandom(SALT_BYTES)
-        fd = self._files.open(self.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+        salt = self.files.urandom(SALT_BYTES)
+        fd = self.files.open(self.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
-            write_all(self._files, fd, [encode_header(self.cluster_id, self.replica_id, salt, HEADER_BYTES)], 0)
+            write_all(self.files, fd, [encode_header(self.cluster_id, self.replica_id, salt, HEADER_BYTES)], 0)
             self._make_durable(fd)
         except BaseException:
-            self._files.close(fd)
+            self.files.close(fd)
             raise
-        self._take_new(fd, zlib.crc32(salt), HEADER_BYTES, 0, None, wait=True)
+        self.switch_file(fd, zlib.crc32(salt), HEADER_BYTES, 0, None, wait=True)
 
-    def _take_new(
-        self,
-        fd: int,
-        salt_crc: int,
-        size_bytes: int,
-        sequence: int,
-        snapshot: SnapshotPlace | None,
-        wait: bool,
+    def switch_file(
+        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotPlace | None, wait: bool
     ) -> None:
         """Renames a durable new file to the journal and switches to it.
 
@@ -501,19 +503,19 @@ class Journal:
         JournalFailedError.
         """
         try:
-            self._files.rename(self.new_path, self.path)
+            self.files.rename(self.new_path, self.path)
         except BaseException:
-            self._files.close(fd)
+            self.files.close(fd)
             raise
         old, self._file = self._file, _File(fd, salt_crc, size_bytes, size_bytes, sequence)
         self._compaction, self._snapshot = None, snapshot
         self._replaced_fd = -1 if old is None else old.fd
-        files, directory = self._files, self.path.parent
+        files, directory = self.files, self.path.parent
         try:
-            if self._fsync and wait:
+            if self.fsync and wait:
                 files.sync_directory(directory)
-            elif self._fsync:
-                self._syncing = self._start(
+            elif self.fsync:
+                self._syncing = self.start_timed_sync(
                     partial(files.sync_directory, directory), partial(files.begin_sync_directory, directory)
                 )
         except OSError as error:
@@ -524,7 +526,7 @@ class Journal:
     def _take_back(self, file: _File, error: OSError) -> NoReturn:
         """Rolls back a failed write."""
         try:
-            self._files.ftruncate(file.fd, file.size_bytes)
+            self.files.ftruncate(file.fd, file.size_bytes)
         except OSError:
             self._fail(f"written ({error}) nor cut back to what it was", error)
         self._file = file._replace(sealed=False)
@@ -541,8 +543,8 @@ class Journal:
         ) from error
 
     def _make_durable(self, fd: int) -> None:
-        if self._fsync:
-            self._files.fdatasync(fd)
+        if self.fsync:
+            self.files.fdatasync(fd)
 
     def _corrupt(self, offset: int, what: str) -> JournalCorruptError:
         return JournalCorruptError(str(self.path), offset, what)
@@ -551,12 +553,12 @@ class Journal:
         if self._compaction is not None:
             self._compaction.abandon()
         self._snapshot = self._syncing = None
-        self._close_replaced(self._files.close)
+        self._close_replaced(self.files.close)
         file, self._file = self._file, None
         if file is not None:
-            self._files.close(file.fd)
+            self.files.close(file.fd)
         if self._lock_fd >= 0:
-            self._files.close(self._lock_fd)
+            self.files.close(self._lock_fd)
             self._lock_fd = -1
 
 

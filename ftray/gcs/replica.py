@@ -25,7 +25,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -67,8 +67,8 @@ Confirmed = Callable[[bool], None]
 T = TypeVar("T")
 
 
-class Request(NamedTuple):
-    """A command as a client sent it. `client_id` is empty for commands without a session (the managers')."""
+class Request(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A command as a client sent it, and the payload of a journal entry. The managers' have an empty `client_id`."""
 
     client_id: bytes
     sequence: int
@@ -129,16 +129,31 @@ class Replica(Protocol):
         ...
 
 
-class _Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The payload of a journal entry."""
-
-    client_id: bytes
-    sequence: int
-    command: bytes
+encode_request = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(Request).decode
 
 
-_encode_entry = msgspec.msgpack.Encoder().encode
-_decode_entry = msgspec.msgpack.Decoder(_Entry).decode
+def check_request(
+    request: Request, state: GcsState, value_bytes_max: int, veto: Callable[[AnyCommand], Result | None] | None = None
+) -> AnyCommand | Result:
+    """The decoded command, or its result if it must not be written. `veto` may reject a valid command."""
+    known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
+    if known is not None:
+        return known
+    try:
+        command = decode_command(request.command)
+    except CommandError as error:
+        return Result(Code.INVALID, str(error), state.revision)
+    if veto is not None and (vetoed := veto(command)) is not None:
+        return vetoed
+    refused = admit(command, value_bytes_max, len(request.command))
+    return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
+
+
+def subscribe(callbacks: list[T], callback: T) -> Callable[[], None]:
+    """Adds a callback. Returns a function that removes it."""
+    callbacks.append(callback)
+    return lambda: callbacks.remove(callback) if callback in callbacks else None
 
 
 _Checked = list[tuple[Request, AnyCommand | Result]]
@@ -152,22 +167,9 @@ class SingleReplica:
     """
 
     __slots__ = (
-        "endpoint",
-        "note",
-        "state",
-        "value_bytes_max",
-        "_batch_reads",
-        "_busy",
-        "_callbacks",
-        "_compactor",
-        "_index",
-        "_journal",
-        "_now_ms",
-        "_queue",
-        "_reads",
-        "_replies",
-        "_written",
-    )
+        "endpoint", "note", "state", "value_bytes_max", "_batch_reads", "_busy", "_callbacks", "_compactor", "_index",
+        "_journal", "_now_ms", "_queue", "_reads", "_replies", "_written",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -337,8 +339,8 @@ class SingleReplica:
 
     def _write(self, journal: Journal, requests: Sequence[Request]) -> _Checked:
         """Writes the valid commands and starts their sync."""
-        checked = [(request, self._check(request)) for request in requests]
-        payloads = [_encode_entry(_Entry(*request)) for request, command in checked if not isinstance(command, Result)]
+        checked = [(request, check_request(request, self.state, self.value_bytes_max)) for request in requests]
+        payloads = [encode_request(request) for request, command in checked if not isinstance(command, Result)]
         try:
             journal.append(Record(ENTRY, 0, index, payload) for index, payload in enumerate(payloads, self._index + 1))
             journal.begin_sync()
@@ -363,30 +365,11 @@ class SingleReplica:
         self._compactor.turn()
         return results
 
-    def _check(self, request: Request) -> AnyCommand | Result:
-        """The decoded command, or its result if it must not be written."""
-        state = self.state
-        known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
-        if known is not None:
-            return known
-        try:
-            command = decode_command(request.command)
-        except CommandError as error:
-            return Result(Code.INVALID, str(error), state.revision)
-        refused = admit(command, self.value_bytes_max, len(request.command))
-        return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
-
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
         """Subscribes to batches of changes. Returns a function that unsubscribes."""
-        self._callbacks.append(callback)
-
-        def end() -> None:
-            if callback in self._callbacks:
-                self._callbacks.remove(callback)
-
-        return end
+        return subscribe(self._callbacks, callback)
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Never calls back: a single replica's state is never replaced."""
@@ -469,7 +452,7 @@ class SingleReplica:
     def _apply_entry(self, record: Record) -> None:
         if record.index != self._index + 1:
             raise CommandError(f"entry {record.index} follows entry {self._index}")
-        entry = _decode_entry(record.payload)
+        entry = decode_request(record.payload)
         command = decode_command(entry.command)
         self.state.apply(entry.client_id, entry.sequence, command, checksum_of(entry.command))
         self._index = record.index

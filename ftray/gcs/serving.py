@@ -76,6 +76,11 @@ class Serving:
 
     # --- catching up --------------------------------------------------------------------------------------------------
 
+    @property
+    def waiting_count(self) -> int:
+        """For leak checks: the number of waiting and deferred reads."""
+        return len(self._waits) + len(self._held)
+
     def is_as_far(self, seen: int) -> bool:
         """Whether this head is recent enough for a client that has seen that revision."""
         if not self._one_of_several:

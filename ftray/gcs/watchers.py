@@ -185,6 +185,11 @@ class WatchHub:
             self._catch_up(state, watcher)
 
     @property
+    def key_count(self) -> int:
+        """For leak checks: the number of watched keys."""
+        return len(self._by_key)
+
+    @property
     def any_behind(self) -> bool:
         return bool(self._behind)
 

@@ -93,7 +93,7 @@ def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -
             entry.local, entry.submitted, entry.pinned = 0, constructors.get(object_id, 0), False
             if table.entries.get(object_id) is entry:
                 table.release(object_id, entry)
-    for token in list(table._tasks):
+    for token in table.running_tasks():
         table.end_task(token)
 
 
@@ -110,22 +110,17 @@ def estate_of(table: ReferenceTable) -> Estate:
                 tuple(sorted(entry.borrowers or ())), entry.contains or (), acks, outer,
             )
         )  # fmt: skip
-    handoffs = tuple((token, receiver, ids) for token, (receiver, ids) in table._handoffs.items())
-    return Estate(tuple(left), handoffs)
+    return Estate(tuple(left), table.pending_handoffs())
 
 
 def inherit(table: ReferenceTable, estate: Estate) -> None:
     """Fills the empty table of the successor, which has the owner's id."""
     entries = table.entries
     for left in estate.entries:
-        entry = entries[left.object_id] = Entry(left.owner, left.owner_endpoint)
+        entry = Entry(left.owner, left.owner_endpoint)
         entry.registration, entry.submitted, entry.contains = left.registration, left.submitted, left.contains or None
-        if left.owner is not None:
-            table._borrowed_from.setdefault(left.owner, set()).add(left.object_id)
-        if left.borrowers:
-            entry.borrowers = set(left.borrowers)
-            for borrower in left.borrowers:
-                table._borrowed_by.setdefault(borrower, set()).add(left.object_id)
+        entry.borrowers = set(left.borrowers) or None
+        table.adopt(left.object_id, entry)
     waits: dict[Any, Wait] = {}
     for left in estate.entries:
         entry = entries[left.object_id]
@@ -138,7 +133,4 @@ def inherit(table: ReferenceTable, estate: Estate) -> None:
         if entry.registration == REGISTERING and (left.covers or left.acks):
             entry.covers = [*(waits[token] for token in left.acks), *left.covers]
     for token, receiver, object_ids in estate.handoffs:
-        table._handoffs[token] = (receiver, object_ids)
-        table._handoffs_to.setdefault(receiver, set()).add(token)
-        for object_id in object_ids:
-            entries[object_id].handoffs += 1
+        table.hand_off(token, object_ids, receiver)

@@ -423,6 +423,21 @@ class ReferenceTable:
         """Processes that borrow this one's objects or have not acknowledged its replies."""
         return {*self._borrowed_by, *self._handoffs_to}
 
+    def running_tasks(self) -> list[Token]:
+        return list(self._tasks)
+
+    def pending_handoffs(self) -> tuple[tuple[Token, bytes, tuple[bytes, ...]], ...]:
+        """The unacknowledged replies: token, receiver, objects."""
+        return tuple((token, receiver, ids) for token, (receiver, ids) in self._handoffs.items())
+
+    def adopt(self, object_id: bytes, entry: Entry) -> None:
+        """Inserts and indexes an entry of the process that this one succeeds."""
+        self.entries[object_id] = entry
+        if entry.owner is not None:
+            self._borrowed_from.setdefault(entry.owner, set()).add(object_id)
+        for borrower in sorted(entry.borrowers or ()):
+            self._borrowed_by.setdefault(borrower, set()).add(object_id)
+
     def check(self) -> None:
         """Raises AssertionError, with the reason, if the table is inconsistent. Takes linear time."""
         audit(self.entries, self._tasks, self._handoffs, self._handoffs_to, self._borrowed_by, self._borrowed_from)

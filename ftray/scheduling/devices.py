@@ -55,13 +55,13 @@ class Devices:
     def fits(self, units: int, reserved: int = 0) -> bool:
         """Whether the units could be taken now, after setting `reserved` units aside."""
         if not reserved:
-            return self._choose(units) is not None
-        kept = self._choose(reserved)
+            return self.choose(units) is not None
+        kept = self.choose(reserved)
         if kept is None:
             return False  # any fraction taken now could be the one that the reservation needs
         for number, amount in kept:
             self._free[number] -= amount
-        fits = self._choose(units) is not None
+        fits = self.choose(units) is not None
         for number, amount in kept:
             self._free[number] += amount
         return fits
@@ -77,7 +77,7 @@ class Devices:
         """Allocates units, preferring the devices in `rather`. If they do not fit, which the caller has accepted, the
         emptiest devices are oversubscribed.
         """
-        share = Devices({number: self._free.get(number, 0) for number in rather})._choose(units) or self._choose(units)
+        share = Devices({number: self._free.get(number, 0) for number in rather}).choose(units) or self.choose(units)
         if share is None:
             share = self._overfill(units)
         for number, amount in share:
@@ -110,7 +110,7 @@ class Devices:
     def __bool__(self) -> bool:
         return bool(self._rooms)
 
-    def _choose(self, units: int) -> Share | None:
+    def choose(self, units: int) -> Share | None:
         whole, part = divmod(units, ONE)
         free = self._free
         found = sorted(number for number, room in free.items() if room >= ONE)

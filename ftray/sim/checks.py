@@ -77,7 +77,7 @@ class Checks:
         replica = head.replica
         assert replica is not None
         term, vote = self._told.get(head.replica_id, (0, None))
-        log = replica._log
+        log = replica.raft_log
         if log.term < term or (log.term == term and vote is not None and log.vote != vote):
             self.problem(
                 f"{head.name} has restarted with term {log.term} and vote {log.vote}, and had shown {term} and {vote}"
@@ -85,9 +85,9 @@ class Checks:
 
     def checked(self, head: Head) -> None:
         engine = head.engine
-        if engine is None:
+        if engine is None or head.replica is None:
             return
-        log = engine._log
+        log = head.replica.raft_log
         if not log.dirty:  # otherwise not durable, so not announced
             self._told[head.replica_id] = (log.term, log.vote)
         if not engine.leads:
@@ -103,7 +103,8 @@ class Checks:
 
     def _matches(self, head: Head) -> None:
         """Checks that each peer has the entry at its match index, unless it is in a later term."""
-        engine, log = head.engine, head.engine._log
+        assert head.replica is not None
+        engine, log = head.engine, head.replica.raft_log
         term = engine.term
         for peer in self.heads:
             if peer is head or peer.replica is None or peer.engine is None or peer.engine.term > term:
@@ -114,7 +115,7 @@ class Checks:
                 continue
             self._matched[pair] = (term, match)
             first = log[0][1]
-            if match > first and not peer.replica._log.has(match, log[match - first][2]):
+            if match > first and not peer.replica.raft_log.has(match, log[match - first][2]):
                 self.problem(
                     f"{head.name}, the leader in term {term}, takes {peer.name} to have entry {match}, which it has not"
                 )
@@ -122,7 +123,7 @@ class Checks:
     def _complete(self, head: Head) -> None:
         replica = head.replica
         assert replica is not None
-        log = replica._log
+        log = replica.raft_log
         first = log[0][1]
         term = head.engine.term
         size = len(log)
@@ -137,7 +138,7 @@ class Checks:
     def logs(self, heads: Sequence[Head]) -> None:
         """Log matching: two logs with a common entry agree before it."""
         logs = [
-            (head, head.replica._log[max(1, len(head.replica._log) - MATCH_ENTRIES) :])
+            (head, head.replica.raft_log[max(1, len(head.replica.raft_log) - MATCH_ENTRIES) :])
             for head in heads
             if head.replica is not None and head.engine is not None
         ]

@@ -163,7 +163,7 @@ class SimSyncing:
         left_ms = max(0.0, self._end_ms - self._now_ms())
         if timeout_ms is None or left_ms <= timeout_ms:
             self._end_ms, timeout_ms = 0.0, left_ms
-        self._files._spend_ms(timeout_ms)
+        self._files.spend_ms(timeout_ms)
 
     def done(self) -> bool:
         self._polled_ms += POLL_MS
@@ -184,7 +184,7 @@ class SimFiles:
         self.now_ms = now_ms
         self.disk = disk
         self.dead = False
-        self._spend_ms = spend_ms
+        self.spend_ms = spend_ms
         self._open: dict[int, _File] = {}
         self._next_fd = 3
 
@@ -232,7 +232,7 @@ class SimFiles:
 
     def fdatasync(self, fd: int) -> None:
         self._alive()
-        self._spend_ms(self.disk.draw_sync_ms())
+        self.spend_ms(self.disk.draw_sync_ms())
         file = self._open[fd]
         self._synced(file, len(file.undo))
 
@@ -284,7 +284,7 @@ class SimFiles:
 
     def sync_directory(self, path: Path) -> None:
         self._alive()
-        self._spend_ms(self.disk.draw_sync_ms())
+        self.spend_ms(self.disk.draw_sync_ms())
         self._directory_synced()
 
     def begin_sync_directory(self, path: Path) -> SimSyncing:

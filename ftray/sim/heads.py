@@ -45,7 +45,7 @@ class CheckedReplica(RaftReplica):
         known = self.checks.last_applied
 
         def checked(fresh: bool) -> None:
-            engine = self._engine
+            engine = self.engine
             if fresh and engine is not None and engine.last_applied < known:
                 self.checks.problem(
                     f"{self.endpoint} confirms a fresh read, has applied {engine.last_applied} entries, and {known} "
@@ -112,8 +112,6 @@ class Head(Process):
         self.host: SimHost | None = None
         self.failure: Exception | None = None
         self.joining = False
-        self.former_id = b""
-        """The member that it is to replace."""
         self.replica_id = b""
         self.stop_error: BaseException | None = None
         """Why it has stopped by itself."""
@@ -255,7 +253,7 @@ class Head(Process):
 
     @property
     def engine(self) -> Any:
-        return None if self.replica is None else self.replica._engine
+        return None if self.replica is None else self.replica.engine
 
     @property
     def leads(self) -> bool:

@@ -73,13 +73,13 @@ class ProgramSearch:
     def run_scenario(self, scenario: Scenario) -> ProgramResult:
         report = run_scenario(scenario, log_level=logging.DEBUG if self.debug else logging.INFO)
         return ProgramResult(
-            scenario, self._options(scenario.seed), report.signature, seed=scenario.seed, kind=report.kind,
+            scenario, self.command_options(scenario.seed), report.signature, seed=scenario.seed, kind=report.kind,
             message=report.message, trace=report.trace, virtual_ms=report.virtual_ms, cpu_s=report.cpu_s,
             operations=scenario.program.calls, log=report.log,
         )  # fmt: skip
 
     def crashed(self, seed: int, message: str) -> ProgramResult:
-        return ProgramResult(self._scenario(seed), self._options(seed), seed=seed, kind=CRASH, message=message)
+        return ProgramResult(self._scenario(seed), self.command_options(seed), seed=seed, kind=CRASH, message=message)
 
     def shrinker(self, failed: ProgramResult, on_progress: Callable[[str], object]) -> ProgramShrinker:
         return ProgramShrinker(failed, self.run_scenario, on_progress)
@@ -92,7 +92,7 @@ class ProgramSearch:
         if scenario == self.scenario:
             del files[path]
             path = Path(self.scenario_file)
-        options = replace(self, scenario=scenario, scenario_file=str(path))._options(scenario.seed)
+        options = replace(self, scenario=scenario, scenario_file=str(path)).command_options(scenario.seed)
         return replace(failed, options=options, scenario_file=str(path), program_file=str(script)), files
 
     def _scenario(self, seed: int) -> Scenario:
@@ -100,7 +100,7 @@ class ProgramSearch:
             return draw_scenario(seed, self.choices)
         return msgspec.structs.replace(self.scenario, seed=seed)
 
-    def _options(self, seed: int) -> str:
+    def command_options(self, seed: int) -> str:
         words = [] if self.scenario is not None and self.scenario.seed == seed else [f"--seed {seed}"]
         if self.scenario is not None:
             words.append(f"--scenario {shlex.quote(self.scenario_file)}")

@@ -20,7 +20,7 @@ import msgspec
 
 from ftray.sim.faults import LAGS, Fault
 from ftray.sim.heads import Hooks
-from ftray.sim.search import CRASH, LIVENESS, SAFETY, Result, compared
+from ftray.sim.search import CRASH, LIVENESS, SAFETY, Result
 from ftray.sim.world import Options, World
 
 LAGGED_WRITE_MS = 15_000.0
@@ -110,9 +110,3 @@ def faults_of(seed: int, options: Options) -> list[Fault]:
 
 def _wanted(faults: list[Fault], options: Options) -> list[Fault]:
     return [each for each in faults if options.only is None or each.number in options.only]
-
-
-def run_twice(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Outcome:
-    """One run, and the same again in this process: their traces must be the same."""
-    first = run_seed(seed, options, hooks_kind)
-    return compared(first, run_seed(seed, options, hooks_kind)) if first.ok else first

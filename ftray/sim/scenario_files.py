@@ -20,10 +20,10 @@ from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Actor, Call, G
 from ftray.config import Config, config_from
 from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster.scenario import VERSION, Scenario
+from ftray.sim.input_files import read_json
 from ftray.wire import user_files
 from ftray.wire.user_files import Document, UserFileError, known_are
 
-FILE_BYTES_MAX = 16 << 20
 FAULTS_MAX = 1_000
 STEPS_MAX = 20_000
 NODES_MAX = 20
@@ -60,17 +60,7 @@ def file_name(scenario: Scenario) -> str:
 
 def read(path: Path) -> Scenario:
     """Raises ScenarioError, also if the file cannot be read."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise ScenarioError(f"{path} can't be read: {error.strerror or error}") from None
-    if len(data) > FILE_BYTES_MAX:
-        raise ScenarioError(f"{path} is too large for a scenario: it has more than {FILE_BYTES_MAX:,} bytes")
-    try:
-        return scenario_of(Document(data))
-    except UserFileError as error:
-        raise ScenarioError(f"{path}, {error}") from None
+    return read_json(path, scenario_of, ScenarioError, "a scenario")
 
 
 def scenario_of(document: Document) -> Scenario:

@@ -19,12 +19,11 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.sim.faults import KINDS, LEADER, Fault
-from ftray.wire.user_files import Document, UserFileError, known_are
+from ftray.sim.input_files import read_json
+from ftray.wire.user_files import Document, known_are
 
 VERSION = 1
 FAULTS_MAX = 10_000
-FILE_BYTES_MAX = 16 << 20
-"""More than the largest schedule has in UTF-32."""
 DURATION_MAX_MS = 600_000.0
 NAMES = tuple(name for kind in KINDS.values() for name, _ in kind)
 
@@ -98,17 +97,7 @@ def read(path: Path, cluster: Cluster | None = None) -> tuple[Fault, ...]:
 
     Raises ScheduleError if it is unreadable, invalid, or does not fit `cluster`.
     """
-    try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise ScheduleError(f"{path} can't be read: {error.strerror or error}") from None
-    if len(data) > FILE_BYTES_MAX:
-        raise ScheduleError(f"{path} is no schedule: it has more than {FILE_BYTES_MAX:,} bytes")
-    try:
-        return faults_of(Document(data), cluster)
-    except UserFileError as error:
-        raise ScheduleError(f"{path}, {error}") from None
+    return read_json(path, lambda document: faults_of(document, cluster), ScheduleError, "a schedule")
 
 
 def faults_of(document: Document, cluster: Cluster | None) -> tuple[Fault, ...]:

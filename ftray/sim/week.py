@@ -339,24 +339,18 @@ def measure(head: Head) -> dict[str, float]:
     for table, ended in state.store.ended.items():
         found[f"ended {_words(table)}"] = len(ended)
         found[f"live {_words(table)}"] = len(state.store.rows(table)) - len(ended)
-    found["indices"] = len(state.store._index)
+    found["indices"] = state.store.index_count
     found["sessions"] = len(state.sessions.last)
     found["forgotten clients"] = len(state.sessions.forgotten)
-    found["changes kept"] = len(state._ring)
-    found["log entries in memory"] = len(replica._log)
-    found["journal"] = replica._log.journal.size_bytes
+    found["changes kept"] = state.ring_count
+    found["log entries in memory"] = len(replica.raft_log)
+    found["journal"] = replica.raft_log.journal.size_bytes
     found["snapshot"] = len(state.snapshot())
-    found["watched keys"] = len(server.watchers._by_key)
-    found["waiting reads"] = len(server.serving._waits) + len(server.serving._held) + len(replica._desk._waiting)
-    found["links"] = len(server._links) + len(host._links)
-    leader = server._leader
-    if leader is not None:
-        actors = leader.actors
-        found["managers' memory"] = (
-            len(actors._watched) + len(actors._placement._holds) + len(leader.health._nodes)
-            + len(leader.groups._watched)
-            + sum(len(each.told) for each in actors._watched.values()) + len(server.loads)
-        )  # fmt: skip
+    found["watched keys"] = server.watchers.key_count
+    found["waiting reads"] = server.serving.waiting_count + replica.pending.waiting_count
+    found["links"] = host.link_count
+    if (tracked := server.tracked_count()) is not None:
+        found["managers' memory"] = tracked
     return found
 
 

@@ -178,7 +178,7 @@ class World:
         known = [head for head in self.heads if head.replica is not None]
         return all(
             head.member and head.replica is not None
-            and head.replica._log.members_index <= head.replica._log.commit
+            and head.replica.raft_log.members_index <= head.replica.raft_log.commit
             and {each.replica_id for each in head.replica.members} == {each.replica_id for each in self.heads}
             for head in known
         )  # fmt: skip
@@ -369,7 +369,7 @@ class World:
 
     def _is_member(self, head: Head) -> bool:
         """Whether the newest table that any head has names this one, with the disk that it had."""
-        logs = [each.replica._log for each in self.heads if each is not head and each.replica is not None]
+        logs = [each.replica.raft_log for each in self.heads if each is not head and each.replica is not None]
         newest = max(logs, key=lambda each: each.members_index, default=None)
         return newest is not None and find(newest.members, head.replica_id) is not None
 

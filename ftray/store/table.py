@@ -58,7 +58,6 @@ from ftray.store.records import (
     StoreStats,
     Unsealed,
 )
-from ftray.store.table_audit import check_table
 
 __all__ = [
     "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FilePlace", "Full", "Job", "Lost",
@@ -452,7 +451,45 @@ class ObjectTable:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
-        check_table(self)
+        self._allocator.check()
+        entries = list(self._all())
+        here = [entry for entry in entries if entry.room and entry.offset != NOWHERE]
+        places = {entry.offset: entry.room for entry in here}
+        assert dict(self._allocator.blocks()) == places
+        assert len(places) == len(here), "two objects in one place"
+        pinned: dict[bytes, set[StoredObject]] = {}
+        for entry in entries:
+            assert entry.room >= entry.size >= 0
+            assert all(count > 0 for count in entry.pins.values())
+            assert entry.pins or not entry.doomed, "a doomed object without pins"
+            assert entry.sealed or entry.pins == {entry.creator: 1}, "a creation is its creator's alone"
+            idle = entry.sealed and not entry.pins and entry.offset != NOWHERE
+            assert (self._cached.get(entry.object_id) is entry) == (idle and (not entry.primary or entry.file > 0))
+            spillable = idle and entry.primary and not entry.file and entry.room > 0
+            assert (self._spillable.get(entry.object_id) is entry) == spillable
+            assert (entry.offset == NOWHERE) == (entry.is_spilled or bool(entry.lost)), "neither in memory nor on disk"
+            assert (entry.busy != IDLE) == (DISK in entry.pins) == (entry in self._jobs.values())
+            assert entry.busy == IDLE or (entry.busy == RESTORING) == (entry.file > 0)
+            for client in entry.pins:
+                pinned.setdefault(client, set()).add(entry)
+        assert {client: set(held) for client, held in self._clients.items()} == pinned
+        assert self._creating_bytes == sum(entry.room for entry in entries if not entry.sealed and not entry.file)
+        assert self._evictable_bytes == sum(entry.room for entry in self._cached.values())
+        assert self._freed_count == sum(entry.doomed for entry in entries)
+        assert self._spillable_bytes == sum(entry.room for entry in self._spillable.values())
+        assert self._spilling_bytes == sum(entry.room for entry in entries if entry.busy == SPILLING)
+        files = {entry.file: entry.size for entry in entries if entry.file}
+        assert self._files == len(files) == sum(entry.file > 0 for entry in entries), "two objects in one file"
+        assert self._file_bytes == sum(files.values())
+        assert not files.keys() & set(self._unlinks), "a file that is needed is to go"
+        spilled = [entry.size for entry in entries if entry.is_spilled]
+        assert (self._spilled_count, self._spilled_bytes) == (len(spilled), sum(spilled))
+        owned: dict[bytes, set[bytes]] = {}
+        for entry in self._objects.values():
+            owned.setdefault(entry.owner, set()).add(entry.object_id)
+        assert {owner: set(ids) for owner, ids in self._owned.items()} == owned
+        for client, object_id in self._released:
+            assert sum(client in entry.pins for entry in self._doomed.get(object_id, ())) >= 1
 
     # --- internals ---------------------------------------------------------------------------------------------------
 

@@ -245,7 +245,7 @@ def test_a_head_that_begins_to_lead_serves_its_clients_on_the_link_that_they_hav
 ) -> None:
     _, leader, (winner, other) = begin(world)
     assert winner.host is not None and other.host is not None
-    engine = other.host.replica._engine
+    engine = other.host.replica.engine
     assert engine is not None
     monkeypatch.setattr(other.host.replica._elections, "plan", lambda now_ms: engine.postpone())
     events = Events()

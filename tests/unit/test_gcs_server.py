@@ -13,7 +13,6 @@ from wire_hosts import RawPeer
 
 from ftray.gcs import journal as journal_module
 from ftray.gcs.client import RECONNECT_MAX_MS, REPEAT_MS, REPEATS_MAX
-from ftray.gcs.replica import SingleReplica
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorRecord, Code, Result, Table, kv_key
 from ftray.wire import messages as m
@@ -166,7 +165,7 @@ def test_a_fault_in_the_replica_leaves_nobody_waiting(world: World, monkeypatch:
     assert world.run(client, put(b"before")).ok
     results: list[Result] = []
     with monkeypatch.context() as patch:
-        patch.setattr(SingleReplica, "_check", lambda replica, request: 1 // 0)
+        patch.setattr("ftray.gcs.replica.check_request", lambda *arguments: 1 // 0)
         client.command(put(b"k"), results.append)
         world.settle()
     assert results == []

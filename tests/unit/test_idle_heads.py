@@ -165,9 +165,9 @@ def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluste
     follows._stalled_ms = 0.0
     assert takes_a_turn()
     follows._stalled_ms = None
-    follows._log.setCurrentTerm(engine.term, "another")
+    follows.raft_log.setCurrentTerm(engine.term, "another")
     assert takes_a_turn()
-    follows._log.sync()
+    follows.raft_log.sync()
     assert not takes_a_turn()
 
     def beats() -> bool:
@@ -180,21 +180,22 @@ def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluste
         setattr(replica, name, value)
         assert not beats(), name
         setattr(replica, name, before)
-    vote = replica._log.vote
-    replica._log.setCurrentTerm(engine.term, "another")
+    vote = replica.raft_log.vote
+    replica.raft_log.setCurrentTerm(engine.term, "another")
     assert not beats()
-    replica._log.setCurrentTerm(engine.term, vote)
-    replica._log.sync()
+    replica.raft_log.setCurrentTerm(engine.term, vote)
+    replica.raft_log.sync()
     for wait in (
-        lambda: replica.confirm(lambda fresh: None), lambda: replica._desk.wait(last, engine.term, lambda result: None),
+        lambda: replica.confirm(lambda fresh: None),
+        lambda: replica.pending.wait(last, engine.term, lambda result: None),
         lambda: replica.hand_over(), lambda: replica._saving.compactor.begin(),
     ):  # fmt: skip
         assert beats()
         wait()
         assert not beats()
-        replica._desk.reads.clear()
-        replica._desk._waiting.clear()
-        replica._desk.hand_overs.clear()
+        replica.pending.reads.clear()
+        replica.pending._waiting.clear()
+        replica.pending.hand_overs.clear()
     replica._saving.give_up()
     assert beats()
 

@@ -113,7 +113,7 @@ def test_a_later_term_is_begun_without_vote_and_leader() -> None:
         term = host.engine.term
         host.engine.observe(term + 5)
         assert (host.engine.term, host.engine.leader, host.engine.leads) == (term + 5, None, False)
-        assert host.replica is not None and host.replica._log.vote is None
+        assert host.replica is not None and host.replica.raft_log.vote is None
 
 
 # --- pre-votes --------------------------------------------------------------------------------------------------------
@@ -127,11 +127,11 @@ def test_a_promise_is_given_to_who_could_lead_and_costs_nothing() -> None:
     term, last, last_term = host.engine.term, host.engine.last_index, host.engine.last_term
 
     def promises(ask_term: int, index: int, index_term: int) -> bool:
-        before = (host.engine.term, host.replica._log.vote, host.engine.leader)  # type: ignore[union-attr]
+        before = (host.engine.term, host.replica.raft_log.vote, host.engine.leader)  # type: ignore[union-attr]
         said = tell(host, other, m.PreVoteRequest(ask_term, index, index_term, 77))
         answers = [message for message in said if isinstance(message, m.PreVote)]
         assert len(answers) == 1 and answers[0].attempt == 77 and answers[0].term == term
-        assert before == (host.engine.term, host.replica._log.vote, host.engine.leader)  # type: ignore[union-attr]
+        assert before == (host.engine.term, host.replica.raft_log.vote, host.engine.leader)  # type: ignore[union-attr]
         return answers[0].granted
 
     assert not promises(term, last, last_term), "it hears a leader"

@@ -116,7 +116,7 @@ def test_a_snapshot_is_sent_part_by_part_and_begun_anew_with_a_new_link(monkeypa
         world.run_until(lambda: world.has(late, b"k29"), 900)
     parts = -(-len(world.leader().disk.records[0].payload) // 100)
     assert world.now_ms - began_ms < 900 and parts <= sent < 2 * parts + 10
-    assert late.engine.commit_index >= late.replica._log.snapshot_index  # type: ignore[union-attr]
+    assert late.engine.commit_index >= late.replica.raft_log.snapshot_index  # type: ignore[union-attr]
     world.converge()
     world.run(3000)
     assert not world.leader().replica._sender._sending  # type: ignore[union-attr]
@@ -210,9 +210,9 @@ def test_a_head_that_sees_its_removal_committed_stops() -> None:
     assert host.replica is not None
     index, term = host.engine.last_index + 1, host.engine.term
     command = without(world, host)
-    host.replica._log.add(command, index, term)
-    host.replica._log.setRaftCommitIndex(index)
-    host.replica._log.sync()
+    host.replica.raft_log.add(command, index, term)
+    host.replica.raft_log.setRaftCommitIndex(index)
+    host.replica.raft_log.sync()
     host.crash()
     for other in world.hosts.values():
         other.crash()
@@ -263,7 +263,7 @@ def test_a_new_heads_table_is_not_believed_before_it_is_agreed_upon() -> None:
     replica = host.replica
     rest = [member for member in replica.members if member.replica_id != other.disk.replica_id]
     command = bytes([MEMBERSHIP]) + membership.encode_table(rest)
-    replica._log.add(command, host.engine.last_index + 1, host.engine.term)
+    replica.raft_log.add(command, host.engine.last_index + 1, host.engine.term)
     replica._follow_table()
     world.run(300)
     assert not world.stops and other.replica is not None

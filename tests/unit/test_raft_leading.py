@@ -167,12 +167,12 @@ def test_a_new_leader_changes_nothing_before_its_own_term_is_applied() -> None:
         for each in replica.members
     ]
     index = host.engine.last_index + 1
-    replica._log.add(bytes([MEMBERSHIP]) + membership.encode_table(table), index, host.engine.term)
+    replica.raft_log.add(bytes([MEMBERSHIP]) + membership.encode_table(table), index, host.engine.term)
     host.engine._raft._SyncObj__raftCommitIndex = index
     host.turn()
     assert host.engine.commit_index == index
     elected(world, host, 2)
-    assert host.engine.commit_index == index and replica._log.members_index == index
+    assert host.engine.commit_index == index and replica.raft_log.members_index == index
     assert not host.engine.own_term_applied
 
 

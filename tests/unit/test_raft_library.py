@@ -152,8 +152,8 @@ def test_the_library_never_cuts_or_compacts_the_log() -> None:
     world.run(100)
     last = follower.engine.last_index
     assert follower.replica is not None
-    entry = follower.replica._log[-4]
-    repeated = m.Append(leader.engine.term, 0, 0, entry[1] - 1, follower.replica._log[-5][2], (entry,))
+    entry = follower.replica.raft_log[-4]
+    repeated = m.Append(leader.engine.term, 0, 0, entry[1] - 1, follower.replica.raft_log[-5][2], (entry,))
     said = tell(follower, leader, repeated)
     assert follower.replica is not None and follower.engine.last_index == last
     assert next(message for message in said if isinstance(message, m.Ack)).next_index == entry[1] + 1

@@ -201,7 +201,7 @@ def test_a_follower_that_went_another_way_goes_back_in_one_step() -> None:
     assert follower.replica is not None
     first = follower.engine.last_index + 1
     for index in range(first, first + 100):
-        follower.replica._log.add(NO_OP_COMMAND, index, leader.engine.term)
+        follower.replica.raft_log.add(NO_OP_COMMAND, index, leader.engine.term)
     # The leader's next term begins where these do.
     event = m.Append(leader.engine.term + 1, 0, 0, first + 50, leader.engine.term + 1, ())
     said = tell(follower, leader, event)

@@ -166,7 +166,7 @@ def test_nothing_is_told_before_it_is_durable() -> None:
 
     def checked(host: Host, link: Any, data: bytes) -> None:
         nonlocal told
-        assert host.replica is not None and not host.replica._log.dirty
+        assert host.replica is not None and not host.replica.raft_log.dirty
         told += 1
         send(host, link, data)
 
@@ -468,10 +468,10 @@ def test_commit_follows_only_what_agrees() -> None:
     world.run(100)
     replica = follower.replica
     assert replica is not None
-    replica._log.add(NO_OP_COMMAND, follower.engine.last_index + 1, 1)
+    replica.raft_log.add(NO_OP_COMMAND, follower.engine.last_index + 1, 1)
     applied, last = follower.engine.last_applied, follower.engine.last_index
     link = next(link for link in follower.links if link.peer is leader)
-    event = m.Append(leader.engine.term, 0, last, last - 1, replica._log[-2][2], ())
+    event = m.Append(leader.engine.term, 0, last, last - 1, replica.raft_log[-2][2], ())
     replica.link_message(link, m.encode(event))
     replica.flush()
     assert follower.engine.last_applied == applied
@@ -505,7 +505,7 @@ def test_a_head_far_behind_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> N
     for host in world.hosts.values():
         if host.replica is not None:
             host.replica.compact()
-            assert len(host.replica._log) < 8
+            assert len(host.replica.raft_log) < 8
     late.start()
     resets: list[bool] = []
     assert late.replica is not None
@@ -542,7 +542,7 @@ def test_a_snapshot_that_is_older_than_the_log_takes_nothing_back() -> None:
     leader = world.leader()
     assert leader.replica is not None
     leader.replica.compact()
-    kept = leader.replica._log.journal.open_snapshot()
+    kept = leader.replica.raft_log.journal.open_snapshot()
     assert kept is not None
     index, term, data = kept.index, kept.term, kept.read(0, kept.total_bytes)
     for number in range(5):

@@ -150,7 +150,7 @@ def late(world: World, monkeypatch: pytest.MonkeyPatch) -> Host:
     for each in world.hosts.values():
         if each.replica is not None:
             each.replica.compact()
-            assert each.replica._log[0][1] > 20
+            assert each.replica.raft_log[0][1] > 20
     return host
 
 
@@ -175,7 +175,7 @@ def test_a_leader_that_was_restarted_makes_one_first(monkeypatch: pytest.MonkeyP
     for each in others:
         each.start()
     world.leader()
-    assert all(each.replica is not None and each.replica._log.journal.open_snapshot() is None for each in others)
+    assert all(each.replica is not None and each.replica.raft_log.journal.open_snapshot() is None for each in others)
     host.start()
     world.run_until(lambda: world.has(host, b"k0"))
     world.converge()

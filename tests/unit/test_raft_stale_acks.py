@@ -187,12 +187,12 @@ class OurNode:
         self.replica.flush()
 
     def time_out(self) -> None:
-        assert self.replica._engine is not None
-        self.replica._engine.campaign()
+        assert self.replica.engine is not None
+        self.replica.engine.campaign()
 
     @property
     def leads(self) -> bool:
-        return self.replica._engine is not None and self.replica._engine.leads
+        return self.replica.engine is not None and self.replica.engine.leads
 
     def write(self, value: bytes, acknowledged: list[bytes]) -> None:
         def done(result: Result) -> None:

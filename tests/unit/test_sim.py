@@ -111,7 +111,7 @@ def test_a_dead_process_writes_nothing() -> None:
     journal, _ = opened(disk)
     add(journal, 1)
     before = bytes(disk.names[str(PATH)].data)
-    journal._files.dead = True  # type: ignore[attr-defined]
+    journal.files.dead = True  # type: ignore[attr-defined]
     journal.close()
     assert bytes(disk.names[str(PATH)].data) == before
 

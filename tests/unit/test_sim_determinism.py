@@ -14,8 +14,8 @@ from sim_plants import a_set_decides, program, the_real_clock_decides
 from ftray.sim import batch
 from ftray.sim.batch import run_batch
 from ftray.sim.head_search import HeadSearch
-from ftray.sim.runner import Outcome, run_seed, run_twice
-from ftray.sim.search import NONDETERMINISM
+from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.search import NONDETERMINISM, compared
 from ftray.sim.world import Options
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -36,6 +36,12 @@ class Kept:
     def done(self, outcome: Outcome) -> bool:
         self.outcomes.append(outcome)
         return True
+
+
+def run_twice(seed: int, options: Options) -> Outcome:
+    """Runs a seed twice in this process; a difference between the traces is a failure."""
+    first = run_seed(seed, options)
+    return compared(first, run_seed(seed, options)) if first.ok else first
 
 
 @pytest.mark.slow

@@ -139,7 +139,7 @@ class _LateSnapshot(_Led):
             first.handle(first.replica.compact)
             self.network.heal(apart, broken=True)
             self._run(1000.0, None)
-            assert follower.replica._log[0][1] == first.replica._log.snapshot_index
+            assert follower.replica.raft_log[0][1] == first.replica.raft_log.snapshot_index
             return "".join(str(item) for item in client.missed(first.replica.state))
 
 

@@ -17,7 +17,7 @@ import ftray
 from ftray.chaos.programs import Program, Shape, render
 from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
 from ftray.cli.sim import command
-from ftray.sim import batch, program_search, scenario_files
+from ftray.sim import batch, input_files, program_search, scenario_files
 from ftray.sim.cluster.scenario import Choices, Fault, Layout, Scenario, draw_scenario
 from ftray.wire.user_files import Document
 
@@ -213,6 +213,6 @@ def test_a_mistake_in_a_scenario_is_named_with_its_place(old: str, new: str, com
     [("FILE_BYTES_MAX", "too large"), ("FAULTS_MAX", "1 faults; the limit is 0"), ("STEPS_MAX", "7 steps; the limit")],
 )
 def test_limits_are_enforced(limit: str, complaint: str, scenario_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scenario_files, limit, 0)
+    monkeypatch.setattr(input_files if limit == "FILE_BYTES_MAX" else scenario_files, limit, 0)
     code, output = invoke("--scenario", scenario_file)
     assert code == 2 and complaint in output

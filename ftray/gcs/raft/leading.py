@@ -16,8 +16,6 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.leadership_transfer import RETRY_MS, HandOver
@@ -25,16 +23,15 @@ from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
 from ftray.gcs.raft.pending_requests import UNKNOWN, Desk
 from ftray.gcs.raft.snapshots import Sender
 from ftray.gcs.raft.timeouts import Timeouts
+from ftray.gcs.replica import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.commands import AnyCommand, decode_command, edition_of
-from ftray.gcs.state.errors import CommandError
 from ftray.gcs.state.sessions import checksum_of
-from ftray.gcs.state.state import GcsState, admit
+from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code, Result
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.library import Engine
     from ftray.gcs.raft.log import RaftLog
-    from ftray.gcs.replica import Request
 
 log = logging.getLogger("ftray.gcs")
 
@@ -42,21 +39,9 @@ _REGULAR = bytes([REGULAR])
 _MEMBERSHIP = bytes([MEMBERSHIP])
 
 
-class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The payload of a regular entry, as in a single replica's journal."""
-
-    client_id: bytes
-    sequence: int
-    command: bytes
-
-
-_encode_entry = msgspec.msgpack.Encoder().encode
-_decode_entry = msgspec.msgpack.Decoder(Entry).decode
-
-
-def decode_entry(command: bytes) -> tuple[Entry, AnyCommand, int]:
+def decode_entry(command: bytes) -> tuple[Request, AnyCommand, int]:
     """A regular log entry, its command and the command's checksum. Raises CommandError, msgspec.DecodeError."""
-    entry = _decode_entry(memoryview(command)[1:])
+    entry = decode_request(memoryview(command)[1:])
     return entry, decode_command(entry.command), checksum_of(entry.command)
 
 
@@ -130,11 +115,11 @@ class Leading:
                 desk.answer(reply, Code.NOT_LEADER, "this head does not lead the cluster")
             return
         for request, reply in desk.take_requests():
-            checked = self._check(request)
+            checked = check_request(request, self._state(), self._value_bytes_max, self._check_edition)
             if isinstance(checked, Result):
                 desk.give(reply, checked)
                 continue
-            payload = _encode_entry(Entry(request.client_id, request.sequence, request.command))
+            payload = encode_request(request)
             desk.wait(*engine.append(_REGULAR + payload), reply)
         for change, reply in desk.take_table_requests():
             if self._log.members_index > engine.commit_index:
@@ -160,26 +145,17 @@ class Leading:
         self._follow_table()
         return placed
 
-    def _check(self, request: Request) -> AnyCommand | Result:
-        """The decoded command, or its result if it must not be written."""
-        state = self._state()
-        known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
-        if known is not None:
-            return known
-        try:
-            command = decode_command(request.command)
-        except CommandError as error:
-            return Result(Code.INVALID, str(error), state.revision)
+    def _check_edition(self, command: AnyCommand) -> Result | None:
+        """Rejects a command that another head could not read."""
         edition = edition_of(command)
         if edition > 1 and (older := self._older_than(edition)):
             return Result(
                 Code.UNAVAILABLE,
                 f"{type(command).__name__} takes a newer ftray than {', '.join(older)} may run. It was not carried "
                 "out: those heads would stop. Start them with this version, or remove those that are gone",
-                state.revision,
+                self._state().revision,
             )
-        refused = admit(command, self._value_bytes_max, len(request.command))
-        return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
+        return None
 
     def on_ack(self, peer: bytes, ack: m.Ack | m.SnapshotAck, now_ms: float) -> None:
         """Handles a member's acknowledgement. One from another term does not count."""

@@ -21,13 +21,12 @@ from ftray.gcs.raft.membership import Table
 from ftray.gcs.state.tables import Change, Code, Result
 
 if TYPE_CHECKING:
-    from ftray.gcs.replica import ChangeCallback, ReplyCallback, Request
+    from ftray.gcs.replica import ChangeCallback, Confirmed, ReplyCallback, Request
 
 log = logging.getLogger("ftray.gcs")
 
 
 T = TypeVar("T")
-Confirmed = Callable[[bool], None]
 TableChange = Callable[[Table], Table | str]
 
 UNKNOWN = "another head leads now: the outcome is not known here"
@@ -63,6 +62,11 @@ class Desk:
     def pending(self) -> bool:
         """Whether a request has arrived since the last turn."""
         return bool(self.requests or self.table_requests or self.reads or self.hand_overs)
+
+    @property
+    def waiting_count(self) -> int:
+        """For leak checks: the number of requests that wait for their entry."""
+        return len(self._waiting)
 
     @property
     def waited_for(self) -> bool:
@@ -191,14 +195,3 @@ class Desk:
             log.exception("a callback of the GCS replica failed")
         finally:
             self.busy = False
-
-
-def register(callbacks: list[T], callback: T) -> Callable[[], None]:
-    """Adds a callback. Returns a function that removes it."""
-    callbacks.append(callback)
-
-    def end() -> None:
-        if callback in callbacks:
-            callbacks.remove(callback)
-
-    return end

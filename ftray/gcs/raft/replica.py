@@ -41,12 +41,20 @@ from ftray.gcs.raft.log import JournalLike, RaftLog
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP, REGULAR
 from ftray.gcs.raft.outbox import Item, Outbox
 from ftray.gcs.raft.peers import Link, Peers, check_heads
-from ftray.gcs.raft.pending_requests import Confirmed, Desk, register
+from ftray.gcs.raft.pending_requests import Desk
 from ftray.gcs.raft.shell import Closed, Opened, PeerTransport, Timing
 from ftray.gcs.raft.snapshot_writer import Saving, restore, sent
 from ftray.gcs.raft.snapshots import Made, Receiver, part_of
 from ftray.gcs.raft.timeouts import Timeouts
-from ftray.gcs.replica import COMPACT_BYTES, ChangeCallback, ReplicaClosedError, ReplyCallback, Request
+from ftray.gcs.replica import (
+    COMPACT_BYTES,
+    ChangeCallback,
+    Confirmed,
+    ReplicaClosedError,
+    ReplyCallback,
+    Request,
+    subscribe,
+)
 from ftray.gcs.state.errors import CommandError, JournalWriteError
 from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState
 from ftray.gcs.state.tables import Code, Result
@@ -92,28 +100,27 @@ class RaftReplica:
         self._now_ms = now_ms
         self._rng = rng
         self._timeouts = Timeouts(timing, journal.sync_policy)
-        self._log = RaftLog(journal)
+        self.raft_log = RaftLog(journal)
         self.state = GcsState(journal.cluster_id)
-        snapshot = self._log.replay()
+        snapshot = self.raft_log.replay()
         if snapshot is not None:
             self.state = restore(journal, snapshot)
         heads = tuple(heads)
-        check_heads(self._log, endpoint, heads, join)
+        check_heads(self.raft_log, endpoint, heads, join)
         if not heads:
-            heads = tuple(member.endpoint for member in self._log.members)
-        self._peers = Peers(
-            self, self._log, journal.cluster_id, endpoint, heads, rng.getrandbits(62), join and not self._log.active
-        )
-        self._engine: Engine | None = None
+            heads = tuple(member.endpoint for member in self.raft_log.members)
+        joining = join and not self.raft_log.active
+        self._peers = Peers(self, self.raft_log, journal.cluster_id, endpoint, heads, rng.getrandbits(62), joining)
+        self.engine: Engine | None = None
         self._elections: Elections | None = None
         self._table: membership.Table = ()
-        self._saving = Saving(self._log, compact_bytes, len(snapshot or b""), self._picture, self._send_part)
+        self._saving = Saving(self.raft_log, compact_bytes, len(snapshot or b""), self._picture, self._send_part)
         self._sender = self._saving.sender
         self._receiver = Receiver()
 
         self._inbound: list[tuple[Link, m.PeerMessage | Opened | Closed]] = []
         self._outbox = Outbox()
-        self._desk = Desk(lambda: self.state.revision)
+        self.pending = Desk(lambda: self.state.revision)
         self.round_seen = 0
         """As a follower: the round of the leader's message that is being answered."""
         self._resigning = False
@@ -123,7 +130,7 @@ class RaftReplica:
         """When writes began to fail."""
         self._replaced = False
         """A snapshot has replaced the state; watchers must be notified."""
-        if self._log.active:
+        if self.raft_log.active:
             self.on_active()
         self._peers.start()
 
@@ -132,7 +139,7 @@ class RaftReplica:
     @property
     def replica_id(self) -> bytes:
         """16 bytes, created with the journal."""
-        return self._log.journal.replica_id
+        return self.raft_log.journal.replica_id
 
     @property
     def is_leader(self) -> bool:
@@ -142,16 +149,16 @@ class RaftReplica:
 
     @property
     def leader_hint(self) -> str:
-        engine, elections = self._engine, self._elections
+        engine, elections = self.engine, self._elections
         if engine is None or elections is None or not (engine.leads or elections.hears_leader(self._now_ms())):
             return ""  # the library keeps naming the last leader, possibly forever
-        member = membership.find(self._log.members, engine.leader) if engine.leader is not None else None
+        member = membership.find(self.raft_log.members, engine.leader) if engine.leader is not None else None
         return "" if member is None else member.endpoint
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
         """Queues a command; `reply` gets its result from a `flush`. Raises ReplicaClosedError."""
         self._require_open()
-        self._desk.requests.append((request, reply))
+        self.pending.requests.append((request, reply))
 
     def confirm(self, confirmed: Confirmed) -> None:
         """Calls back from a `flush`: True once `state` has every write acknowledged before this call.
@@ -159,15 +166,15 @@ class RaftReplica:
         Calls back with False if this replica is not the leader. Raises ReplicaClosedError.
         """
         self._require_open()
-        self._desk.reads.append(confirmed)
+        self.pending.reads.append(confirmed)
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
         """Subscribes to batches of changes. Returns a function that unsubscribes."""
-        return register(self._desk.on_change, callback)
+        return subscribe(self.pending.on_change, callback)
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Calls back when a snapshot replaces `state`, without changes. Returns a function that unsubscribes."""
-        return register(self._desk.on_reset, callback)
+        return subscribe(self.pending.on_reset, callback)
 
     def close(self) -> None:
         """Stops the replica. Pending requests fail with `not_leader`. Idempotent."""
@@ -180,14 +187,14 @@ class RaftReplica:
             journal.close()
             self._outbox.take_all()
             self._inbound.clear()
-            self._desk.close(message)
+            self.pending.close(message)
 
     # --- members ------------------------------------------------------------------------------------------------------
 
     @property
     def members(self) -> membership.Table:
         """The table of members in force here."""
-        return self._log.members
+        return self.raft_log.members
 
     @property
     def guests(self) -> list[tuple[bytes, str]]:
@@ -204,7 +211,7 @@ class RaftReplica:
         `reply` gets the result when the first step is committed. Raises ReplicaClosedError.
         """
         self._require_open()
-        self._desk.table_requests.append((lambda table: membership.add(table, replica_id, endpoint, replaces), reply))
+        self.pending.table_requests.append((lambda table: membership.add(table, replica_id, endpoint, replaces), reply))
 
     def remove_head(self, replica_id: bytes, reply: ReplyCallback) -> None:
         """Removes a head. Raises ReplicaClosedError.
@@ -212,12 +219,12 @@ class RaftReplica:
         To remove itself, the leader transfers leadership and replies `not_leader`: retry at the successor.
         """
         self._require_open()
-        self._desk.table_requests.append((lambda table: membership.remove(table, replica_id), reply))
+        self.pending.table_requests.append((lambda table: membership.remove(table, replica_id), reply))
 
     def hand_over(self, to: bytes = b"", reply: ReplyCallback = lambda result: None) -> None:
         """Transfers leadership to `to`, or any head. `reply` is called from a `flush`. Raises ReplicaClosedError."""
         self._require_open()
-        self._desk.hand_overs.append((to, reply))
+        self.pending.hand_overs.append((to, reply))
 
     def resign(self) -> None:
         """Begins a graceful stop: rejects commands and transfers leadership. Close when `resigned`, or on timeout."""
@@ -228,26 +235,26 @@ class RaftReplica:
     @property
     def resigned(self) -> bool:
         """Whether this replica no longer leads, or has no peer to transfer to."""
-        engine = self._engine
+        engine = self.engine
         return engine is None or not engine.leads or not self._peers.connected
 
     def status(self) -> dict[str, Any]:
         """For the CLI."""
-        engine = self._engine
+        engine = self.engine
         return {
             "replica": self.replica_id.hex(),
             "endpoint": self.endpoint,
             "role": "forming" if engine is None else "leader" if engine.leads else "follower",
             "voter": self._elections is not None and self._elections.votes,
-            "term": self._log.term,
+            "term": self.raft_log.term,
             "leader": self.leader_hint,
             "last_index": 0 if engine is None else engine.last_index,
             "commit_index": 0 if engine is None else engine.commit_index,
             "applied_index": 0 if engine is None else engine.last_applied,
-            "snapshot_index": self._log.snapshot_index,
+            "snapshot_index": self.raft_log.snapshot_index,
             "members": [
                 {"replica": each.replica_id.hex(), "endpoint": each.endpoint, "voter": each.voter}
-                for each in self._log.members
+                for each in self.raft_log.members
             ],
             "connected": [peer.hex() for peer in self._peers.connected],
             "refusals": dict(self._peers.refusals),
@@ -286,7 +293,7 @@ class RaftReplica:
 
     @property
     def _waits_for_disk(self) -> bool:
-        return self._stalled_ms is not None or self._log.journal.busy
+        return self._stalled_ms is not None or self.raft_log.journal.busy
 
     def beat(self) -> bool:
         """On an idle leader: sends heartbeats. False if `flush` is due instead."""
@@ -309,12 +316,12 @@ class RaftReplica:
             return self._now_ms() + STALL_RETRY_MS
         if self._journal.busy:
             return self._journal.sync_policy.next_poll_ms(self._now_ms())
-        if self._inbound or self._desk.pending or self._log.dirty:
+        if self._inbound or self.pending.pending or self.raft_log.dirty:
             return self._now_ms()
-        if self._engine is None or self._elections is None or self._leading is None:
+        if self.engine is None or self._elections is None or self._leading is None:
             return NEVER_MS
         return min(
-            self._engine.next_wake_ms(), self._elections.next_wake_ms(), self._leading.next_wake_ms(self._now_ms()),
+            self.engine.next_wake_ms(), self._elections.next_wake_ms(), self._leading.next_wake_ms(self._now_ms()),
             self._saving.next_wake_ms,
         )  # fmt: skip
 
@@ -323,7 +330,7 @@ class RaftReplica:
 
         Raises fatal errors (JournalFailedError, DivergedError, ReplicaRemovedError, ...) after closing the replica.
         """
-        if self._desk.busy:
+        if self.pending.busy:
             raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
         again = True
         while again and self._journal is not None:
@@ -337,8 +344,8 @@ class RaftReplica:
     def _turn(self) -> bool:
         """Returns whether there is more to do at once."""
         now_ms = self._now_ms()
-        was_busy = self._log.journal.busy
-        if self._log.poll():
+        was_busy = self.raft_log.journal.busy
+        if self.raft_log.poll():
             self._send(self._outbox.take_synced())
             if was_busy:
                 self._saving.on_sync_ended()
@@ -354,7 +361,7 @@ class RaftReplica:
         for link, event in inbound:
             self._deliver(link, event, now_ms)
             self._follow_table()
-        engine, elections, leading = self._engine, self._elections, self._leading
+        engine, elections, leading = self.engine, self._elections, self._leading
         if engine is not None and elections is not None and leading is not None:
             # A sole voter commits whatever is in its log, so it ticks only when that is durable. After a background
             # sync it commits before it takes more.
@@ -366,9 +373,9 @@ class RaftReplica:
             engine.tick()
             leading.after_tick(now_ms)
         else:
-            self._desk.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
+            self.pending.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
         self._end_turn(now_ms, hung)
-        return self._desk.pending and not self._log.journal.busy
+        return self.pending.pending and not self.raft_log.journal.busy
 
     def _end_turn(self, now_ms: float, hung: bool) -> None:
         """Starts the sync, and sends what need not wait for it."""
@@ -376,7 +383,7 @@ class RaftReplica:
             self._release()
         elif self._stalled_ms is not None:
             return
-        elif self._log.term_durable:
+        elif self.raft_log.term_durable:
             early = self._outbox.take_early()
             self._send([] if hung else early)
             self._release_results()
@@ -384,10 +391,10 @@ class RaftReplica:
 
     def _write(self, now_ms: float) -> bool:
         """Starts a sync unless one is running. Returns whether the whole log is durable."""
-        if self._log.journal.busy:
-            return not self._log.dirty
+        if self.raft_log.journal.busy:
+            return not self.raft_log.dirty
         try:
-            self._log.begin_sync()
+            self.raft_log.begin_sync()
         except JournalWriteError as error:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
@@ -397,18 +404,18 @@ class RaftReplica:
         if self._stalled_ms is not None:
             self._stalled_ms = None
             log.warning("the disk takes what this head writes again")
-        if self._log.dirty:
+        if self.raft_log.dirty:
             self._outbox.on_sync_started()
-        return not self._log.dirty
+        return not self.raft_log.dirty
 
     def _drop_raft_messages(self) -> None:
         self._inbound = [each for each in self._inbound if isinstance(each[1], (Opened, Closed, m.Hello, m.Refused))]
 
     def _wait_for_disk(self, now_ms: float) -> None:
         self._drop_raft_messages()
-        self._desk.refuse(Code.UNAVAILABLE, "the command was not carried out: the disk of this head is full")
+        self.pending.refuse(Code.UNAVAILABLE, "the command was not carried out: the disk of this head is full")
         if self._stalled_ms is not None and now_ms - self._stalled_ms > self._timeouts.step_down_ms(now_ms):
-            self._desk.fail_waiting("the disk of this head is full: the outcome is not known")
+            self.pending.fail_waiting("the disk of this head is full: the outcome is not known")
 
     def _release(self) -> None:
         """Sends messages and results that are now durable."""
@@ -425,8 +432,8 @@ class RaftReplica:
     def _release_results(self) -> None:
         if self._replaced:
             self._replaced = False
-            self._desk.reset()
-        self._desk.release(self.state.take_changes())
+            self.pending.reset()
+        self.pending.release(self.state.take_changes())
 
     # --- messages from peers ------------------------------------------------------------------------------------------
 
@@ -441,7 +448,7 @@ class RaftReplica:
             case m.Refused():
                 self._peers.on_refused(link, event)
             case _:
-                sender, engine, elections = self._peers.sender(link, event), self._engine, self._elections
+                sender, engine, elections = self._peers.sender(link, event), self.engine, self._elections
                 leading = self._leading
                 if sender is not None and engine is not None and elections is not None and leading is not None:
                     if isinstance(event, (m.Ack, m.SnapshotAck)):
@@ -484,7 +491,7 @@ class RaftReplica:
         engine.on_leader(peer, event.term)
         if isinstance(event, m.Ping):
             self.on_send(peer, m.Ack(engine.term, event.round, 0, False, False))
-        elif self._log.has(event.index, event.index_term):
+        elif self.raft_log.has(event.index, event.index_term):
             self.on_send(peer, m.Ack(engine.term, event.round, event.index + 1, True, True))
         else:
             taken = self._receiver.take(event)
@@ -498,7 +505,7 @@ class RaftReplica:
     @property
     def round(self) -> int:
         """For the engine."""
-        return self._desk.round
+        return self.pending.round
 
     def on_send(self, peer: bytes, message: m.PeerMessage) -> None:
         """For the engine: sends to a member after the next sync. Drops the message if there is no link."""
@@ -509,7 +516,7 @@ class RaftReplica:
     def on_snapshot_needed(self, peer: bytes) -> None:
         """For the engine: the peer needs entries that were compacted."""
         now_ms = self._now_ms()
-        self._sender.needed(peer, now_ms, self._log[0][1], self._timeouts.replication_ms(now_ms))
+        self._sender.needed(peer, now_ms, self.raft_log[0][1], self._timeouts.replication_ms(now_ms))
 
     def on_apply(self, index: int, term: int, command: bytes) -> None:
         """For the engine: applies a committed entry. Any exception stops the replica."""
@@ -527,13 +534,13 @@ class RaftReplica:
             self._on_table_committed(membership.decode_table(memoryview(command)[1:]))
         elif command[:1] != _NO_OP:
             raise NewerCommandError(f"entry {index} is of kind {command[0]}: only a newer ftray knows it, install that")
-        self._desk.applied(index, term, result)
+        self.pending.applied(index, term, result)
 
     def _on_table_committed(self, members: membership.Table) -> None:
         log.info("the heads are now: %s", membership.show(members))
         self._peers.table_changed()
         # A head that was added (again) later in the log is a member.
-        if all(membership.find(each, self.replica_id) is None for each in (members, self._log.members)):
+        if all(membership.find(each, self.replica_id) is None for each in (members, self.raft_log.members)):
             raise ReplicaRemovedError(
                 f"this head (replica {self.replica_id.hex()}) was removed from the cluster; the heads are "
                 f"{membership.show(members)}. To add it again, empty its directory and let it join (ftray heads add)"
@@ -543,8 +550,8 @@ class RaftReplica:
 
     def _follow_table(self) -> None:
         """Updates the engine with the log's membership."""
-        members = self._log.members
-        engine, elections = self._engine, self._elections
+        members = self.raft_log.members
+        engine, elections = self.engine, self._elections
         if members is self._table or engine is None or elections is None:
             return
         self._table = members
@@ -557,25 +564,25 @@ class RaftReplica:
 
     def on_active(self) -> None:
         """For `Peers`: this replica has become active."""
-        if self._engine is None:
-            self._engine = Engine(self, self._log, self.replica_id, self._now_ms, self._rng, self._timeouts)
-            self._elections = Elections(self._engine, self._rng, self._timeouts, self.on_send)
+        if self.engine is None:
+            self.engine = Engine(self, self.raft_log, self.replica_id, self._now_ms, self._rng, self._timeouts)
+            self._elections = Elections(self.engine, self._rng, self._timeouts, self.on_send)
             self._leading = Leading(
-                self.endpoint, self.replica_id, self._engine, self._log, self._desk, self._sender, lambda: self.state,
-                self._follow_table, self.value_bytes_max, self._peers.older_than, self._timeouts,
+                self.endpoint, self.replica_id, self.engine, self.raft_log, self.pending, self._sender,
+                lambda: self.state, self._follow_table, self.value_bytes_max, self._peers.older_than, self._timeouts,
             )  # fmt: skip
             self._leading.stopping = self._resigning
-            self._idle = Idle(self._engine, self._elections, self._leading, self._desk, self._log, self._now_ms)
+            self._idle = Idle(self.engine, self._elections, self._leading, self.pending, self.raft_log, self._now_ms)
         self._follow_table()
 
     def on_peer(self, peer: bytes) -> None:
         """For `Peers`: a link to that member has opened."""
-        if self._engine is not None:
-            self._engine.connected(peer)
+        if self.engine is not None:
+            self.engine.connected(peer)
 
     def on_peer_lost(self, peer: bytes) -> None:
         """For `Peers`: the link to that member is gone."""
-        engine, elections = self._engine, self._elections
+        engine, elections = self.engine, self._elections
         self._sender.drop(peer)
         if engine is not None and elections is not None:
             engine.disconnected(peer)
@@ -610,10 +617,10 @@ class RaftReplica:
         self._saving.compactor.begin()
 
     def _picture(self) -> tuple[int, Source] | None:
-        return None if self._engine is None else (self._engine.last_applied, self.state.picture())
+        return None if self.engine is None else (self.engine.last_applied, self.state.picture())
 
     def _send_part(self, peer: bytes, made: Made, offset: int) -> None:
-        self.on_send(peer, part_of(made, offset, self._log.term, self.round))
+        self.on_send(peer, part_of(made, offset, self.raft_log.term, self.round))
 
     def _install(self, engine: Engine, data: bytes, part: m.SnapshotPart) -> bool:
         """Installs the leader's snapshot. False if the disk is full: it will be resent.
@@ -621,9 +628,9 @@ class RaftReplica:
         Raises UnreadableSnapshotError (this head can't follow; its data is unchanged) and DivergedError.
         """
         self._saving.give_up()
-        body, state = sent(data, self._log.journal.cluster_id)
+        body, state = sent(data, self.raft_log.journal.cluster_id)
         try:
-            self._log.install(body, data, part.index, part.index_term)
+            self.raft_log.install(body, data, part.index, part.index_term)
         except JournalWriteError as error:
             log.error("%s; the leader's snapshot can't be kept", error)
             return False

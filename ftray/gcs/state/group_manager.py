@@ -252,6 +252,11 @@ class GroupManager:
         watched = self._watched[group_id]
         return min(watched.due_ms or inf, inf if watched.say_ms is None else watched.say_ms)
 
+    @property
+    def tracked_count(self) -> int:
+        """For leak checks: the number of groups."""
+        return len(self._watched)
+
     def pending_reason(self, group_id: bytes) -> str:
         """A human-readable reason why the group's creation or removal is pending; empty if none."""
         watched = self._watched.get(group_id)

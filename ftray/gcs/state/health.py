@@ -220,6 +220,11 @@ class NodeHealth:
         due_ms = suspicion.checked_ms + suspicion.period_ms
         return min(due_ms, first_ms) if suspicion.checked_ms < first_ms else due_ms
 
+    @property
+    def tracked_count(self) -> int:
+        """For leak checks: the number of nodes."""
+        return len(self._nodes)
+
     def suspects(self) -> list[bytes]:
         return list(self._suspicion.suspects)
 

@@ -249,6 +249,11 @@ class ActorManager:
         ]
         return min(times) if times else None
 
+    @property
+    def tracked_count(self) -> int:
+        """For leak checks: the number of actors, sent requests and resource holds."""
+        return sum(1 + len(each.told) for each in self._watched.values()) + self._placement.hold_count
+
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""
         watched = self._watched.get(actor_id)

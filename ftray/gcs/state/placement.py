@@ -128,6 +128,11 @@ class Placement:
         if node is not None:
             node.silent = True
 
+    @property
+    def hold_count(self) -> int:
+        """For leak checks: the number of holds."""
+        return len(self._holds)
+
     def silent(self) -> int:
         """The number of silent nodes."""
         return sum(node.silent for node in self._nodes.values())

@@ -170,6 +170,11 @@ class GcsState:
         fresh, self._fresh = self._fresh, []
         return fresh
 
+    @property
+    def ring_count(self) -> int:
+        """For leak checks: the number of changes kept for watchers."""
+        return len(self._ring)
+
     def changes_since(self, revision: int, tables: Iterable[Table] | None = None) -> Sequence[Change] | _Compacted:
         """Changes after `revision` to the tables (default: all), oldest first, or COMPACTED.
 

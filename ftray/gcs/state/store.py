@@ -254,6 +254,11 @@ class Store:
     def _groups(self, index_key: IndexKey) -> list[GroupRecord]:
         return [self.placement_groups[key] for key in sorted(self._index.get(index_key, ()))]
 
+    @property
+    def index_count(self) -> int:
+        """For leak checks: the number of index keys."""
+        return len(self._index)
+
     def index_faults(self) -> Iterator[str]:
         """Differences between the indices and the tables (there must be none)."""
         fresh = Store()
