@@ -37,7 +37,7 @@ _WHERE = {
     "wait": "ftray.api.objects",
     "cancel": "ftray.api.cancel",
     "cancel_all": "ftray.api.cancel",
-    "ObjectRef": "ftray.worker.objects.refs",
+    "ObjectRef": "ftray.api.objects",
     "ObjectRefGenerator": "ftray.api.generators",
     "DynamicObjectRefGenerator": "ftray.api.generators",
     "method": "ftray.api.actor",
@@ -131,9 +131,9 @@ if TYPE_CHECKING:
     from ftray.api.lifecycle import init as init
     from ftray.api.lifecycle import is_initialized as is_initialized
     from ftray.api.lifecycle import shutdown as shutdown
+    from ftray.api.objects import ObjectRef as ObjectRef
     from ftray.api.objects import get as get
     from ftray.api.objects import put as put
     from ftray.api.objects import wait as wait
     from ftray.api.remote_function import remote as remote
     from ftray.api.timeline import timeline as timeline
-    from ftray.worker.objects.refs import ObjectRef as ObjectRef

@@ -416,7 +416,7 @@ class Cluster:
             import ftray
             from ftray.api import lifecycle
 
-            session = lifecycle._session
+            session = lifecycle.current_session()
             if session is not None and str(session.session_dir).startswith(self.session_root + os.sep):
                 ftray.shutdown()
         for node in self.nodes:

@@ -109,7 +109,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 20))
     def die(self, number: int) -> None:
-        self.pool.gone(self.pick(number), self.now_ms)
+        self.pool.on_exited(self.pick(number), self.now_ms)
 
     @rule()
     def expire(self) -> None:

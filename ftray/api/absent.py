@@ -21,7 +21,7 @@ ABSENT = {
     "ftray.util.collective": "use torch.distributed or MPI between your actors",
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
     "ftray.util.rpdb": "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it",
-    "ftray.util.iter": "use a generator task, whose references come one by one",
+    "ftray.util.iter": "use a generator task, which yields its references one by one",
     "ftray.util.client": "`ftray.init(address=...)` joins a cluster that has a node on this machine",
     "ftray.client": "`ftray.init(address=...)` joins a cluster that has a node on this machine",
     "ftray.job_submission": "run your program on a machine of the cluster, with FTRAY_ADDRESS=auto",

@@ -131,8 +131,8 @@ class ActorClass(Makes[T, P]):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             name = self.__wrapped__.__name__
             raise TypeError(
-                f"actors are not made by calling the class: use {name}.remote(...), or {name}.__wrapped__(...) for an "
-                "object here"
+                f"an actor class cannot be instantiated directly: use {name}.remote(...), or "
+                f"{name}.__wrapped__(...) for a local object"
             )
 
     # --- making actors ------------------------------------------------------------------------------------------------
@@ -404,10 +404,10 @@ def _handle_of(core: Core, record: ActorRecord) -> ActorHandle | None:
         return None
     named = msgspec.msgpack.decode(answer.message, type=NamedFacts)
     handle = _new_handle(core, record, named.owner_endpoint, named.facts)
-    return handle if _is_held(core, handle._ftray_ref) else None
+    return handle if _keeps_actor_alive(core, handle._ftray_ref) else None
 
 
-def _is_held(core: Core, ref: ObjectRef[Any]) -> bool:
+def _keeps_actor_alive(core: Core, ref: ObjectRef[Any]) -> bool:
     """Whether a new handle keeps its actor alive, that is, the owner counted it before the last other handle was
     released. If the owner is too busy to reply soon, the GCS record is trusted."""
     try:

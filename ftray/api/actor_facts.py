@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.api.options import exception_names, items_ahead, return_count
+from ftray.api.options import backpressure_limit, exception_names, return_count
 from ftray.api.signatures import Arity, signature_of, text_of
 
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
@@ -85,7 +85,7 @@ def _method_table(cls: type, members: list[tuple[str, Any]]) -> dict[str, Method
         if name.startswith("__") and name.endswith("__") and name != "__call__":
             if hasattr(object, name) or name in _NOT_CALLED:
                 continue
-        takes = _taken(defined_as(cls, name), member)
+        takes = _signature_text(defined_as(cls, name), member)
         table[name] = _method_facts(member, getattr(member, "__ftray_method_options__", {}), takes)
     return table
 
@@ -106,7 +106,7 @@ def needs_instance(defined: Any, member: Any) -> bool:
     return defined is member and callable(member) and hasattr(type(member), "__get__")
 
 
-def _taken(defined: Any, member: Any) -> str:
+def _signature_text(defined: Any, member: Any) -> str:
     """Returns the method's signature as a caller sees it, as text."""
     if needs_instance(defined, member):
         return text_of(signature_of(member), bound=True)
@@ -116,7 +116,7 @@ def _taken(defined: Any, member: Any) -> str:
 
 
 def _method_facts(method: Any, options: Mapping[str, Any], takes: str) -> MethodFacts:
-    ahead_max = items_ahead(options, -1)
+    ahead_max = backpressure_limit(options, -1)
     return MethodFacts(
         num_returns=return_count(options, method),
         group=options.get("concurrency_group") or "",

@@ -13,12 +13,12 @@ import msgspec
 from ftray.api.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.arguments import pack
 from ftray.api.entry import running_core
-from ftray.api.generators import returned
+from ftray.api.generators import generator_result
 from ftray.api.options import (
     METHOD_OPTIONS,
+    backpressure_limit,
     check_options,
     exception_names,
-    items_ahead,
     missing,
     return_count,
 )
@@ -66,7 +66,7 @@ class _Method:
         kinds = options.get("retry_exceptions")
         new.retry_exceptions = self.retry_exceptions if kinds is None else exception_names(kinds)
         new.group = options.get("concurrency_group") or self.group
-        new.ahead_max = items_ahead(options, self.ahead_max)
+        new.ahead_max = backpressure_limit(options, self.ahead_max)
         return new
 
     def facts(self) -> MethodFacts:
@@ -82,7 +82,7 @@ class _Method:
         )
 
 
-EVERY_ACTORS = {
+BUILTIN_METHODS = {
     "__ftray_ready__": MethodFacts(takes="()"),
     "__ftray_call__": MethodFacts(takes="(function, /, *args, **kwargs)"),
     "__ftray_terminate__": MethodFacts(takes="()", max_task_retries=0),
@@ -95,8 +95,8 @@ def _facts_of(name: str, of: HandleFacts) -> tuple[str, MethodFacts | None]:
     """Returns the method's name in the worker and its metadata, which is None if there is no such method."""
     if name.startswith(("__ray_", "__ftray_")):
         own = name.replace("__ray_", "__ftray_")
-        if own in EVERY_ACTORS:
-            return own, EVERY_ACTORS[own]
+        if own in BUILTIN_METHODS:
+            return own, BUILTIN_METHODS[own]
     return name, of.methods.get(name)
 
 
@@ -143,7 +143,7 @@ class ActorHandle(Of[T_co]):
         return ActorMethod(self, found)
 
     def __dir__(self) -> list[str]:
-        return sorted({*super().__dir__(), *self._ftray_facts.methods} - {*EVERY_ACTORS})
+        return sorted({*super().__dir__(), *self._ftray_facts.methods} - {*BUILTIN_METHODS})
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _load_handle, (self._ftray_ref, msgspec.msgpack.encode(self._ftray_facts))
@@ -254,5 +254,5 @@ class ActorMethod(Method[P, R]):
         if count == 0:
             return None
         if count < 0:
-            return returned(core, task_id, count)
+            return generator_result(core, task_id, count)
         return [ObjectRef(object_id, core.objects) for object_id in return_ids(task_id, count)]

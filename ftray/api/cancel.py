@@ -42,7 +42,7 @@ def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, rec
                 f"ftray.cancel takes an ObjectRef or ObjectRefGenerator, or a list of them, not {type(each).__name__}"
             )
     _check_flags(force=force, recursive=recursive)
-    checked: list[Any] = [each._generator_ref if isinstance(each, ObjectRefGenerator) else each for each in refs]
+    checked: list[Any] = [each._ftray_completion_ref if isinstance(each, ObjectRefGenerator) else each for each in refs]
     for each in checked:
         check_current(each)
     core.runtime.check_entry()

@@ -17,9 +17,9 @@ from ftray.session.spec import NodeSpec
 
 log = logging.getLogger("ftray")
 
-OF_INIT = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object_store_memory")
+INIT_ARGUMENTS = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object_store_memory")
 """These have the same meaning as in `init`."""
-_OF_RAYS_MACHINERY = (
+_RAY_ONLY_ARGUMENTS = (
     "dashboard", "include_", "metrics_", "min_worker_port", "max_worker_port", "node_ip_address", "node_manager_port",
     "node_name", "object_manager_port", "plasma_", "ray_client_server_port", "raylet_ip_address", "redis_",
     "runtime_env_agent_port", "temp_dir", "worker_port_list",
@@ -32,7 +32,7 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
 
     Raises TypeError for an unknown name, TypeError or ValueError for invalid resources or labels.
     """
-    check_new_node({name: given.get(name) for name in OF_INIT})
+    check_new_node({name: given.get(name) for name in INIT_ARGUMENTS})
     known = {field.name for field in msgspec.structs.fields(NodeSpec)}
     fields: dict[str, Any] = {}
     for name, value in given.items():
@@ -43,11 +43,11 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
             fields["config"] = {**config, **_settings(value)}
         elif name in known:
             fields[name] = dict(value) if isinstance(value, Mapping) else value
-        elif not name.startswith(_OF_RAYS_MACHINERY):
+        elif not name.startswith(_RAY_ONLY_ARGUMENTS):
             from difflib import get_close_matches
 
-            near = get_close_matches(name, [*OF_INIT, *known], 1)
-            hint = f"; did you mean {near[0]!r}?" if near else f": it has {', '.join(OF_INIT)}"
+            near = get_close_matches(name, [*INIT_ARGUMENTS, *known], 1)
+            hint = f"; did you mean {near[0]!r}?" if near else f": it has {', '.join(INIT_ARGUMENTS)}"
             raise TypeError(f"a node of a test cluster has no argument {name!r}{hint}")
     return fields
 
@@ -61,5 +61,5 @@ def _settings(given: Any) -> dict[str, Any]:
     ours = {field.name for field in msgspec.structs.fields(Config)}
     others = sorted(str(name) for name in given if name not in ours)
     if others:
-        log.warning("settings that ftray does not have are left out of _system_config: %s", ", ".join(others))
+        log.warning("ignoring unknown settings in _system_config: %s", ", ".join(others))
     return {name: value for name, value in given.items() if name in ours}

@@ -25,7 +25,7 @@ from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
 from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.waiting import Answer, block
 
-ENDS_TOLD_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 
 
 class Id(str):
@@ -279,12 +279,12 @@ def available_resources() -> dict[str, float]:
     """The cluster's currently free resources. A task's resources are free once `get` has returned its result; an
     actor's once it is killed or its last handle is released."""
     core = running_core()
-    _tell_ends(core)
+    _flush_releases(core)
     answer = ask_raylet("resources", asker=core.runtime.worker_id.hex())
     return {name: max(0.0, amount) for name, amount in answer["available"].items()}
 
 
-def _tell_ends(core: Core) -> None:
+def _flush_releases(core: Core) -> None:
     """Waits until the GCS knows of the actors whose last handle this process has released."""
     core.runtime.check_entry()
     answer = Answer()
@@ -296,4 +296,4 @@ def _tell_ends(core: Core) -> None:
         # Commands are applied in order, so this no-op completes after all pending ones.
         core.gcs.command(KvDelete(HANDLES, b""), answer.give)
         core.runtime.flush()
-    block(core.runtime.reactor, answer.waiter, ENDS_TOLD_S)
+    block(core.runtime.reactor, answer.waiter, FLUSH_TIMEOUT_S)

@@ -45,15 +45,17 @@ def _begin(given: Any) -> Core:
             return running_core()  # raises NotInitializedError
     if fork_guard.forked:
         raise NotInitializedError(
-            "a child made by os.fork has no part in its parent's session: call ftray.init() first to have its own"
+            "a forked child cannot use its parent's session: call ftray.init() in it to start its own"
         )
     if system.current_thread().name.startswith(OWN_THREADS):
         return running_core()  # this thread's session has just ended
     if _is_ending():
-        raise NotInitializedError("this program is ending, and a call begins no session then: call ftray.init() first")
-    from ftray.api.lifecycle import begin_unasked
+        raise NotInitializedError(
+            "ftray does not start automatically while the interpreter exits: call ftray.init() first"
+        )
+    from ftray.api.lifecycle import auto_init
 
-    return begin_unasked()
+    return auto_init()
 
 
 def _is_ending() -> bool:

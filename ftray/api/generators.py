@@ -28,7 +28,7 @@ log = logging.getLogger("ftray.worker")
 R = TypeVar("R")
 
 
-def returned(core: Core, task_id: bytes, num_returns: int) -> Any:
+def generator_result(core: Core, task_id: bytes, num_returns: int) -> Any:
     """Builds the return value of a generator task call."""
     if num_returns == DYNAMIC:
         return ObjectRef(return_id(task_id, 0), core.objects)
@@ -44,23 +44,23 @@ class ObjectRefGenerator(Generic[R]):
     Dropping it stops the task, unless `completed()` is held. It cannot leave the calling process.
     """
 
-    __slots__ = ("__weakref__", "_core", "_generator_ref", "_handle_id", "_record")
+    __slots__ = ("__weakref__", "_core", "_ftray_completion_ref", "_ftray_handle_id", "_record")
 
     def __init__(self, core: Core, task_id: bytes) -> None:
         self._core = core
-        self._handle_id = return_id(task_id, HANDLE_INDEX)
-        self._generator_ref: ObjectRef[None] = ObjectRef(return_id(task_id, COMPLETION_INDEX), core.objects)
+        self._ftray_handle_id = return_id(task_id, HANDLE_INDEX)
+        self._ftray_completion_ref: ObjectRef[None] = ObjectRef(return_id(task_id, COMPLETION_INDEX), core.objects)
         self._record: StreamRecord = core.streams.records[task_id]
 
     def __del__(self) -> None:
         try:
-            self._core.runtime.released.append(self._handle_id)
+            self._core.runtime.released.append(self._ftray_handle_id)
         except AttributeError:
             pass  # created without __init__
 
     @property
     def _task_id(self) -> bytes:
-        return self._handle_id[:16]
+        return self._ftray_handle_id[:16]
 
     def __repr__(self) -> str:
         return f"ObjectRefGenerator({self._task_id.hex()})"
@@ -82,7 +82,7 @@ class ObjectRefGenerator(Generic[R]):
             self._wait(waiter, head_id)
 
     def _wait(self, waiter: Waiter, head_id: bytes) -> None:
-        check_current(self._generator_ref)
+        check_current(self._ftray_completion_ref)
         core = self._core
         warning_s = core.runtime.config.wait_warning_ms / 1000.0
         done = False
@@ -109,7 +109,7 @@ class ObjectRefGenerator(Generic[R]):
                 raise StopAsyncIteration
             done = False
             try:
-                check_current(self._generator_ref)
+                check_current(self._ftray_completion_ref)
                 await waiter.wait()
                 done = True
             finally:
@@ -123,7 +123,7 @@ class ObjectRefGenerator(Generic[R]):
 
         Waiting for it lifts the limit on unread items, because the task may have to yield more before it ends.
         """
-        return self._generator_ref
+        return self._ftray_completion_ref
 
     def next_ready(self) -> bool:
         """Whether `next` would return a reference immediately. False at the end."""
@@ -135,7 +135,7 @@ class ObjectRefGenerator(Generic[R]):
         state = self._record.state
         return state.over and state.read == state.arrived
 
-    def _peek(self) -> NextItem:
+    def _ftray_peek(self) -> NextItem:
         """Returns the item that `wait` watches for this generator."""
         core = self._core
         record = self._record
@@ -215,7 +215,7 @@ def wait_mixed(
     core: Core, waited: Sequence[Any], num_returns: int, timeout_s: float | None
 ) -> tuple[list[Any], list[Any]]:
     """`ObjectPlane.wait` for references and generators."""
-    looked = [each._peek() if isinstance(each, ObjectRefGenerator) else each for each in waited]
+    looked = [each._ftray_peek() if isinstance(each, ObjectRefGenerator) else each for each in waited]
     given = {id(look): each for look, each in zip(looked, waited, strict=True)}
     ready, rest = core.objects.wait(looked, num_returns, timeout_s)
     return [given[id(look)] for look in ready], [given[id(look)] for look in rest]

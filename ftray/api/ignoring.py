@@ -132,7 +132,7 @@ def _bracket(match: re.Match[str]) -> str:
         if low:
             ranges.append((ord(low), max(ord(low), ord(high or low))))  # the first character always matches
         elif name not in _CLASSES:
-            raise ValueError(f"there is no class of characters {name!r}")
+            raise ValueError(f"unknown character class {name!r}")
         else:
             ends = [ord(char) for char in _CLASSES[name]]
             ranges += zip(ends[::2], ends[1::2])

@@ -79,7 +79,7 @@ def join(
             info["raylet_endpoint"],
             RegisterClient(
                 worker_id, system.getpid(), endpoint, True, b"", shown(" ".join(sys.argv))[:500], namespace,
-                log_to_driver, *_places(), trace is not None,
+                log_to_driver, *_import_paths_and_cwd(), trace is not None,
             ),
         )  # fmt: skip
         with core.runtime.lock:
@@ -152,7 +152,7 @@ def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
         raise
 
 
-def _places() -> tuple[tuple[str, ...], str]:
+def _import_paths_and_cwd() -> tuple[tuple[str, ...], str]:
     """Returns the driver's import paths and working directory. The latter is empty if it was deleted; the workers then
     have none either."""
     try:
@@ -164,10 +164,10 @@ def _places() -> tuple[tuple[str, ...], str]:
 
 def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
     """Adds this process's thread-count variables to the job's environment, since a running node cannot inherit them."""
-    said = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
-    if not said:
+    counts = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
+    if not counts:
         return runtime_env
-    return {**(runtime_env or {}), "env_vars": {**said, **((runtime_env or {}).get("env_vars") or {})}}
+    return {**(runtime_env or {}), "env_vars": {**counts, **((runtime_env or {}).get("env_vars") or {})}}
 
 
 def leave(core: Core, node_ends: bool = True) -> None:
@@ -179,13 +179,13 @@ def leave(core: Core, node_ends: bool = True) -> None:
 
         hand_over(core)
     with core.runtime.lock:
-        goodbye = not core.runtime.closed
-        if goodbye:
+        connected = not core.runtime.closed
+        if connected:
             core.raylet.send(Unregister("shutdown"))
             core.runtime.flush()
-    if goodbye:
+    if connected:
         flush_before_exit(core.runtime, core.raylet.link)
-    if goodbye and (core.raylet.log_sink is not None or core.raylet.trace_sink is not None):
+    if connected and (core.raylet.log_sink is not None or core.raylet.trace_sink is not None):
         block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.runtime.lock:
         if not core.runtime.closed:

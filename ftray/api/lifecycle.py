@@ -34,7 +34,7 @@ _registered_at_fork = False
 _session: Session | None = None
 _node: NodeProcess | None = None
 """The node that this process started. It is set before the session begins."""
-_changing = threading.RLock()
+_session_lock = threading.RLock()
 """Held while a session begins or ends."""
 _starting = False
 
@@ -42,13 +42,13 @@ _starting = False
 class Session:
     """Returned by `init`: information about the session, and a context manager that ends it."""
 
-    def __init__(self, core: Any, info: Mapping[str, Any], printer: Any) -> None:
+    def __init__(self, core: Any, info: Mapping[str, Any], printer: Any, trace: Any = None) -> None:
         from ftray.session.addresses import address_of
 
-        self._core = core
-        self._printer = printer
-        self._trace: Any = None
-        self.unasked = False
+        self._ftray_core = core
+        self._ftray_printer = printer
+        self._ftray_trace = trace
+        self.auto_initialized = False
         """Whether the first API call started the session, rather than `init`."""
         self.address_info: dict[str, Any] = {name: value for name, value in info.items() if name != "token"}
         """Information about the node. Other drivers and the CLI connect to its `address`."""
@@ -59,7 +59,7 @@ class Session:
     @property
     def trace_dir(self) -> str:
         """The directory with `events.jsonl` and, after the session ends, `trace.json`; empty without `trace=True`."""
-        return self._trace.folder if self._trace is not None else ""
+        return self._ftray_trace.folder if self._ftray_trace is not None else ""
 
     @property
     def dashboard_url(self) -> str:
@@ -81,7 +81,7 @@ class Session:
 
     def __repr__(self) -> str:
         where = f"node {self.node_id[:12]}, logs in {self.session_dir}/logs" if self.session_dir else "in this process"
-        return f"<ftray session{' that has ended' if self._core.runtime.closed else ''}, {where}>"
+        return f"<ftray session{' that has ended' if self._ftray_core.runtime.closed else ''}, {where}>"
 
 
 def init(
@@ -143,51 +143,51 @@ def init(
         "object_store_memory": object_store_memory,
     }  # fmt: skip
     global _starting
-    with _changing:
+    with _session_lock:
         if _starting:  # re-entered on this thread
             from ftray.exceptions import ReentrantCallError
 
             raise ReentrantCallError("a finaliser or signal handler called ftray while it had interrupted ftray.init()")
-        running = _running()
+        running = current_session()
         if running is not None:
             if ignore_reinit_error:
                 return running
             from ftray.exceptions import AlreadyInitializedError
 
-            raise AlreadyInitializedError(_why_not_again(running))
+            raise AlreadyInitializedError(_already_initialized_message(running))
         _starting = True
         try:
             if local_mode:
-                return _begin_here(address, new_node, namespace or "", runtime_env, _system_config)
+                return _start_session(address, new_node, namespace or "", runtime_env, _system_config)
             return _begin(address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace)
         finally:
             _starting = False
 
 
-def begin_unasked() -> Core:
+def auto_init() -> Core:
     """Returns this process's core, starting a session as `init()` does if needed. Raises the errors of `init`."""
     from ftray.worker.core import core_or_none, get_core
 
-    with _changing:
+    with _session_lock:
         if core_or_none() is None:
-            init().unasked = True
+            init().auto_initialized = True
         return get_core()
 
 
-def _running() -> Session | None:
+def current_session() -> Session | None:
     """Returns the session of this driver or worker."""
     if _session is not None:
         return _session
     return _session_of_worker() if is_initialized() else None
 
 
-def _why_not_again(running: Session) -> str:
+def _already_initialized_message(running: Session) -> str:
     if running is not _session:
         return (
             "a task or actor belongs to the session that runs it: leave ftray.init() out, or pass "
             "ignore_reinit_error=True"
         )
-    if running.unasked:
+    if running.auto_initialized:
         return (
             "a session runs already: the first call of ftray has started it. Call ftray.init() before that one, call "
             "ftray.shutdown() first, or pass ignore_reinit_error=True"
@@ -245,13 +245,12 @@ def _begin(
         if node is not None:
             node.stop()
         raise
-    _session = Session(core, info, printer)
-    _session._trace = traced
+    _session = Session(core, info, printer, traced)
     atexit.register(shutdown)
     return _session
 
 
-def _begin_here(
+def _start_session(
     address: str | None,
     new_node: Mapping[str, Any],
     namespace: str,
@@ -275,8 +274,8 @@ def _begin_here(
 
 def _in_child() -> None:
     """Clears the session and the node in a child of `os.fork`."""
-    global _session, _node, _changing, _starting
-    _changing, _starting = threading.RLock(), False
+    global _session, _node, _session_lock, _starting
+    _session_lock, _starting = threading.RLock(), False
     _session = _node = None
 
 
@@ -334,7 +333,7 @@ def _find(address: str) -> dict[str, Any]:
 def shutdown() -> None:
     """Ends the session. Everything that it started has stopped on return. Does nothing without a session."""
     global _session, _node
-    with _changing:
+    with _session_lock:
         session, _session = _session, None
         if session is None:
             return
@@ -342,15 +341,15 @@ def shutdown() -> None:
         from ftray.api.joining import leave
 
         try:
-            leave(session._core, node_ends=_node is not None)
+            leave(session._ftray_core, node_ends=_node is not None)
         finally:
             node, _node = _node, None
             if node is not None:
                 node.stop()
-        if session._printer is not None:
-            session._printer.close()
-        if session._trace is not None:
-            session._trace.close()
+        if session._ftray_printer is not None:
+            session._ftray_printer.close()
+        if session._ftray_trace is not None:
+            session._ftray_trace.close()
 
 
 def is_initialized() -> bool:

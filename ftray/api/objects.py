@@ -13,7 +13,8 @@ from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
 from ftray.serialization.codec import serialize
 from ftray.worker.core import process
-from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.objects.refs import ObjectRef as ObjectRef
+from ftray.worker.objects.refs import check_current
 
 if TYPE_CHECKING:
     from ftray.api.typed import Exactly, Untyped
@@ -60,7 +61,7 @@ def get(refs: Any, *, timeout: float | None = None) -> Any:
             check_current(refs)
         return core.objects.get_one(refs, timeout)
     if isinstance(refs, ObjectRefGenerator):
-        check_current(refs._generator_ref)
+        check_current(refs._ftray_completion_ref)
         return refs
     if isinstance(refs, DynamicObjectRefGenerator):
         return refs
@@ -121,7 +122,7 @@ def wait(
         ids = set()
     if not ids:
         checked = check_refs(refs, "wait", generators)
-        ids = {ref._handle_id if isinstance(ref, ObjectRefGenerator) else ref._id for ref in checked}
+        ids = {ref._ftray_handle_id if isinstance(ref, ObjectRefGenerator) else ref._id for ref in checked}
     if not checked:
         return [], []
     if isinstance(num_returns, bool) or not isinstance(num_returns, int):
@@ -164,7 +165,7 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
             if isinstance(ref, ObjectRefGenerator):
                 if generators is None:
                     raise TypeError(_no_generator(call))
-                check_current(ref._generator_ref)
+                check_current(ref._ftray_completion_ref)
                 generators.append(ref)
                 continue
             if isinstance(ref, DynamicObjectRefGenerator) and generators is not None and call == "get":

@@ -14,7 +14,7 @@ from ftray.scheduling.resources import parse_resources
 from ftray.wire.messages import DYNAMIC, STREAMING
 from ftray.wire.text import is_text
 
-RETURN_WORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
+NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
 NO_BOUND = -1
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
@@ -47,7 +47,7 @@ METHOD_OPTIONS = frozenset(
 )
 
 
-OF_TASKS_ALONE = {
+TASK_ONLY_OPTIONS = {
     "speculative": "its state is in one process, and what a second run of a call did to another would be lost"
 }
 """Task-only option -> the reason why actors lack it."""
@@ -56,8 +56,8 @@ OF_TASKS_ALONE = {
 def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) -> None:
     """Raises TypeError for an unknown option, ValueError or TypeError for a wrong value."""
     for name, value in options.items():
-        if name not in known and name in OF_TASKS_ALONE:
-            raise TypeError(f"{name} is an option of tasks, not of {what}: {OF_TASKS_ALONE[name]}")
+        if name not in known and name in TASK_ONLY_OPTIONS:
+            raise TypeError(f"{name} is an option of tasks, not of {what}: {TASK_ONLY_OPTIONS[name]}")
         if name not in known:
             from difflib import get_close_matches
 
@@ -91,7 +91,7 @@ def _check_value(name: str, value: Any, what: str) -> None:
             raise TypeError(f"{name} of {what} must be the name of a group, not {value!r}")
     elif name == "num_returns":
         if isinstance(value, str):
-            if value not in RETURN_WORDS:
+            if value not in NUM_RETURNS_KEYWORDS:
                 raise ValueError(
                     f'num_returns of {what} must be a whole number from 0, "streaming" or "dynamic", not {value!r}'
                 )
@@ -173,10 +173,10 @@ def return_count(options: Mapping[str, Any], function: Any) -> int:
     if count is None:
         generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         return STREAMING if generates else 1
-    return RETURN_WORDS[count] if isinstance(count, str) else int(count)
+    return NUM_RETURNS_KEYWORDS[count] if isinstance(count, str) else int(count)
 
 
-def items_ahead(options: Mapping[str, Any], default: int) -> int:
+def backpressure_limit(options: Mapping[str, Any], default: int) -> int:
     """Returns the wire value of a streaming task's limit on unread items; 0 means it sets no limit."""
     for name in AHEAD_OPTIONS:
         bound = options.get(name)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ftray import system
-from ftray.api.screen import Screen, Shown
+from ftray.api.screen import OutputLine, Screen
 from ftray.wire.messages import LogLines
 from ftray.wire.text import colours_wanted
 from ftray.wire.threads import start_thread
@@ -65,13 +65,13 @@ class OutputPrinter:
             write(lines, dropped, self._screen)
 
 
-def _lines(message: LogLines) -> Iterator[Shown]:
+def _lines(message: LogLines) -> Iterator[OutputLine]:
     where = f", ip={message.host}" if message.host else ""
     for stream, name, pid, text in message.lines:
-        yield Shown(stream, f"pid={pid}{where}", name or "worker", text)
+        yield OutputLine(stream, f"pid={pid}{where}", name or "worker", text)
 
 
-def fold(lines: Iterable[Shown]) -> Iterator[Shown]:
+def fold(lines: Iterable[OutputLine]) -> Iterator[OutputLine]:
     """Deduplicates lines that several workers printed."""
     lines = list(lines)
     workers: dict[tuple[int, str, str], set[str]] = {}
@@ -96,12 +96,12 @@ def _columns(target: Any) -> int:
         return 0
 
 
-def write(lines: Iterable[Shown], dropped: int, screen: Screen) -> None:
+def write(lines: Iterable[OutputLine], dropped: int, screen: Screen) -> None:
     """Writes lines to the driver's streams. Lines for a closed stream are silently dropped."""
     folded = list(fold(lines))
     if dropped:
-        text = f"{dropped} lines of worker output were left out here; the session's log files have them"
-        folded.append(Shown(2, "", "ftray", text))
+        text = f"{dropped} lines of worker output were dropped here; the session's log files have them"
+        folded.append(OutputLine(2, "", "ftray", text))
     wanted = colours_wanted(os.environ)
     for number, target in ((1, sys.stdout), (2, sys.stderr)):
         if target is None:

@@ -325,7 +325,7 @@ def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple
         return before[1]
     if walk.odd:
         more = f" and {len(walk.odd) - _NAMED_MAX} more" if len(walk.odd) > _NAMED_MAX else ""
-        log.warning("%s: left out of %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
+        log.warning("%s: excluded from %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
     uri = _upload(core, field, full, _zip(field, full, prefix, members, core.runtime.config.package_bytes_max), "zip")
     newest_ns = max((member.mtime_ns for member in members), default=0)
     if newest_ns + _SETTLED_S * 1e9 < began_ns:

@@ -79,7 +79,7 @@ class PlacementGroup:
         object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
         value = serialize(self, "placement group").to_bytes()
 
-        def told(there: bool) -> None:
+        def on_result(there: bool) -> None:
             entry = core.runtime.entries.get(object_id)
             if entry is None or entry.state is not PENDING:
                 return
@@ -92,7 +92,7 @@ class PlacementGroup:
         with core.runtime.lock:
             core.runtime.process_releases()
             core.runtime.table.add_owned(object_id)
-            core.groups.when_settled(self._id, told)
+            core.groups.when_settled(self._id, on_result)
             core.runtime.flush()
         return ObjectRef(object_id, core.objects)
 
@@ -154,9 +154,9 @@ def placement_group(
     )  # fmt: skip
     if any(where):
         command = CreateGroupWhere(**structs.asdict(command), where=where)
-    result = _told(core, command, "the placement group")
+    result = _run_command(core, command, "the placement group")
     if not result.ok:
-        raise ValueError(f"the placement group can't be made: {result.message or result.code}")
+        raise ValueError(f"cannot create the placement group: {result.message or result.code}")
     return PlacementGroup(group_id, specs)
 
 
@@ -166,7 +166,9 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
     if not isinstance(placement_group, PlacementGroup):
         raise TypeError(f"remove_placement_group takes a PlacementGroup, not {placement_group!r}")
     if not placement_group.is_empty:
-        _told(running_core(), RemoveGroup(placement_group.binary(), "removed by request"), "the removal of the group")
+        _run_command(
+            running_core(), RemoveGroup(placement_group.binary(), "removed by request"), "the removal of the group"
+        )
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
@@ -255,7 +257,7 @@ def _conditions(selectors: Any, bundles: int) -> list[tuple[LabelRule, ...]]:
     return [rules_of_selector(each, f"bundle_label_selector[{index}]") for index, each in enumerate(selectors)]
 
 
-def _told(core: Core, command: Any, what: str) -> Result:
+def _run_command(core: Core, command: Any, what: str) -> Result:
     answer = Answer()
     with core.runtime.lock:
         core.gcs.command(command, answer.give)

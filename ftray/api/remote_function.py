@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Self, overload
 
 from ftray.api.arguments import pack
 from ftray.api.entry import get_core
-from ftray.api.generators import returned
+from ftray.api.generators import generator_result
 from ftray.api.options import (
     TASK_OPTIONS,
+    backpressure_limit,
     check_options,
     check_speculative,
     exception_names,
-    items_ahead,
     missing,
     resource_needs,
     return_count,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
     from ftray.api.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
 
-_LATE = frozenset(("_function", "_info", "_class", "_arity", "_num_returns"))
+_LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class", "_arity", "_num_returns"))
 """Attributes of a remote function that are set late."""
 
 
@@ -50,7 +50,7 @@ class RemoteFunction(Runs[F]):
     `num_returns`). Other attributes are read from the plain function, `__wrapped__`."""
 
     # A recursive remote function is part of the plain function's pickle, and is rebuilt while that function still lacks
-    # its defaults and attributes. So the function is inspected only on the first call (`_bind`).
+    # its defaults and attributes. So the function is inspected only on the first call (`_ftray_bind`).
 
     def __init__(self, function: Any, options: dict[str, Any], shared: dict[Any, Any] | None = None) -> None:
         functools.update_wrapper(self, function, ("__module__", "__doc__"), ())  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ class RemoteFunction(Runs[F]):
         check_speculative(options, function, self._what)
         self._placing = placing_of(options, resource_needs(options, 1.0), self._what)
         self._needs = self._placing.needs
-        self._inside: dict[bytes, RemoteFunction[F]] = {}
+        self._by_placement_group: dict[bytes, RemoteFunction[F]] = {}
         """Variants of this function, one for each placement group that captures its calls."""
         # A process that has used an accelerator holds device memory until it exits.
         runs = options.get("max_calls")
@@ -71,10 +71,10 @@ class RemoteFunction(Runs[F]):
         self._shared: dict[Any, Any] = {} if shared is None else shared
         """Session -> FunctionInfo; shared by all option sets of one function."""
         self._core: Core | None = None
-        self._info: FunctionInfo
+        self._ftray_info: FunctionInfo
         self._num_returns: int
         self._arity: Arity
-        self._class: ClassQueue
+        self._ftray_class: ClassQueue
         self._max_retries = 0
         self._node_retries: int | None = None
 
@@ -105,7 +105,7 @@ class RemoteFunction(Runs[F]):
         """Ray's legacy way to call with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
 
-    def _bind(self, core: Core) -> None:
+    def _ftray_bind(self, core: Core) -> None:
         """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
         info: FunctionInfo | None = self._shared.get(core.runtime.worker_id)
         if info is None:
@@ -121,7 +121,7 @@ class RemoteFunction(Runs[F]):
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
-        self._info = info
+        self._ftray_info = info
         self._arity = Arity(signature_of(self._function))
         self._num_returns = return_count(self._options, self._function)
         retries = self._options.get("max_retries")
@@ -130,7 +130,7 @@ class RemoteFunction(Runs[F]):
             core.runtime.config.task_node_retries if retries is None and self._max_retries > 0 else None
         )
         if self._num_returns == STREAMING:
-            self._ahead_max = items_ahead(self._options, core.runtime.config.generator_ahead_max)
+            self._ahead_max = backpressure_limit(self._options, core.runtime.config.generator_ahead_max)
         retriable = self._max_retries != 0
         info.speculative = info.speculative and retriable
         environment = core.runtime.environment
@@ -144,12 +144,12 @@ class RemoteFunction(Runs[F]):
         if placing.spread or placing.where is not None:
             key = (*key, placing.spread, placing.where)
         with core.runtime.lock:
-            self._class = core.submitter.dispatcher.class_for(key, self._needs, info.name, retriable)
-            self._class.environment = environment
-            self._class.spread, self._class.where = placing.spread, placing.where
-            if placing.group and not self._class.group:
-                self._class.group = placing.group[:GROUP_ID_BYTES]
-                core.groups.use(self._class)
+            self._ftray_class = core.submitter.dispatcher.class_for(key, self._needs, info.name, retriable)
+            self._ftray_class.environment = environment
+            self._ftray_class.spread, self._ftray_class.where = placing.spread, placing.where
+            if placing.group and not self._ftray_class.group:
+                self._ftray_class.group = placing.group[:GROUP_ID_BYTES]
+                core.groups.use(self._ftray_class)
         self._core = core
 
     @remote_attribute
@@ -163,11 +163,13 @@ class RemoteFunction(Runs[F]):
         core = core_or_none()
         if core is not self._core or core is None:
             core = get_core()
-            self._bind(core)
+            self._ftray_bind(core)
         context = current_task.get() or core.runtime.root_context
         place = context.place or core.runtime.actor_place
         if len(place) > GROUP_ID_BYTES and not is_placed(self._options):
-            inside = self._inside.get(place) or self._inside.setdefault(place, self.options(**captured(place)))
+            inside = self._by_placement_group.get(place) or self._by_placement_group.setdefault(
+                place, self.options(**captured(place))
+            )
             return inside.remote(*args, **kwargs)
         arity = self._arity
         if kwargs or not arity.low <= len(args) <= arity.high:
@@ -176,7 +178,8 @@ class RemoteFunction(Runs[F]):
         count = self._num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
-            task_id, self._info, count, self._max_retries, self._retry_exceptions, holds, b"", deps, self._class,
+            task_id, self._ftray_info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
+            self._ftray_class,
             not self._max_retries, self._node_retries,
         )  # fmt: skip
         if count < 0:
@@ -189,11 +192,11 @@ class RemoteFunction(Runs[F]):
         if count == 0:
             return None
         if count < 0:
-            return returned(core, task_id, count)
+            return generator_result(core, task_id, count)
         return [ObjectRef(object_id, core.objects) for object_id in return_ids(task_id, count)]
 
     def __getattr__(self, name: str) -> Any:
-        if name in _LATE:
+        if name in _LAZY_ATTRIBUTES:
             raise AttributeError(name)
         if (error := missing(name, f"{self._function.__name__}.remote(...)")) is not None:
             raise error
@@ -254,5 +257,5 @@ def _make(target: Any, options: dict[str, Any]) -> Any:
             "function, or make it a method of an actor"
         )
     if not callable(target) or not hasattr(target, "__name__"):
-        raise TypeError(f"@ftray.remote goes on a function or a class, not on {type(target).__name__}")
+        raise TypeError(f"@ftray.remote decorates a function or a class, not {type(target).__name__}")
     return RemoteFunction(target, options)

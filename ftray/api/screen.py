@@ -15,19 +15,19 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from unicodedata import combining, east_asian_width
 
-AGAIN = "\r\x1b[K"
+ERASE_LINE = "\r\x1b[K"
 """Erases the cursor's line."""
 PLAIN = "\x1b[0m"
-BESIDE = "  "
+SEPARATOR = "  "
 """Separates partial lines."""
-BESIDE_COLUMNS = 36
+PARTIAL_COLUMNS = 36
 """Minimum width of a partial line, enough for the prefix and the start of a progress bar. Excess lines are hidden."""
 PALETTE = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 """Prefix colours. Red is reserved for errors."""
 _COLOURS = re.compile(r"(\x1b\[[0-9;]*m)")
 
 
-class Shown(NamedTuple):
+class OutputLine(NamedTuple):
     """A line of worker output."""
 
     stream: int
@@ -61,42 +61,42 @@ class Screen:
         """Partial lines on the terminal, by stream and worker."""
         self._drawn = False
         """Whether they are drawn, with the cursor after them."""
-        self._said: dict[tuple[int, str], str] = {}
+        self._partial: dict[tuple[int, str], str] = {}
         """Partial lines written to a non-terminal."""
         self._colours: dict[str, int] = {}
 
-    def text(self, lines: Iterable[Shown], columns: int, colours: bool) -> str:
+    def text(self, lines: Iterable[OutputLine], columns: int, colours: bool) -> str:
         """Returns the text to write for `lines`. `columns` is the terminal width, or 0 for a non-terminal."""
         out: list[str] = []
         for line in lines:
-            said, source = self._said_by(line, colours), (abs(line.stream), line.worker)
+            label, source = self._prefix(line, colours), (abs(line.stream), line.worker)
             if columns:
                 if line.stream < 0:
-                    self._open[source] = said
+                    self._open[source] = label
                     continue
                 self._open.pop(source, None)
             elif line.stream < 0:
-                self._said[source] = said
-            elif self._said and self._said.pop(source, None) == said:
+                self._partial[source] = label
+            elif self._partial and self._partial.pop(source, None) == label:
                 continue
-            out.append(said + "\n")
+            out.append(label + "\n")
         if not columns:
             return "".join(out)
-        before = AGAIN if self._drawn else ""
+        before = ERASE_LINE if self._drawn else ""
         self._drawn = bool(self._open)
         return before + "".join(out) + self._side_by_side(columns - 1)  # a wrapped line could not be erased
 
-    def _said_by(self, line: Shown, colours: bool) -> str:
-        said, end = f"({line.name} {line.worker})" if line.worker else f"({line.name})", ""
+    def _prefix(self, line: OutputLine, colours: bool) -> str:
+        label, end = f"({line.name} {line.worker})" if line.worker else f"({line.name})", ""
         if colours:
             colour = self._colours.setdefault(line.worker, PALETTE[len(self._colours) % len(PALETTE)])
-            said = f"\x1b[{colour}m{said}{PLAIN}"
+            label = f"\x1b[{colour}m{label}{PLAIN}"
             end = PLAIN if "\x1b" in line.text else ""  # keeps the colour out of the driver's next line
-        return f"{said} {line.text}{end}"
+        return f"{label} {line.text}{end}"
 
     def _side_by_side(self, columns: int) -> str:
-        count = min(len(self._open), max(1, columns // BESIDE_COLUMNS))
+        count = min(len(self._open), max(1, columns // PARTIAL_COLUMNS))
         if not count:
             return ""
-        width = (columns - len(BESIDE) * (count - 1)) // count
-        return BESIDE.join([cut(said, width) for said in list(self._open.values())[:count]])
+        width = (columns - len(SEPARATOR) * (count - 1)) // count
+        return SEPARATOR.join([cut(label, width) for label in list(self._open.values())[:count]])

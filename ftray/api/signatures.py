@@ -20,13 +20,13 @@ from inspect import Parameter, Signature
 from types import FunctionType
 from typing import Any
 
-_AS_THEY_ARE: dict[str, Any] = {}
+_UNEVALUATED: dict[str, Any] = {}
 """Since Python 3.14 annotations are evaluated on access, and may use names that only type checkers import. These
 options avoid that evaluation."""
 if sys.version_info >= (3, 14):
     import annotationlib
 
-    _AS_THEY_ARE["annotation_format"] = annotationlib.Format.FORWARDREF
+    _UNEVALUATED["annotation_format"] = annotationlib.Format.FORWARDREF
 
 
 def signature_of(function: Callable[..., Any]) -> Signature | None:
@@ -36,13 +36,13 @@ def signature_of(function: Callable[..., Any]) -> Signature | None:
             if isinstance(function, type):
                 return signature_of(functools.partial(function.__init__, None))  # type: ignore[misc]
             if isinstance(function, FunctionType):
-                function = _silent(function)
-        return inspect.signature(function, follow_wrapped=False, **_AS_THEY_ARE)
+                function = _without_overrides(function)
+        return inspect.signature(function, follow_wrapped=False, **_UNEVALUATED)
     except (ValueError, TypeError):
         return None
 
 
-def _silent(function: FunctionType) -> FunctionType:
+def _without_overrides(function: FunctionType) -> FunctionType:
     """Returns a copy of the function without the attributes that can override its signature."""
     same = FunctionType(
         function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__

@@ -90,19 +90,19 @@ class ActorPool(Generic[V]):
 
         Submits all values immediately and discards unfetched earlier results. Iteration can continue after an error.
         """
-        self._give_up()
+        self._discard_pending()
         for value in values:
             self.submit(fn, value)
         return _Results(self, self.get_next)
 
     def map_unordered(self, fn: Fn[V], values: Iterable[V]) -> Iterator[Any]:
         """Like `map`, but yields results in completion order."""
-        self._give_up()
+        self._discard_pending()
         for value in values:
             self.submit(fn, value)
         return _Results(self, self.get_next_unordered)
 
-    def _give_up(self) -> None:
+    def _discard_pending(self) -> None:
         self._queue.clear()
         self._slots.clear()
         self._done.clear()
@@ -182,11 +182,11 @@ class ActorPool(Generic[V]):
         if index not in self._slots and (index < self._next_index or not self._queue):
             raise ValueError("get_next() cannot follow get_next_unordered(), which has returned later results already")
 
-        def there() -> _Slot | None:
+        def finished_slot() -> _Slot | None:
             slot = self._slots.get(index)
             return slot if slot is not None and slot.actor is None else None
 
-        slot = self._wait_for(there, timeout)
+        slot = self._wait_for(finished_slot, timeout)
         if slot is not None:
             return self._return(slot)
         waiting = self._slots.get(index)
@@ -212,9 +212,9 @@ class ActorPool(Generic[V]):
             done.popleft()
         return done[0] if done else None
 
-    def _wait_for(self, there: Callable[[], _Slot | None], timeout: float | None) -> _Slot | None:
+    def _wait_for(self, finished_slot: Callable[[], _Slot | None], timeout: float | None) -> _Slot | None:
         deadline = None if timeout is None else time.monotonic() + timeout
-        while (slot := there()) is None:
+        while (slot := finished_slot()) is None:
             if not self._slot_of and not self._idle:  # no actor is busy or idle
                 raise ValueError("the pool has no actors: push() one")
             left = None if deadline is None else deadline - time.monotonic()
@@ -307,7 +307,7 @@ class _Results(Iterator[Any]):
 def _check_actor(actor: Any, what: str) -> None:
     if not isinstance(actor, ActorHandle):
         hint = ": make one with .remote()" if callable(getattr(actor, "remote", None)) else ""
-        raise TypeError(f"{what} is no actor handle but {type(actor).__name__}{hint}")
+        raise TypeError(f"{what} must be an actor handle, not {type(actor).__name__}{hint}")
 
 
 def _death(result: Any) -> ActorDiedError | None:

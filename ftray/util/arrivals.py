@@ -55,7 +55,7 @@ class Arrivals:
         with core.runtime.lock:
             core.runtime.process_releases()
             if _closed:
-                _let_go(core)
+                _remove_waiters(core)
             entries, hang = core.runtime.entries, core.objects.hang
             for object_id in object_ids:
                 self.pending.add(object_id)
@@ -95,13 +95,13 @@ class Arrivals:
             core = self.core
             if not core.runtime.inside() and core.runtime.lock.acquire(blocking=False):
                 try:
-                    _let_go(core)
+                    _remove_waiters(core)
                 finally:
                     core.runtime.lock.release()
         self.arrived.clear()
 
 
-def _let_go(core: Core) -> None:
+def _remove_waiters(core: Core) -> None:
     """Unregisters closed instances. Call with the lock held."""
     while _closed:
         try:

@@ -81,18 +81,18 @@ class FtrayExecutor(BaseExecutor):
             max_workers = max(1, int(cpus / needs) if needs else int(cpus))
         self._max_workers = max_workers
         # Pack a `runtime_env` directory once, not for each function.
-        self._engine = Engine(core, max_workers, initializer, initargs, portable(options, core))
+        self._ftray_engine = Engine(core, max_workers, initializer, initargs, portable(options, core))
 
     def __del__(self) -> None:
-        engine = getattr(self, "_engine", None)  # missing if the arguments were invalid
+        engine = getattr(self, "_ftray_engine", None)  # missing if the arguments were invalid
         if engine is not None:
             # Submitted calls still finish, then the thread exits. No lock: a finalizer may run anywhere.
             engine.closing = True
-            engine.ring()
+            engine.wake()
 
     @property
     def _broken(self) -> str:
-        return self._engine.broken
+        return self._ftray_engine.broken
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedules `fn(*args, **kwargs)` and returns its future. Reference arguments are replaced by their values.
@@ -103,7 +103,7 @@ class FtrayExecutor(BaseExecutor):
         """
         _check_callable(fn)
         future: Future[T] = PromptFuture()
-        self._engine.add((Call(future, fn, args, kwargs),))
+        self._ftray_engine.add((Call(future, fn, args, kwargs),))
         return future
 
     def map(
@@ -131,7 +131,7 @@ class FtrayExecutor(BaseExecutor):
             if buffersize < 1:
                 raise ValueError("buffersize must be None or > 0")
         deadline = None if timeout is None else timeout + time.monotonic()
-        engine = self._engine
+        engine = self._ftray_engine
         with engine.lock:
             engine.check_open()
         rows = zip(*iterables)
@@ -146,9 +146,9 @@ class FtrayExecutor(BaseExecutor):
 
         `cancel_futures` cancels the calls not yet dispatched to a worker. The ftray session continues.
         """
-        self._engine.close(cancel_futures)
+        self._ftray_engine.close(cancel_futures)
         if wait:
-            self._engine.join()
+            self._ftray_engine.join()
 
     def terminate_workers(self) -> None:
         """Stops accepting calls, cancels queued calls, and interrupts running calls (`ftray.cancel`).
@@ -164,11 +164,11 @@ class FtrayExecutor(BaseExecutor):
     def _abandon(self, force: bool) -> None:
         import ftray
 
-        engine = self._engine
+        engine = self._ftray_engine
         engine.close(cancel_futures=True)
         cancel = getattr(ftray, "cancel", None)
         if cancel is not None:
-            for ref in engine.refs_out():
+            for ref in engine.refs_in_flight():
                 cancel(ref, force=force)
 
 
@@ -191,7 +191,7 @@ def _results(
     def submit(some: Iterable[Any]) -> list[Future[Any]]:
         calls = [Call(PromptFuture(), fn, args, {}, chunked) for args in some]
         if calls:
-            executor._engine.add(calls)
+            executor._ftray_engine.add(calls)
         return [each.future for each in calls]
 
     if ahead is None:

@@ -67,9 +67,9 @@ INLINE_BYTES_MAX = 16 * 1024
 """A function or initializer with a larger pickle is stored once, rather than sent with each call."""
 LINGER_S = 0.002
 """How long the thread keeps reading when idle, so that the next call need not wake it."""
-HAND_OUT_MAX = 32
+DISPATCH_MAX = 32
 """Batch size when alternating between dispatching calls and taking results."""
-HAND_OUT_FOR_OTHERS_MAX = 1000
+DISPATCH_FOR_OTHERS_MAX = 1000
 """How many calls of other threads a submitter dispatches before leaving the rest to the engine's thread."""
 
 
@@ -125,7 +125,7 @@ class Target:
         self.sent = sent
 
     def cost_us(self) -> int:
-        mean_us = self.remote._info.mean_us
+        mean_us = self.remote._ftray_info.mean_us
         return AHEAD_US if mean_us < 0 else min(AHEAD_US, int(mean_us) + OVERHEAD_US)
 
 
@@ -163,19 +163,19 @@ class Engine:
         self.lock = threading.RLock()
         """Re-entrant, since a finaliser may submit while this thread holds it."""
         self.queue: deque[Call] = deque()
-        self.out: dict[bytes, Call] = {}
+        self.in_flight: dict[bytes, Call] = {}
         """Calls in flight, by result id."""
         self.running = 0
         """Number of calls dispatched or being dispatched."""
         self.load_us = 0
-        self.handing_out = False
+        self.dispatching = False
         self.closing = False
         self.broken = ""
         self.broken_by: BaseException | None = None
         self.thread: threading.Thread | None = None
         self.sleeping = False
-        self.bell = threading.Lock()
-        self.bell.acquire()
+        self.wakeup = threading.Lock()
+        self.wakeup.acquire()
         self.arrivals = Arrivals(core)
         self.targets: list[weakref.WeakKeyDictionary[Any, Target]] = [
             weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary(),
@@ -199,9 +199,9 @@ class Engine:
                 self.thread = start_thread("ftray-executor", self.context.run, self.run)
                 _engines.add(self)
             self.queue.extend(new)
-        self.hand_out(len(new) + HAND_OUT_FOR_OTHERS_MAX)
+        self.dispatch(len(new) + DISPATCH_FOR_OTHERS_MAX)
         if self.sleeping:
-            self.ring()
+            self.wake()
 
     def check_open(self) -> None:
         """Raises BrokenFtrayExecutor or RuntimeError."""
@@ -231,14 +231,14 @@ class Engine:
             stays = isinstance(function.__self__, ModuleType)
         else:
             stays = isinstance(function, type)
-        kin: Any = function if stays else _kin(function)
-        known = self.targets[chunked].get(kin)
+        timing_key: Any = function if stays else _timing_key(function)
+        known = self.targets[chunked].get(timing_key)
         if known is None:
             known = Target(self.remote_for(name_of(function), chunked), None)
             if stays:
                 data: Any = serialize_function(function)[0]
                 known.sent = data if len(data) <= INLINE_BYTES_MAX else put(data)
-            self.targets[chunked][kin] = known
+            self.targets[chunked][timing_key] = known
         if stays:
             return known
         return Target(known.remote, function)
@@ -246,24 +246,24 @@ class Engine:
     def remote_for(self, name: str, chunked: bool) -> RemoteFunction[Any]:
         """Returns a separately timed remote function in this executor's scheduling class."""
         made = self.remotes[chunked].options(name=name)
-        made._bind(self.core)
+        made._ftray_bind(self.core)
         if self.own_class is None:
-            self.own_class = _take_class(self.core, made._class, self.max_workers)
+            self.own_class = _take_class(self.core, made._ftray_class, self.max_workers)
             if self.initializer is not None:
                 packed = serialize(self.initializer, "initializer").to_bytes()
                 sent = packed if len(packed) <= INLINE_BYTES_MAX else [put(packed)]
                 self.prefix = (os.urandom(16), sent)
-        made._class = self.own_class[1]
+        made._ftray_class = self.own_class[1]
         return made
 
-    # --- handing out -------------------------------------------------------------------------------------------------
+    # --- dispatching -------------------------------------------------------------------------------------------------
 
-    def hand_out(self, at_most: int) -> None:
+    def dispatch(self, at_most: int) -> None:
         """Dispatches queued calls while there is capacity. Returns at once if another thread is dispatching."""
         with self.lock:
-            if self.handing_out or not self.queue:
+            if self.dispatching or not self.queue:
                 return
-            self.handing_out = True
+            self.dispatching = True
         launched: list[bytes] = []
         try:
             while at_most > 0:
@@ -272,36 +272,36 @@ class Engine:
                 if next_call is not None and self.launch(next_call):
                     assert next_call.ref is not None
                     launched.append(next_call.ref._id)
-                if launched and (next_call is None or len(launched) >= HAND_OUT_MAX):
+                if launched and (next_call is None or len(launched) >= DISPATCH_MAX):
                     watched, launched = launched, []
                     self.arrivals.add(watched)
                 if next_call is None:
                     with self.lock:
-                        if not self.queue or not self.has_room():
-                            self.handing_out = False
+                        if not self.queue or not self.has_capacity():
+                            self.dispatching = False
                             return
         except BaseException:
-            self.leave_handing_out(launched)  # the main thread was interrupted
+            self._finish_dispatch(launched)  # the main thread was interrupted
             raise
-        self.leave_handing_out(launched)
+        self._finish_dispatch(launched)
 
-    def leave_handing_out(self, launched: list[bytes]) -> None:
+    def _finish_dispatch(self, launched: list[bytes]) -> None:
         """Leaves further dispatching to the engine's thread."""
         with self.lock:
-            self.handing_out = False
+            self.dispatching = False
         if launched:
             self.arrivals.add(launched)
         with self.core.runtime.lock:
             self.arrivals.wake()
-        self.ring()
+        self.wake()
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return self.load_us < self.max_workers * AHEAD_US
 
     def next_call(self) -> Call | None:
         """Takes the first uncancelled call and counts it as running. Returns None if there is no capacity."""
         with self.lock:
-            while self.queue and self.has_room():
+            while self.queue and self.has_capacity():
                 taken = self.queue.popleft()
                 try:
                     if not taken.future.set_running_or_notify_cancel():
@@ -320,7 +320,7 @@ class Engine:
             if self.broken:
                 raise self.broken_error()
             if core_or_none() is not self.core:
-                self.break_down("its ftray session has ended: ftray.shutdown() was called", None)
+                self.mark_broken("its ftray session has ended: ftray.shutdown() was called", None)
                 raise self.broken_error()
             target = self.target(taken.function, taken.chunked)
             ref: ObjectRef[Any] = target.remote.remote(*self.prefix, target.sent, *taken.args, **taken.kwargs)
@@ -334,7 +334,7 @@ class Engine:
         # The task now holds the user's objects.
         taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
         with self.lock:
-            self.out[ref._id] = taken
+            self.in_flight[ref._id] = taken
             cost_us = target.cost_us() if self.max_workers > 1 else AHEAD_US
             self.load_us += cost_us - taken.cost_us
             taken.cost_us = cost_us
@@ -356,14 +356,14 @@ class Engine:
                 _leave_class(self.core, *self.own_class)
         except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
-            self.break_down(f"its thread failed with {type(error).__name__}: {error}", error)
-            for each in list(self.out.values()):
+            self.mark_broken(f"its thread failed with {type(error).__name__}: {error}", error)
+            for each in list(self.in_flight.values()):
                 _complete(each.future, None, self.broken_error())
 
     def serve(self) -> None:
         while True:
             # Wait without a timeout only while a result is certain to arrive.
-            if self.wait(None if self.out else LINGER_S):
+            if self.wait(None if self.in_flight else LINGER_S):
                 self.take()
                 continue
             with self.lock:
@@ -372,10 +372,10 @@ class Engine:
                         return
                     self.sleeping = True
             if self.sleeping:
-                self.bell.acquire()
+                self.wakeup.acquire()
                 self.sleeping = False
             else:
-                self.hand_out(sys.maxsize)  # limited by capacity
+                self.dispatch(sys.maxsize)  # limited by capacity
 
     def wait(self, timeout_s: float | None) -> bool:
         """Waits for results. Returns whether any arrived, including calls failed by the end of the session."""
@@ -390,11 +390,11 @@ class Engine:
         """Dispatches calls into the freed capacity, then completes the futures of the results that arrived."""
         arrived = self.arrivals.arrived
         done: list[Call] = []
-        while arrived and len(done) < HAND_OUT_MAX:
-            done.append(self.out.pop(arrived.popleft()))
+        while arrived and len(done) < DISPATCH_MAX:
+            done.append(self.in_flight.pop(arrived.popleft()))
         self.count_down(done)
         if self.queue:
-            self.hand_out(sys.maxsize)  # limited by capacity
+            self.dispatch(sys.maxsize)  # limited by capacity
         done.reverse()
         while done:
             self.complete(done.pop())
@@ -429,9 +429,9 @@ class Engine:
         if cause.__cause__ is None:
             cause.__cause__ = remote_traceback(error)
         log.critical("Exception in initializer:", exc_info=cause)
-        self.break_down(f"its initializer raised {type(cause).__name__}: {cause}", cause)
+        self.mark_broken(f"its initializer raised {type(cause).__name__}: {cause}", cause)
 
-    def break_down(self, why: str, cause: BaseException | None) -> None:
+    def mark_broken(self, why: str, cause: BaseException | None) -> None:
         """Fails all queued calls and all later submissions."""
         with self.lock:
             if self.broken:
@@ -460,17 +460,17 @@ class Engine:
                     each.future.set_running_or_notify_cancel()  # notifies `futures.wait`
                 except (RuntimeError, InvalidStateError):
                     pass  # another thread was faster
-        self.ring()
+        self.wake()
 
-    def refs_out(self) -> list[ObjectRef[Any]]:
+    def refs_in_flight(self) -> list[ObjectRef[Any]]:
         """Returns the references of the calls in flight."""
         with self.lock:
-            return [each.ref for each in list(self.out.values()) if each.ref is not None]
+            return [each.ref for each in list(self.in_flight.values()) if each.ref is not None]
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wakes the thread if it sleeps. Takes no lock: finalisers call this."""
         try:
-            self.bell.release()
+            self.wakeup.release()
         except RuntimeError:
             pass  # already signalled
 
@@ -480,7 +480,7 @@ class Engine:
             thread.join()
 
 
-def _kin(function: Callable[..., Any]) -> Any:
+def _timing_key(function: Callable[..., Any]) -> Any:
     """Returns a key shared by callables with similar run times, so that they are measured together."""
     while isinstance(function, functools.partial):
         function = function.func
@@ -526,7 +526,7 @@ def _finish_all() -> None:
     _exiting = True
     engines = [engine for engine in list(_engines) if engine.pid == os.getpid()]
     for engine in engines:
-        engine.ring()
+        engine.wake()
     for engine in engines:
         engine.join()
 

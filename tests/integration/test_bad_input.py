@@ -249,7 +249,7 @@ def test_a_reference_of_another_session_is_refused() -> None:
         try:
             call()
         except ftray.exceptions.ForeignRefError as error:
-            assert "session that is over" in str(error)
+            assert "session that has ended" in str(error)
         else:
             raise AssertionError("no error")
     try:
@@ -416,7 +416,7 @@ def test_wrong_options_of_methods() -> None:
 
 @pytest.mark.parametrize("target", [5, "text", None, object()], ids=lambda v: type(v).__name__)
 def test_remote_on_what_cannot_be_remote(target: Any) -> None:
-    with pytest.raises(TypeError, match="goes on a function or a class"):
+    with pytest.raises(TypeError, match="decorates a function or a class"):
         ftray.remote(target)
 
 

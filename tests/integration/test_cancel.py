@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("session")
 
 def pipelining(function: Any, monkeypatch: pytest.MonkeyPatch) -> TaskDispatcher:
     """From now on many tasks of this function are pushed to one worker at a time, and none is recalled."""
-    function._info.mean_us = 10.0
+    function._ftray_info.mean_us = 10.0
     dispatcher = get_core().submitter.dispatcher
     monkeypatch.setattr(dispatcher, "tick", lambda linger_ticks: True)
     return dispatcher

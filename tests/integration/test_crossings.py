@@ -291,7 +291,7 @@ def test_cancelling_the_children_of_a_task_finds_their_worker_dead(tmp_path: Pat
         dispatcher = core.submitter.dispatcher
         ftray.get(child.remote(directory, 0))
         dispatcher.tick = lambda linger_ticks: True  # type: ignore[method-assign]  # nothing is recalled
-        child._info.mean_us = 1.0
+        child._ftray_info.mean_us = 1.0
         refs = [child.remote(directory, number) for number in range(1, 5)]
         wait_for_file(Path(directory, "begun-1"))
         with core.runtime.lock:

@@ -306,8 +306,8 @@ def test_many_threads_submit_and_cancel() -> None:
     executor.shutdown()
     for mine in outcomes:
         assert all(future.cancelled() or future.result(0) == i for i, future in mine)
-    engine = executor._engine
-    assert (engine.running, engine.load_us, len(engine.out), len(engine.queue)) == (0, 0, 0, 0)
+    engine = executor._ftray_engine
+    assert (engine.running, engine.load_us, len(engine.in_flight), len(engine.queue)) == (0, 0, 0, 0)
 
 
 def test_a_runtime_environment_for_the_calls(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_shutdown_waits_or_cancels(tmp_path: Path) -> None:
 def test_a_dropped_executor_does_what_was_submitted() -> None:
     executor = FtrayExecutor(2)
     futures = [executor.submit(abs, -i) for i in range(50)]
-    thread = executor._engine.thread
+    thread = executor._ftray_engine.thread
     del executor
     assert [each.result() for each in futures] == list(range(50))
     assert thread is not None
@@ -132,7 +132,7 @@ def test_an_import_is_not_cut_short(tmp_path: Path) -> None:
         pid = executor.submit(os.getpid).result()
         future = executor.submit(use)
         wait_for_file(tmp_path / "begun")
-        (ref,) = executor._engine.refs_out()
+        (ref,) = executor._ftray_engine.refs_in_flight()
         ftray.cancel(ref)
         assert isinstance(future.exception(20), ftray.exceptions.TaskCancelledError)
         assert executor.submit(lambda: (use(), os.getpid())).result() == (7, pid)

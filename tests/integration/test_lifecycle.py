@@ -112,7 +112,7 @@ def test_init_again_after_shutdown() -> None:
     ftray.shutdown()
     ftray.init(num_cpus=1)
     assert ftray.get(add.remote(2, 2)) == 4  # the same remote function, exported anew
-    with pytest.raises(exceptions.ForeignRefError, match="session that is over"):
+    with pytest.raises(exceptions.ForeignRefError, match="session that has ended"):
         ftray.get(old)
     with pytest.raises(exceptions.ForeignRefError):
         ftray.wait([old])

@@ -177,7 +177,7 @@ def test_pipelined_tasks_of_other_functions_go_elsewhere() -> None:
     ftray.get([crashes.remote(False), lends.remote()], timeout=GET_S)
     for _ in range(3):
         for function in (crashes, lends):
-            function._info.mean_us = 1.0  # so that they are pipelined
+            function._ftray_info.mean_us = 1.0  # so that they are pipelined
         # The next lease is of a worker that owns nothing.
         wait_for_none(lambda: get_core().submitter.dispatcher.leases, what="leases")
         refs = [lends.remote(), lends.remote(), crashes.remote(True), lends.remote()]

@@ -213,7 +213,7 @@ def test_functions_run_as_before_when_their_classes_were_forgotten(cluster: Clus
         if not amount % 16:
             ftray.available_resources()  # which gives back idle leases
     known = get_core().submitter.dispatcher.by_id
-    assert len(known) <= CLASSES_KEPT and shop._class.class_id not in known
+    assert len(known) <= CLASSES_KEPT and shop._ftray_class.class_id not in known
     assert value([in_group.remote(), shop.remote()]) == before
     for function in (in_removed, where.options(num_cpus=0.5, **inside(removed))):
         with pytest.raises(exceptions.TaskPlacementGroupRemoved):

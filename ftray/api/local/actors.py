@@ -15,10 +15,10 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ftray.api.local.calls import Call, Known
+from ftray.api.local.calls import Call, IdRef
 from ftray.api.local.core import Place
 from ftray.api.local.items import LoopProducer, Producer
-from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, settled
+from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
 from ftray.exceptions import ActorExit
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathCauseRecord, RegisterActor
 from ftray.gcs.state.lifecycle import WAITING
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 Deps = tuple[tuple[int | str, bytes], ...]
 
 
-class Life:
+class LocalActor:
     """The state of a live actor."""
 
     def __init__(self, creation: ActorCreation, deps: Deps, needs: dict[str, float]) -> None:
@@ -59,32 +59,32 @@ class Life:
 class MethodCall(Call):
     """A call of an actor's method."""
 
-    def __init__(self, core: LocalCore, life: Life, task: TaskRecord, payload: bytes) -> None:
+    def __init__(self, core: LocalCore, local_actor: LocalActor, task: TaskRecord, payload: bytes) -> None:
         message: Any = task
         super().__init__(
-            core, task, payload, Place(core, life.needs, life), life.creation.environment,
-            lambda: life.mode.method(message) if life.mode is not None else _gone,
+            core, task, payload, Place(core, local_actor.needs, local_actor), local_actor.creation.environment,
+            lambda: local_actor.mode.method(message) if local_actor.mode is not None else _raise_exit,
         )  # fmt: skip
-        self.life = life
-        self.own_name = f"{life.creation.class_name}.{task.method}"
+        self.local_actor = local_actor
+        self.own_name = f"{local_actor.creation.class_name}.{task.method}"
 
     def failed(self, error: BaseException) -> bool:
         if isinstance(error, ActorExit | SystemExit):
-            self.core.actors.exits(self.life, self.task, error)
+            self.core.actors.exits(self.local_actor, self.task, error)
             return False
         try:
             return super().failed(error)
         except BaseException:
-            if self.life.loop is None:
+            if self.local_actor.loop is None:
                 raise
             return False  # the loop's thread is not the driver's: leave the error for `get`
 
     def producer(self, result: Any) -> Producer:
-        if self.life.loop is None:
+        if self.local_actor.loop is None:
             return super().producer(result)
         message: Any = self.task
         iterator = aiter(result) if hasattr(result, "__aiter__") else iterate(result, message)
-        return LoopProducer(self, iterator, self.life.loop, self.coroutine)
+        return LoopProducer(self, iterator, self.local_actor.loop, self.coroutine)
 
     async def coroutine(self) -> None:
         """Runs the call in an async actor's loop. Raises only on cancellation."""
@@ -107,7 +107,7 @@ class MethodCall(Call):
             self.core.actors.running.pop(self.task.task_id, None)
 
 
-def _gone() -> None:
+def _raise_exit() -> None:
     raise ActorExit
 
 
@@ -119,7 +119,7 @@ class LocalActors(ActorClient):
     def __init__(self, core: LocalCore) -> None:
         super().__init__(core)
         self.creation = LocalCreator(self)
-        self.lives: dict[bytes, Life] = {}
+        self.alive: dict[bytes, LocalActor] = {}
         self.running: dict[bytes, tuple[TaskRecord, Any]] = {}
         """Suspended async calls, each with its cancel function."""
 
@@ -133,72 +133,72 @@ class LocalActors(ActorClient):
 
     def _submit(self, calls: ActorCalls, task: TaskRecord, payload: bytes) -> None:
         core = self.core
-        life = self.lives.get(calls.actor_id)
-        if calls.state == DEAD or life is None:
+        local_actor = self.alive.get(calls.actor_id)
+        if calls.state == DEAD or local_actor is None:
             with core.runtime.lock:
                 core.outcomes.fail(task, self._death_error(calls, task))
                 core.runtime.flush()
             return
-        call = MethodCall(core, life, task, payload)
-        if life.loop is None:
-            with life.lock:
+        call = MethodCall(core, local_actor, task, payload)
+        if local_actor.loop is None:
+            with local_actor.lock:
                 call.run()
         elif call.is_ready():
             self.running[task.task_id] = task, None
-            cancel = life.loop.begin(call.coroutine)
+            cancel = local_actor.loop.begin(call.coroutine)
             if task.task_id in self.running:
                 self.running[task.task_id] = task, cancel
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
         super().kill(actor_id, no_restart)
-        self.revive(actor_id)
+        self.restart(actor_id)
 
-    def exits(self, life: Life, task: TaskRecord, error: BaseException) -> None:
+    def exits(self, local_actor: LocalActor, task: TaskRecord, error: BaseException) -> None:
         """Handles a method that exited its actor. Call without the lock."""
-        core, actor_id = self.core, life.creation.task_id
+        core, actor_id = self.core, local_actor.creation.task_id
         code = error.code if isinstance(error, SystemExit) else None
         how = f"a method called sys.exit({code!r})" if code else "exit_actor was called"
-        cause = self._cause(life, how)
+        cause = self._cause(local_actor, how)
         with core.runtime.lock:
             self.doomed.setdefault(actor_id, []).append(task)  # it fails with the actor's death
-            core.gcs.command(ActorDied(actor_id, life.incarnation, cause, may_restart=bool(code)), _ignored)
+            core.gcs.command(ActorDied(actor_id, local_actor.incarnation, cause, may_restart=bool(code)), _ignored)
             core.runtime.flush()
-        self.revive(actor_id)
+        self.restart(actor_id)
 
-    def revive(self, actor_id: bytes) -> None:
+    def restart(self, actor_id: bytes) -> None:
         """Starts or restarts the actor as a node would, until it is alive or dead. Call without the lock."""
         core = self.core
-        while (life := self.lives.get(actor_id)) is not None:
+        while (local_actor := self.alive.get(actor_id)) is not None:
             record = core.gcs.state.actor(actor_id)
             if record is None:
-                self.lives.pop(actor_id, None)  # a constructor argument failed
+                self.alive.pop(actor_id, None)  # a constructor argument failed
                 return
             if record.state not in WAITING:
                 return
             with core.runtime.lock:
                 if record.leftover is not None:
-                    cause = self._cause(life, "it was stopped")
+                    cause = self._cause(local_actor, "it was stopped")
                     core.gcs.command(ActorDied(actor_id, record.leftover.incarnation, cause), _ignored)
                 core.gcs.command(ActorPlacing(actor_id, record.incarnation, core.runtime.node_id), _ignored)
-            self._construct(life, record)
+            self._construct(local_actor, record)
 
-    def _construct(self, life: Life, record: ActorRecord) -> None:
-        core, creation = self.core, life.creation
+    def _construct(self, local_actor: LocalActor, record: ActorRecord) -> None:
+        core, creation = self.core, local_actor.creation
         actor_id = creation.task_id
-        life.incarnation = record.incarnation
-        self._let_go(life)
+        local_actor.incarnation = record.incarnation
+        self._release(local_actor)
         if creation.asynchronous:
             kind = TrioLoop if creation.asynchronous == "trio" else AsyncioLoop
-            life.loop = kind(f"actor {creation.class_name}")
-        birth = Birth(core, life)
+            local_actor.loop = kind(f"actor {creation.class_name}")
+        birth = ConstructorCall(core, local_actor)
         command: Any
         try:
-            if life.loop is None:
+            if local_actor.loop is None:
                 birth.run()
             else:
-                settled(life.loop, birth.coroutine)
+                run_to_completion(local_actor.loop, birth.coroutine)
         except Exception as error:
-            cause = self._cause(life, remote_traceback(error))
+            cause = self._cause(local_actor, remote_traceback(error))
             command = ActorDied(actor_id, record.incarnation, cause, may_restart=False)
         else:
             worker_id = os.urandom(WORKER_ID_BYTES)
@@ -207,15 +207,15 @@ class LocalActors(ActorClient):
             core.gcs.command(command, _ignored)
             core.runtime.flush()
 
-    def _cause(self, life: Life, reason: str) -> DeathCauseRecord:
+    def _cause(self, local_actor: LocalActor, reason: str) -> DeathCauseRecord:
         return DeathCauseRecord(
-            self.core.runtime.node_id.hex(), os.getpid(), what=life.creation.class_name, reason=reason
+            self.core.runtime.node_id.hex(), os.getpid(), what=local_actor.creation.class_name, reason=reason
         )
 
     def ended(self, actor_id: bytes) -> None:
         """Cleans up a permanently dead actor. Call with the lock held."""
-        life = self.lives.pop(actor_id, None)
-        if life is None:
+        local_actor = self.alive.pop(actor_id, None)
+        if local_actor is None:
             return
         core, calls = self.core, self.calls.get(actor_id)
         unfinished = [task for task, _ in self.running.values()]
@@ -225,11 +225,11 @@ class LocalActors(ActorClient):
                 core.outcomes.fail(task, self._death_error(calls, task))
                 task.cancelled = True  # its further results are ignored
                 core.streams.producers.pop(task.task_id, None)
-        self._let_go(life)
+        self._release(local_actor)
 
-    def _let_go(self, life: Life) -> None:
-        loop, life.loop = life.loop, None
-        mode, life.mode = life.mode, None
+    def _release(self, local_actor: LocalActor) -> None:
+        loop, local_actor.loop = local_actor.loop, None
+        mode, local_actor.mode = local_actor.mode, None
         if loop is not None:
             loop.stop()
         if mode is not None:
@@ -237,7 +237,7 @@ class LocalActors(ActorClient):
 
     def end_all(self) -> None:
         """Ends all actors at shutdown. Call with the lock held."""
-        for actor_id in list(self.lives):
+        for actor_id in list(self.alive):
             self.ended(actor_id)
 
 
@@ -249,33 +249,33 @@ def _ignored(result: Any) -> None:
     """Ignores the result of a command that cannot fail."""
 
 
-class Birth(Call):
+class ConstructorCall(Call):
     """The call of an actor's constructor."""
 
-    def __init__(self, core: LocalCore, life: Life) -> None:
-        creation = life.creation
+    def __init__(self, core: LocalCore, local_actor: LocalActor) -> None:
+        creation = local_actor.creation
         task = TaskRecord(
-            creation.task_id, FunctionInfo(b"", f"{creation.class_name}.__init__"), 0, 0, deps=life.deps,
-            attempt=life.incarnation,
+            creation.task_id, FunctionInfo(b"", f"{creation.class_name}.__init__"), 0, 0, deps=local_actor.deps,
+            attempt=local_actor.incarnation,
         )  # fmt: skip
         super().__init__(
-            core, task, creation.args, Place(core, life.needs, life), creation.environment,
+            core, task, creation.args, Place(core, local_actor.needs, local_actor), creation.environment,
             lambda: core.function(creation.class_id),
         )  # fmt: skip
-        self.life = life
+        self.local_actor = local_actor
 
     def run(self) -> None:
         """Creates the instance. Propagates the constructor's exception."""
         import contextvars
 
-        self._made(contextvars.copy_context().run(self.call))
+        self._on_constructed(contextvars.copy_context().run(self.call))
 
     async def coroutine(self) -> None:
         """Like `run`, in the actor's loop."""
-        self._made(self.call())
+        self._on_constructed(self.call())
 
-    def _made(self, instance: Any) -> None:
-        self.life.mode = BaseMode(self.life.creation, instance)
+    def _on_constructed(self, instance: Any) -> None:
+        self.local_actor.mode = BaseMode(self.local_actor.creation, instance)
 
 
 class LocalCreator(ActorCreator):
@@ -288,13 +288,13 @@ class LocalCreator(ActorCreator):
     ) -> bytes:
         actors = self.actors
         if deps:
-            actors.core.objects.wait_ready([Known(object_id) for _, object_id in deps], None)
-        actors.lives[creation.task_id] = Life(creation, deps, register.resources)
+            actors.core.objects.wait_ready([IdRef(object_id) for _, object_id in deps], None)
+        actors.alive[creation.task_id] = LocalActor(creation, deps, register.resources)
         made = super().create(creation, register, deps, holds, wait)
         if made == creation.task_id:
-            actors.revive(made)
+            actors.restart(made)
         else:
-            actors.lives.pop(creation.task_id, None)
+            actors.alive.pop(creation.task_id, None)
         return made
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 Deps = Sequence[tuple[int | str, bytes]]
 
 
-class Known:
+class IdRef:
     """Wraps an object id for functions that take references."""
 
     __slots__ = ("_id",)
@@ -88,7 +88,7 @@ class LocalSubmitter(Submitter):
         with core.runtime.lock:
             core.runtime.process_releases()
             if core.runtime.closed:
-                raise FtrayError(f"this session is over: {core.runtime.close_reason}")
+                raise FtrayError(f"this session has ended: {core.runtime.close_reason}")
             if task.num_returns < 0:
                 core.streams.open(task)
             for index in range(task.num_returns):
@@ -114,7 +114,7 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
     return args, kwargs
 
 
-def ends_program(error: BaseException) -> bool:
+def propagates_directly(error: BaseException) -> bool:
     """Whether an exception must reach the program directly, rather than through `get`."""
     bdb = sys.modules.get("bdb")
     return isinstance(error, KeyboardInterrupt) or (bdb is not None and isinstance(error, bdb.BdbQuit))
@@ -146,7 +146,7 @@ class Call:
     def is_ready(self) -> bool:
         """Waits for the arguments. If one has failed, fails the call and returns False."""
         core, task = self.core, self.task
-        failed = core.objects.wait_ready([Known(object_id) for _, object_id in task.deps], None) if task.deps else None
+        failed = core.objects.wait_ready([IdRef(object_id) for _, object_id in task.deps], None) if task.deps else None
         if failed is not None:
             with core.runtime.lock:
                 core.outcomes.fail(task, failed.value)
@@ -176,7 +176,7 @@ class Call:
         """Calls the function in the current context. Propagates its exception."""
         context = self.enter()
         function = self.find()
-        if self.here.life is None:
+        if self.here.local_actor is None:
             context.function_name = getattr(function, "__name__", self.own_name)
         if self.task.function.given:
             context.rename(self.task.function.given)
@@ -200,7 +200,7 @@ class Call:
             except SerializationError as error:
                 raise Replies._no_generator(result, error) from None
         elif count > 1:
-            self._several(result)
+            self._split_returns(result)
         return True
 
     def producer(self, result: Any) -> Producer:
@@ -208,7 +208,7 @@ class Call:
         message: Any = self.task
         return Producer(self, iterate(result, message))
 
-    def _several(self, result: Any) -> None:
+    def _split_returns(self, result: Any) -> None:
         count = self.task.num_returns
         if isinstance(result, str | bytes) or not hasattr(result, "__iter__"):
             raise ValueError(
@@ -254,7 +254,7 @@ class Call:
         allowed = task.retry_exceptions
         if allowed is not True and allowed:
             allowed = any(f"{c.__module__}.{c.__qualname__}" in allowed for c in type(error).__mro__)
-        ends = ends_program(error)
+        ends = propagates_directly(error)
         if allowed and not ends and not isinstance(error, SystemExit | ActorExit) and task.spend_retry():
             return True
         packed = task_error_payload(error, self.name, os.getpid(), core.runtime.node_id)

@@ -34,7 +34,7 @@ from ftray.worker.submission.placement_groups import Groups
 from ftray.worker.submission.task_manager import Outcomes
 
 if TYPE_CHECKING:
-    from ftray.api.local.actors import Life, LocalActors
+    from ftray.api.local.actors import LocalActor, LocalActors
     from ftray.api.local.calls import LocalSubmitter
     from ftray.api.local.control import LocalControl
     from ftray.api.local.items import LocalStreams
@@ -45,28 +45,28 @@ NO_LIMIT = 1 << 62
 class Place:
     """Replaces the executor of the worker that a task or actor would have on a cluster."""
 
-    def __init__(self, core: LocalCore, needs: Mapping[str, float], life: Life | None = None) -> None:
+    def __init__(self, core: LocalCore, needs: Mapping[str, float], local_actor: LocalActor | None = None) -> None:
         self._core = core
         self.needs = dict(needs)
-        self.life = life
+        self.local_actor = local_actor
         self.cancelled: set[bytes] = set()
         self.exiting = ""
 
     @property
     def creation(self) -> Any:
-        return self.life.creation if self.life is not None else None
+        return self.local_actor.creation if self.local_actor is not None else None
 
     @property
     def actor(self) -> Any:
-        return self.life.mode if self.life is not None else None
+        return self.local_actor.mode if self.local_actor is not None else None
 
     @property
     def actor_id(self) -> bytes:
-        return self.life.creation.task_id if self.life is not None else b""
+        return self.local_actor.creation.task_id if self.local_actor is not None else b""
 
     @property
     def incarnation(self) -> int:
-        return self.life.incarnation if self.life is not None else 0
+        return self.local_actor.incarnation if self.local_actor is not None else 0
 
     def function(self, function_id: bytes) -> Any:
         return self._core.function(function_id)

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
-TURNS = 50
+ITERATIONS_MAX = 50
 """A coroutine that is unfinished after this many loop iterations counts as suspended."""
 Work = Callable[[], Coroutine[Any, Any, Any]]
 
@@ -25,7 +25,7 @@ class Loop(Protocol):
         """Stops the loop and its tasks. Thread-safe."""
 
 
-def settled(loop: Loop, work: Work) -> Any:
+def run_to_completion(loop: Loop, work: Work) -> Any:
     """Runs a coroutine to completion and returns its result. Propagates its exception."""
     over = threading.Event()
     answer: list[Any] = []
@@ -73,7 +73,7 @@ class AsyncioLoop:
         tasks: list[Any] = []
 
         async def look() -> None:
-            await _look(waits, lambda: self._asyncio.sleep(0))
+            await _detect_suspension(waits, lambda: self._asyncio.sleep(0))
 
         def start() -> None:
             task = self._loop.create_task(work())
@@ -125,7 +125,7 @@ class TrioLoop:
             waits.set()
 
         async def look() -> None:
-            await _look(waits, self._trio.lowlevel.checkpoint)
+            await _detect_suspension(waits, self._trio.lowlevel.checkpoint)
 
         def start() -> None:
             self._nursery.start_soon(run)
@@ -142,9 +142,9 @@ class TrioLoop:
         self._token.run_sync_soon(self._nursery.cancel_scope.cancel)
 
 
-async def _look(waits: threading.Event, turn: Callable[[], Awaitable[None]]) -> None:
-    """Yields to other tasks, and sets `waits` if the call is still unfinished after `TURNS` iterations."""
-    for _ in range(TURNS):
+async def _detect_suspension(waits: threading.Event, turn: Callable[[], Awaitable[None]]) -> None:
+    """Yields to other tasks, and sets `waits` if the call is still unfinished after `ITERATIONS_MAX` iterations."""
+    for _ in range(ITERATIONS_MAX):
         if waits.is_set():
             return
         await turn()

@@ -18,12 +18,12 @@ class Variables:
     """`with Variables(environment):` sets the variables and restores them afterwards."""
 
     def __init__(self, environment: str) -> None:
-        self._said: dict[str, str] = decode(environment).get("env_vars") or {}
+        self._variables: dict[str, str] = decode(environment).get("env_vars") or {}
 
     def __enter__(self) -> None:
         _lock.acquire()
-        self._before = {name: os.environ.get(name) for name in self._said}
-        os.environ.update(expand(self._said, dict(os.environ)))
+        self._before = {name: os.environ.get(name) for name in self._variables}
+        os.environ.update(expand(self._variables, dict(os.environ)))
 
     def __exit__(self, *exc_info: object) -> None:
         for name, value in self._before.items():

@@ -19,7 +19,7 @@ _WHERE = {
     "RayDaskCallback": "callbacks",
     "ProgressBarCallback": "progress",
 }
-_RAYS_NAMES = {
+_RAY_ALIASES = {
     "disable_dask_on_ray": "disable_dask_on_ftray",
     "enable_dask_on_ray": "enable_dask_on_ftray",
     "ray_dask_get": "ftray_dask_get",
@@ -27,11 +27,11 @@ _RAYS_NAMES = {
     "ray_dask_persist": "persist",
 }
 
-__all__ = [*_WHERE, *_RAYS_NAMES]
+__all__ = [*_WHERE, *_RAY_ALIASES]
 
 
 def __getattr__(name: str) -> Any:
-    known = _RAYS_NAMES.get(name, name)
+    known = _RAY_ALIASES.get(name, name)
     if known not in _WHERE:
         raise AttributeError(f"module 'ftray.util.dask' has no attribute {name!r}")
     try:

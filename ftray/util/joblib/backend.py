@@ -151,7 +151,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         """Runs a batch and calls `callback` with its future when it is done."""
         executor = self._executor
         if executor is None:
-            raise RuntimeError("this call of Parallel is over")
+            raise RuntimeError("this call of Parallel has ended")
         batch, arrays = self._shared.pack(func)
         future: Future[Any] = executor.submit(run_batch, batch, *arrays)
         if callback is not None:

@@ -1,4 +1,4 @@
-"""A pool's engine: executes the crew's decisions and delivers results to their jobs.
+"""A pool's engine: executes the scheduler's decisions and delivers results to their jobs.
 
 Role: shell. Two kinds of threads call `process`, which handles the replies that have arrived:
 
@@ -6,9 +6,9 @@ Role: shell. Two kinds of threads call `process`, which handles the replies that
   handoff;
 - the pool's own thread, when no thread is waiting. It also runs the callbacks, serially.
 
-Rules: `lock` guards the crew and the jobs' counters, and is never held across runtime calls or user code. If `process`
-or `act` is interrupted, the next caller does the remaining work. The thread that completes a job wakes all waiters
-(`notify`); the wakeup descriptor unblocks one that is reading the sockets.
+Rules: `lock` guards the scheduler and the jobs' counters, and is never held across runtime calls or user code. If
+`process` or `act` is interrupted, the next caller does the remaining work. The thread that completes a job wakes all
+waiters (`notify`); the wakeup descriptor unblocks one that is reading the sockets.
 """
 
 from __future__ import annotations
@@ -31,7 +31,16 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, FtrayError, 
 from ftray.ownership.objects import FAILED
 from ftray.serialization.codec import serialize
 from ftray.util.arrivals import Arrivals
-from ftray.util.multiprocessing.crew import Batch, Crew, Effect, Function, Hire, Kill, Leave, Run
+from ftray.util.multiprocessing.scheduler import (
+    Batch,
+    Effect,
+    Function,
+    Kill,
+    PoolScheduler,
+    Run,
+    StartWorker,
+    StopWorker,
+)
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
 from ftray.wire.threads import start_thread
 from ftray.wire.wakeup import Bell
@@ -100,13 +109,13 @@ class Engine:
         """Replies not yet unpickled, whose workers already have their next batch."""
         self._functions: weakref.WeakKeyDictionary[Any, Function] = weakref.WeakKeyDictionary()
         self._arrivals = _Arrivals(core, self.inbox)
-        self._bell = Bell()
+        self._wakeup = Bell()
         self._stopping = False
         self.stopped = False
         """Whether shutdown is complete."""
         with core.runtime.lock:
-            core.runtime.reactor.watch(self._bell.fileno(), self._woken)
-        self.crew = Crew(size, batches_max)
+            core.runtime.reactor.watch(self._wakeup.fileno(), self._woken)
+        self.scheduler = PoolScheduler(size, batches_max)
         self.act()
 
     # --- work --------------------------------------------------------------------------------------------------------
@@ -132,7 +141,7 @@ class Engine:
         """Starts or queues batches."""
         with self.lock:
             for batch in batches:
-                self.crew.submit(batch)
+                self.scheduler.submit(batch)
         self.act()
 
     def call(self, job: Callable[[], AsyncResult], func: Callable[..., Any], items: tuple[Any, Any]) -> Outcome:
@@ -141,9 +150,9 @@ class Engine:
         `job()` creates a job that takes over if no worker is idle, the worker dies, or the call takes long.
         """
         function = self.function(func)
-        batch = Batch(_NOBODY, 0, CALL, function, items)
+        batch = Batch(_ABANDONED, 0, CALL, function, items)
         with self.lock:
-            number = self.crew.take(batch)
+            number = self.scheduler.take(batch)
         handle = None if number is None else self._handles.get(number)
         if number is None or handle is None:
             return self._call_in_turn(job(), batch)
@@ -160,7 +169,7 @@ class Engine:
             if isinstance(error, GetTimeoutError | ActorDiedError | ActorUnavailableError):
                 batch.job = result = job()
                 with self.lock:
-                    broken = self.crew.broken
+                    broken = self.scheduler.broken
                 if broken is not None:  # terminated before this job existed
                     result.abort(broken)
                     return False, broken
@@ -173,7 +182,7 @@ class Engine:
                 raise
         self._free(number, batch)
         if took_us:
-            self.crew.measured(batch, took_us)
+            self.scheduler.measured(batch, took_us)
         return ok, value
 
     def _call_in_turn(self, job: AsyncResult, batch: Batch) -> Outcome:
@@ -183,8 +192,8 @@ class Engine:
 
     def _free(self, number: int, batch: Batch) -> None:
         with self.lock:
-            self.crew.finished(number, batch)
-            more = self.crew.has_effects
+            self.scheduler.finished(number, batch)
+            more = self.scheduler.has_effects
         if more:
             self.act()
 
@@ -196,40 +205,41 @@ class Engine:
         """Records that a job is complete, including its callbacks."""
         with self.lock:
             self.jobs.discard(job)
-        if self.crew.closed:
+        if self.scheduler.closed:
             self.stop_if_over()
         self.notify()
 
-    # --- carrying out what the crew decides --------------------------------------------------------------------------
+    # --- carrying out what the scheduler decides
+    # --------------------------------------------------------------------------
 
     def act(self) -> None:
         """Executes all pending effects. Messages to one worker are sent together."""
         while True:
             with self.lock:
-                effects = self.crew.take_effects()
+                effects = self.scheduler.take_effects()
             if not effects:
                 return
             done = 0
             sent: list[bytes] = []
             try:
                 for effect in effects:
-                    self._carry_out(effect, sent)
+                    self._run_effect(effect, sent)
                     done += 1
             except BaseException:
                 with self.lock:
-                    self.crew.give_back(effects[done:])
+                    self.scheduler.requeue_effects(effects[done:])
                 raise
             finally:
                 if sent:
                     self._arrivals.add(sent)
 
-    def _carry_out(self, effect: Effect, sent: list[bytes]) -> None:
+    def _run_effect(self, effect: Effect, sent: list[bytes]) -> None:
         if isinstance(effect, Run):
             self._run(effect, sent)
-        elif isinstance(effect, Hire):
-            self._hire(effect, sent)
-        elif isinstance(effect, Leave):
-            self._leave(effect, sent)
+        elif isinstance(effect, StartWorker):
+            self._start_worker(effect, sent)
+        elif isinstance(effect, StopWorker):
+            self._stop_worker(effect, sent)
         elif isinstance(effect, Kill):
             self.pids.pop(effect.number, None)
             handle = self._handles.pop(effect.number, None)
@@ -250,28 +260,28 @@ class Engine:
         self._sent(effect, ref, sent)
         self._arrivals.add(sent)
 
-    def _hire(self, effect: Hire, sent: list[bytes]) -> None:
+    def _start_worker(self, effect: StartWorker, sent: list[bytes]) -> None:
         number = effect.number
         try:
             handle = self._handles[number] = self._class.remote()
             self._sent(effect, handle.setup.remote(self._initializer), sent)
         except Exception as error:
             with self.lock:
-                self.crew.broke(error)
+                self.scheduler.on_broken(error)
             return
         with self.lock:
-            wanted = number in self.crew.members
+            wanted = number in self.scheduler.workers
         if not wanted:  # the pool was terminated while the worker was being created
-            self._carry_out(Kill(number), sent)
+            self._run_effect(Kill(number), sent)
 
-    def _leave(self, effect: Leave, sent: list[bytes]) -> None:
+    def _stop_worker(self, effect: StopWorker, sent: list[bytes]) -> None:
         handle = self._handles.get(effect.number)
         try:
             if handle is not None:
                 self._sent(effect, handle.leave.remote(), sent)
         except Exception:  # the worker ended with the session
             with self.lock:
-                self.crew.gone(effect.number)
+                self.scheduler.on_exited(effect.number)
             self.stop_if_over()
 
     def _run(self, effect: Run, sent: list[bytes]) -> None:
@@ -285,7 +295,7 @@ class Engine:
             self._sent(effect, handle.run.remote(kind, function.data, function.keep, items), sent)
         except Exception as error:  # the items cannot be pickled
             with self.lock:
-                self.crew.finished(effect.number, batch)
+                self.scheduler.finished(effect.number, batch)
             batch.job.deliver(batch, False, _plain(error))
 
     def _pack(self, batch: Batch) -> tuple[int, Any]:
@@ -323,7 +333,7 @@ class Engine:
                     unread.appendleft(call)
                     raise
                 call = None
-        if self.crew.closed:
+        if self.scheduler.closed:
             self.stop_if_over()
 
     def _answered(self, call: _Call) -> None:
@@ -332,36 +342,36 @@ class Engine:
         value: Any = entry.value if entry is not None else None
         failed = entry is not None and entry.state is FAILED
         dead = failed and isinstance(value, ActorDiedError | ActorUnavailableError)
-        if isinstance(effect, Leave) or dead:
+        if isinstance(effect, StopWorker) or dead:
             number = effect.number  # type: ignore[union-attr]
             self._handles.pop(number, None)
             self.pids.pop(number, None)
             with self.lock:
-                if isinstance(effect, Leave):
-                    self.crew.gone(number)
+                if isinstance(effect, StopWorker):
+                    self.scheduler.on_exited(number)
                 else:
-                    self.crew.died(number, value)
-        elif isinstance(effect, Hire):
+                    self.scheduler.died(number, value)
+        elif isinstance(effect, StartWorker):
             ok, answer, _ = self._load(call.ref)
             with self.lock:
                 if ok:
                     self.pids[effect.number] = answer
-                    self.crew.started(effect.number)
+                    self.scheduler.started(effect.number)
                 else:
-                    self.crew.broke(answer)
+                    self.scheduler.on_broken(answer)
         elif isinstance(effect, Run):
             with self.lock:
                 if value == HANDED_BACK_PICKLED:
-                    self.crew.handed_back(effect.number, effect.batch)
+                    self.scheduler.on_returned(effect.number, effect.batch)
                 else:
-                    self.crew.finished(effect.number, effect.batch)
+                    self.scheduler.finished(effect.number, effect.batch)
                     self._unread.append(call)
 
     def _read(self, call: _Call) -> None:
         batch: Batch = call.effect.batch  # type: ignore[union-attr]
         ok, value, took_us = self._load(call.ref)
         if took_us:
-            self.crew.measured(batch, took_us)
+            self.scheduler.measured(batch, took_us)
         batch.job.deliver(batch, ok, value)
 
     def _load(self, ref: ObjectRef[Any]) -> Answer:
@@ -403,14 +413,14 @@ class Engine:
     def _wake_all(self) -> None:
         if self._arrivals.waiters and not self.stopped:
             self._arrivals.wake()
-            self._bell.ring()
+            self._wakeup.ring()
 
     def _woken(self) -> None:
         """Runs under the core's lock. The reading thread then rechecks its condition."""
-        self._bell.heard()
+        self._wakeup.heard()
         if self.stopped:
-            self.core.runtime.reactor.unwatch(self._bell.fileno())
-            self._bell.close()
+            self.core.runtime.reactor.unwatch(self._wakeup.fileno())
+            self._wakeup.close()
 
     # --- the pool's thread -------------------------------------------------------------------------------------------
 
@@ -433,14 +443,14 @@ class Engine:
 
     def close(self) -> None:
         with self.lock:
-            self.crew.close()
+            self.scheduler.close()
         self.act()
         self.stop_if_over()
 
     def terminate(self, error: BaseException) -> None:
         """Kills the workers and fails all unfinished work with `error`."""
         with self.lock:
-            self.crew.terminate(error)
+            self.scheduler.terminate(error)
             jobs = list(self.jobs)
         self._calls.clear()
         self._arrivals.close()
@@ -459,7 +469,7 @@ class Engine:
     def stop_if_over(self) -> None:
         """Stops the pool's thread once it has no work left."""
         with self.lock:
-            if self._stopping or self.jobs or not self.crew.over:
+            if self._stopping or self.jobs or not self.scheduler.over:
                 return
             self._stopping = True
         self.inbox.put(_STOP)
@@ -472,19 +482,19 @@ class Engine:
             self._arrivals.wake()
             self.stopped = True
             if core.runtime.closed:
-                self._bell.close()
+                self._wakeup.close()
             else:
-                self._bell.ring()
+                self._wakeup.ring()
 
 
-class _Nobody:
+class _AbandonedJob:
     """The job of a call whose caller was interrupted."""
 
     def deliver(self, batch: Batch, ok: bool, value: Any) -> None:
         pass
 
 
-_NOBODY = _Nobody()
+_ABANDONED = _AbandonedJob()
 _STOP = object()
 
 

@@ -25,9 +25,9 @@ from ftray.api.entry import get_core
 from ftray.api.lifecycle import init, is_initialized
 from ftray.exceptions import FtrayError, TaskCancelledError
 from ftray.serialization.codec import dump_inband
-from ftray.util.multiprocessing.crew import Batch, Function
 from ftray.util.multiprocessing.engine import Engine
 from ftray.util.multiprocessing.results import AsyncResult, IMapIterator, IMapUnorderedIterator
+from ftray.util.multiprocessing.scheduler import Batch, Function
 from ftray.util.multiprocessing.worker import CALL, MAP, STAR
 from ftray.wire.threads import start_thread
 from ftray.worker.core import core_or_none
@@ -92,7 +92,7 @@ class Pool:
         if ray_address and ftray_address and ray_address != ftray_address:
             raise ValueError("ray_address and ftray_address are two names for one thing: give one of them")
         if context is not None:
-            log.info("the argument `context` of a pool changes nothing: its workers are started by the cluster")
+            log.info("a pool's `context` argument has no effect: the cluster starts its workers")
         _begin_session(ftray_address or ray_address, processes)
         if processes is None:
             processes = max(1, int(cluster_resources().get("CPU", 1)))
@@ -219,7 +219,7 @@ class Pool:
         ahead = threading.Semaphore(self._processes * AHEAD_PER_WORKER)
         results.on_delivery = ahead.release
         with engine.lock:
-            engine.crew.feeds += 1
+            engine.scheduler.feeds += 1
         try:
             start_thread("ftray-pool-feed", _feed, engine, results, func, items, chunksize, ahead)
         except RuntimeError:
@@ -234,8 +234,8 @@ class Pool:
             raise ValueError("Pool not running")
         engine = self._engine
         if core_or_none() is not engine.core:
-            raise ValueError("Pool not running: the session it was made in is over")
-        broken = engine.crew.broken
+            raise ValueError("Pool not running: its ftray session has ended")
+        broken = engine.scheduler.broken
         if broken is not None:
             raise BrokenPoolError(f"no worker of the pool can start: {broken}") from broken
         return engine
@@ -282,7 +282,7 @@ class Pool:
     @property
     def _pool(self) -> list[int]:
         """One number per worker, for programs that read its length."""
-        return list(self._engine.crew.members)
+        return list(self._engine.scheduler.workers)
 
 
 def _begin_session(address: str | None, processes: int | None) -> None:
@@ -294,7 +294,7 @@ def _begin_session(address: str | None, processes: int | None) -> None:
     elif processes is None or os.environ.get("FTRAY_ADDRESS"):
         get_core()
     else:  # another thread may have been faster
-        init(num_cpus=processes, ignore_reinit_error=True).unasked = True
+        init(num_cpus=processes, ignore_reinit_error=True).auto_initialized = True
 
 
 def _feed(
@@ -310,7 +310,7 @@ def _feed(
         function = engine.function(func)
         while True:
             ahead.acquire()
-            if engine.crew.broken is not None:
+            if engine.scheduler.broken is not None:
                 break
             batch = list(islice(items, chunksize))
             if not batch:
@@ -325,7 +325,7 @@ def _feed(
 def _end_feed(engine: Engine, results: IMapIterator) -> None:
     """Marks the end of an `imap`'s input."""
     with engine.lock:
-        engine.crew.feed_ended()
+        engine.scheduler.feed_ended()
     results.fed()
     engine.act()
     engine.stop_if_over()

@@ -16,7 +16,7 @@ from itertools import chain
 from multiprocessing import TimeoutError
 from typing import TYPE_CHECKING, Any
 
-from ftray.util.multiprocessing.crew import Batch
+from ftray.util.multiprocessing.scheduler import Batch
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.engine import Engine
@@ -166,7 +166,7 @@ class IMapIterator(Iterator[Any]):
         """Waits for the next result and returns it. Raises its exception, StopIteration at the end, or
         `multiprocessing.TimeoutError` after `timeout` seconds."""
         while not self._items:
-            if not self._there() and not self._engine.wait_until(self._there, timeout):
+            if not self._has_next() and not self._engine.wait_until(self._has_next, timeout):
                 raise TimeoutError(f"no result within {timeout:g} s")
             with self._engine.lock:
                 number = self._number()
@@ -180,7 +180,7 @@ class IMapIterator(Iterator[Any]):
             self._items.extend(value)
         return self._items.popleft()
 
-    def _there(self) -> bool:
+    def _has_next(self) -> bool:
         return self._ended or self._number() in self._outcomes
 
     def _number(self) -> int:

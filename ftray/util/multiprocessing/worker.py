@@ -3,8 +3,8 @@
 Role: shell, in the worker. Each `run` call is one batch. An exception in the user's function is a normal reply,
 `(False, exception)`, with the remote traceback as its cause. A third field holds the run time.
 
-Batches may queue behind the running one. If that takes longer than `LONG_S`, a second thread (`_Relief`) returns them
-unstarted, and the pool reassigns them.
+Batches may queue behind the running one. If that takes longer than `LONG_S`, a second thread (`_LongBatchMonitor`)
+returns them unstarted, and the pool reassigns them.
 
 Functions and classes from `__main__` (or any other non-importable module) are sent by value. As in a forked process,
 they share one set of globals per source module for the worker's lifetime: tasks see the initializer's changes and those
@@ -39,7 +39,7 @@ KEPT_MAX = 256
 
 LONG_S = 0.004
 """Batches queued behind one that runs longer than this are returned."""
-LOOK_MAX_S = 0.1
+POLL_MAX_S = 0.1
 HANDED_BACK = "ftray: not begun"
 """The reply for a batch that is returned unstarted."""
 HANDED_BACK_PICKLED = serialize(HANDED_BACK).to_bytes()
@@ -53,7 +53,7 @@ class PoolWorker:
 
     def __init__(self) -> None:
         self._kept: dict[bytes, Callable[..., Any]] = {}
-        self._relief = _Relief()
+        self._monitor = _LongBatchMonitor()
         share_globals()
 
     def setup(self, initializer: bytes | None) -> Answer:
@@ -70,7 +70,7 @@ class PoolWorker:
 
     def run(self, kind: int, function: Any, keep: bool | None, items: Any) -> Answer:
         """Runs a batch. `function` is a pickle, cached if `keep` is true, or the function itself if `keep` is None."""
-        started = self._relief.begin()
+        started = self._monitor.begin()
         try:
             if keep is not None:
                 function = self._load(function, keep)
@@ -90,7 +90,7 @@ class PoolWorker:
         except BaseException as error:
             return False, _carried(error), (time.perf_counter() - started) * 1e6
         finally:
-            self._relief.started = 0.0
+            self._monitor.started = 0.0
 
     def _load(self, pickled: bytes, keep: bool) -> Callable[..., Any]:
         function = self._kept.get(pickled) if keep else None
@@ -108,7 +108,7 @@ class PoolWorker:
         exit_actor()
 
 
-class _Relief(threading.Thread):
+class _LongBatchMonitor(threading.Thread):
     """Polls every few milliseconds while batches run, to detect a long one."""
 
     def __init__(self) -> None:
@@ -146,7 +146,7 @@ class _Relief(threading.Thread):
                     idle = 0
             elif started == seen:
                 hand_back()
-                pause_s = min(2 * pause_s, LOOK_MAX_S)
+                pause_s = min(2 * pause_s, POLL_MAX_S)
             else:
                 idle = 0
                 pause_s = LONG_S

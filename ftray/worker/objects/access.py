@@ -614,7 +614,7 @@ class ObjectPlane(StoreClient):
             entry = entries.get(ref._id)
             if entry is None or entry.state is not PENDING:
                 if entry is None and ref._objects is not self:
-                    raise ForeignRefError(f"{ref!r} belongs to a session that is over or to another cluster")
+                    raise ForeignRefError(f"{ref!r} belongs to a session that has ended or to another cluster")
                 ready.append(index)
                 if len(ready) == most:
                     break

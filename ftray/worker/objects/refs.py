@@ -166,6 +166,6 @@ def check_current(ref: ObjectRef[Any]) -> None:
         if current.runtime is None:
             raise not_initialized()
         raise ForeignRefError(
-            f"{ref!r} belongs to a session that is over or to another cluster; "
+            f"{ref!r} belongs to a session that has ended or to another cluster; "
             "references do not outlive ftray.shutdown()"
         )

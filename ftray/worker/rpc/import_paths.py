@@ -159,7 +159,7 @@ class JobFinder:
         self._peers = peers
         self.driver: Stamp | None = None
         """The driver's address, learned from the first function or class."""
-        self._late: Answer | None = None
+        self._overdue: Answer | None = None
         """The last question that timed out. The driver is not asked again until it has answered that."""
         self._task: TaskContext | None = None
         self._names: set[str] = set()
@@ -177,7 +177,7 @@ class JobFinder:
 
     def _may_ask(self, name: str) -> bool:
         runtime = self._runtime
-        if runtime.closed or runtime.inside() or (self._late is not None and self._late.waiter.remaining > 0):
+        if runtime.closed or runtime.inside() or (self._overdue is not None and self._overdue.waiter.remaining > 0):
             return False
         task = current_task.get()
         if task is None or task is not self._task:
@@ -203,7 +203,7 @@ class JobFinder:
             if driver.driver_id in self._peers.dead:
                 return None
             if system.monotonic() > deadline:
-                self._late = answer
+                self._overdue = answer
                 return None
         if answer.message is None:
             return None

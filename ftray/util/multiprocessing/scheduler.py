@@ -11,12 +11,12 @@ Role: pure. Events in, effects out (`take_effects`). The engine executes the eff
 Rules:
 - A batch goes to the worker that has been idle longest. If none is idle and the function is known to be short, the
   batch is sent *ahead*: it queues on a busy worker, up to `AHEAD_US` of expected work. A worker whose batch runs long
-  returns the queued ones (`handed_back`), so that two tasks that wait for each other do not deadlock.
+  returns the queued ones (`on_returned`), so that two tasks that wait for each other do not deadlock.
 - When a worker dies, its oldest batch is assumed to have been running. That batch's death count rises, and it fails
   after `DEATHS_MAX`. All the worker's batches are requeued at the front and then run alone (`solo`), which identifies a
   batch that kills workers.
 - A worker that fails to start is replaced, up to `STARTS_FAILED_MAX` times in a row. After that, or after an
-  initializer error, the crew is *broken*: all batches fail and no more are accepted.
+  initializer error, the scheduler is *broken*: all batches fail and no more are accepted.
 
 Rejected: round-robin assignment (a long batch blocks those behind it); always one batch in flight per worker (each
 short call then costs a round trip, which cuts throughput to a third).
@@ -35,7 +35,7 @@ AHEAD_US = 2_000.0
 AHEAD_MAX = 64
 """Maximum number of batches in flight per worker."""
 
-HIRED, IDLE, BUSY, LEAVING, DEAD = "hired", "idle", "busy", "leaving", "dead"
+STARTING, IDLE, BUSY, STOPPING, DEAD = "hired", "idle", "busy", "leaving", "dead"
 
 
 class Function:
@@ -76,8 +76,8 @@ class Batch:
 
 
 @dataclass(frozen=True, slots=True)
-class Hire:
-    """Start a worker; `started`, `died` or `broke` follows."""
+class StartWorker:
+    """Start a worker; `started`, `died` or `on_broken` follows."""
 
     number: int
 
@@ -91,8 +91,8 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
-    """Ask a worker to exit; `gone` follows."""
+class StopWorker:
+    """Ask a worker to exit; `on_exited` follows."""
 
     number: int
 
@@ -112,15 +112,15 @@ class Fail:
     error: BaseException
 
 
-Effect = Hire | Run | Leave | Kill | Fail
+Effect = StartWorker | Run | StopWorker | Kill | Fail
 
 
-class Member:
-    __slots__ = ("batches", "load_us", "number", "ran", "roomy", "slow", "state")
+class WorkerState:
+    __slots__ = ("batches", "load_us", "number", "ran", "has_capacity", "slow", "state")
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.state = HIRED
+        self.state = STARTING
         self.batches: dict[int, Batch] = {}
         """Batches in flight, by number, oldest first."""
         self.load_us = 0.0
@@ -129,19 +129,19 @@ class Member:
         """Number of batches finished."""
         self.slow = False
         """Whether it has returned queued batches because its current one is long."""
-        self.roomy = False
+        self.has_capacity = False
         """Whether it is listed as accepting batches ahead."""
 
 
-class Crew:
+class PoolScheduler:
     """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
     def __init__(self, size: int, batches_max: int | None = None) -> None:
         self.size = size
         self.batches_max = batches_max
-        self.members: dict[int, Member] = {}
+        self.workers: dict[int, WorkerState] = {}
         self.idle: deque[int] = deque()
-        self.roomy: deque[Member] = deque()
+        self.has_capacity: deque[WorkerState] = deque()
         """Busy, and not known to be full."""
         self.pending: deque[Batch] = deque()
         self.feeds = 0
@@ -149,18 +149,18 @@ class Crew:
         self.closed = False
         self.broken: BaseException | None = None
         self._effects: list[Effect] = []
-        self._hired = 0
+        self._started = 0
         self._starts_failed = 0
         self._submitted = 0
         for _ in range(size):
-            self._hire()
+            self._start_worker()
 
     def take_effects(self) -> list[Effect]:
         """Returns and clears the pending effects, in order."""
         effects, self._effects = self._effects, []
         return effects
 
-    def give_back(self, effects: list[Effect]) -> None:
+    def requeue_effects(self, effects: list[Effect]) -> None:
         """Requeues effects that could not be executed, at the front."""
         self._effects[:0] = effects
 
@@ -170,8 +170,8 @@ class Crew:
 
     @property
     def over(self) -> bool:
-        """Whether the crew is closed and has no work or workers left."""
-        return self.closed and not self.members and not self.pending and not self.feeds
+        """Whether the scheduler is closed and has no work or workers left."""
+        return self.closed and not self.workers and not self.pending and not self.feeds
 
     # --- work --------------------------------------------------------------------------------------------------------
 
@@ -183,95 +183,95 @@ class Crew:
         self._submitted += 1
         batch.number = self._submitted
         self.pending.append(batch)
-        self._deal()
+        self._dispatch()
 
     def take(self, batch: Batch) -> int | None:
         """Assigns a batch to an idle worker without an effect; the caller sends it. None if no worker is idle."""
         if self.broken is not None or self.pending or not self.idle:
             return None
-        member = self.members[self.idle.popleft()]
+        worker = self.workers[self.idle.popleft()]
         self._submitted += 1
         batch.number = self._submitted
         batch.solo = True
-        self._give(member, batch)
-        return member.number
+        self._assign(worker, batch)
+        return worker.number
 
-    def _give(self, member: Member, batch: Batch) -> None:
+    def _assign(self, worker: WorkerState, batch: Batch) -> None:
         expected = batch.function.item_us * batch.size
         batch.expected_us = float("inf") if batch.solo or not expected else expected
-        member.state = BUSY
-        member.batches[batch.number] = batch
-        member.load_us += batch.expected_us
-        if not member.roomy and member.load_us < AHEAD_US:
-            member.roomy = True
-            self.roomy.append(member)
+        worker.state = BUSY
+        worker.batches[batch.number] = batch
+        worker.load_us += batch.expected_us
+        if not worker.has_capacity and worker.load_us < AHEAD_US:
+            worker.has_capacity = True
+            self.has_capacity.append(worker)
 
-    def _deal(self) -> None:
+    def _dispatch(self) -> None:
         pending = self.pending
         while pending and self.idle:
-            member = self.members[self.idle.popleft()]
+            worker = self.workers[self.idle.popleft()]
             batch = pending.popleft()
-            self._give(member, batch)
-            self._effects.append(Run(member.number, batch))
-        while pending and self.roomy:
+            self._assign(worker, batch)
+            self._effects.append(Run(worker.number, batch))
+        while pending and self.has_capacity:
             batch = pending[0]
             expected = batch.function.item_us * batch.size
             if batch.solo or not expected or expected >= AHEAD_US:
                 break  # it waits for an idle worker, and later batches wait behind it
-            member = self.roomy.popleft()
-            member.roomy = False
-            if self._has_room(member):
+            worker = self.has_capacity.popleft()
+            worker.has_capacity = False
+            if self._accepts_more(worker):
                 pending.popleft()
-                self._give(member, batch)
-                self._effects.append(Run(member.number, batch))
+                self._assign(worker, batch)
+                self._effects.append(Run(worker.number, batch))
         if self.closed and not self.pending and not self.feeds:
             while self.idle:
-                self._leave(self.members[self.idle.popleft()])
+                self._stop_worker(self.workers[self.idle.popleft()])
 
     def finished(self, number: int, batch: Batch) -> None:
         """Records that a worker finished a batch, successfully or not. Idempotent."""
-        member = self._taken_from(number, batch)
-        if member is None:
+        worker = self._taken_from(number, batch)
+        if worker is None:
             return
-        member.ran += 1
-        member.slow = False
-        if self.batches_max is not None and member.ran >= self.batches_max:
-            self._leave(member)
-            self._hire_if_needed()
+        worker.ran += 1
+        worker.slow = False
+        if self.batches_max is not None and worker.ran >= self.batches_max:
+            self._stop_worker(worker)
+            self._start_worker_if_needed()
         else:
-            self._rested(member)
+            self._on_idle(worker)
         if self.pending or self.closed:
-            self._deal()
+            self._dispatch()
 
-    def _has_room(self, member: Member) -> bool:
-        count = len(member.batches)
+    def _accepts_more(self, worker: WorkerState) -> bool:
+        count = len(worker.batches)
         return (
-            member.state == BUSY and not member.slow and member.load_us < AHEAD_US and count < AHEAD_MAX
-            and (self.batches_max is None or member.ran + count < self.batches_max)
+            worker.state == BUSY and not worker.slow and worker.load_us < AHEAD_US and count < AHEAD_MAX
+            and (self.batches_max is None or worker.ran + count < self.batches_max)
         )  # fmt: skip
 
-    def _taken_from(self, number: int, batch: Batch) -> Member | None:
+    def _taken_from(self, number: int, batch: Batch) -> WorkerState | None:
         """Removes a batch from a member. Returns None if the member does not have it."""
-        member = self.members.get(number)
-        if member is None or member.batches.get(batch.number) is not batch:
+        worker = self.workers.get(number)
+        if worker is None or worker.batches.get(batch.number) is not batch:
             return None
-        del member.batches[batch.number]
-        if not member.batches:
-            member.load_us = 0.0
+        del worker.batches[batch.number]
+        if not worker.batches:
+            worker.load_us = 0.0
         elif batch.expected_us == float("inf"):
-            member.load_us = sum(each.expected_us for each in member.batches.values())
+            worker.load_us = sum(each.expected_us for each in worker.batches.values())
         else:
-            member.load_us -= batch.expected_us
-        return member
+            worker.load_us -= batch.expected_us
+        return worker
 
-    def _rested(self, member: Member) -> None:
+    def _on_idle(self, worker: WorkerState) -> None:
         """Updates a member's availability after a batch was removed."""
-        if not member.batches:
-            member.state = IDLE
-            self.idle.append(member.number)
-        elif not member.roomy and self._has_room(member):
-            member.roomy = True
-            self.roomy.append(member)
+        if not worker.batches:
+            worker.state = IDLE
+            self.idle.append(worker.number)
+        elif not worker.has_capacity and self._accepts_more(worker):
+            worker.has_capacity = True
+            self.has_capacity.append(worker)
 
     def measured(self, batch: Batch, took_us: float) -> None:
         """Records a batch's run time."""
@@ -281,20 +281,20 @@ class Crew:
         # Adopt a large increase immediately, because other batches would wait behind this function.
         function.item_us = item_us if not known or item_us > 4 * known else known + (item_us - known) / 8
 
-    def handed_back(self, number: int, batch: Batch) -> None:
+    def on_returned(self, number: int, batch: Batch) -> None:
         """Requeues a batch that a worker returned unstarted because its current batch is long."""
-        member = self._taken_from(number, batch)
-        if member is None:
+        worker = self._taken_from(number, batch)
+        if worker is None:
             return
-        member.slow = True
-        for running in member.batches.values():
+        worker.slow = True
+        for running in worker.batches.values():
             running.function.item_us = max(running.function.item_us, AHEAD_US)
             break  # the oldest is the running one
-        self._again(batch)
-        self._rested(member)
-        self._deal()
+        self._requeue(batch)
+        self._on_idle(worker)
+        self._dispatch()
 
-    def _again(self, batch: Batch) -> None:
+    def _requeue(self, batch: Batch) -> None:
         """Requeues a batch in submission order, which is nearly always at the front."""
         pending = self.pending
         before: list[Batch] = []
@@ -305,75 +305,75 @@ class Crew:
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
-    def _hire(self) -> None:
-        self._hired += 1
-        self.members[self._hired] = Member(self._hired)
-        self._effects.append(Hire(self._hired))
+    def _start_worker(self) -> None:
+        self._started += 1
+        self.workers[self._started] = WorkerState(self._started)
+        self._effects.append(StartWorker(self._started))
 
-    def _hire_if_needed(self) -> None:
+    def _start_worker_if_needed(self) -> None:
         if self.closed and not self.pending and not self.feeds:
             return
-        there = sum(member.state != LEAVING for member in self.members.values())
+        there = sum(worker.state != STOPPING for worker in self.workers.values())
         if there < self.size:
-            self._hire()
+            self._start_worker()
 
-    def _leave(self, member: Member) -> None:
-        member.state = LEAVING
-        self._effects.append(Leave(member.number))
+    def _stop_worker(self, worker: WorkerState) -> None:
+        worker.state = STOPPING
+        self._effects.append(StopWorker(worker.number))
 
     def started(self, number: int) -> None:
         """Records that a new worker is ready."""
-        member = self.members.get(number)
-        if member is None or member.state != HIRED:
+        worker = self.workers.get(number)
+        if worker is None or worker.state != STARTING:
             return
         self._starts_failed = 0
-        member.state = IDLE
+        worker.state = IDLE
         self.idle.append(number)
-        self._deal()
+        self._dispatch()
 
     def died(self, number: int, error: BaseException) -> None:
         """Replaces a dead worker and requeues its batches."""
-        member = self.members.pop(number, None)
-        if member is None:
+        worker = self.workers.pop(number, None)
+        if worker is None:
             return
-        if member.state == IDLE:
+        if worker.state == IDLE:
             self.idle.remove(number)
-        if member.state == HIRED:
+        if worker.state == STARTING:
             self._starts_failed += 1
             if self._starts_failed > STARTS_FAILED_MAX:
-                self.broke(error)
+                self.on_broken(error)
                 return
-        for index, batch in enumerate(member.batches.values()):
+        for index, batch in enumerate(worker.batches.values()):
             batch.solo = True
             if not index:
                 batch.deaths += 1
             if batch.deaths > DEATHS_MAX:
                 self._effects.append(Fail(batch, error))
             else:
-                self._again(batch)
-        member.batches = {}
-        if member.state != LEAVING:
-            member.state = DEAD  # it may still be listed in `roomy`
-            self._hire_if_needed()
-        self._deal()
+                self._requeue(batch)
+        worker.batches = {}
+        if worker.state != STOPPING:
+            worker.state = DEAD  # it may still be listed in `has_capacity`
+            self._start_worker_if_needed()
+        self._dispatch()
 
-    def gone(self, number: int) -> None:
+    def on_exited(self, number: int) -> None:
         """Records that a leaving worker has exited."""
-        self.members.pop(number, None)
+        self.workers.pop(number, None)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def feed_ended(self) -> None:
         """Records that one of the `feeds` has submitted its last batch."""
         self.feeds -= 1
-        self._deal()
+        self._dispatch()
 
     def close(self) -> None:
         """Accepts further batches only from feeds. Workers exit when no work is left."""
         self.closed = True
-        self._deal()
+        self._dispatch()
 
-    def broke(self, error: BaseException) -> None:
+    def on_broken(self, error: BaseException) -> None:
         """Fails everything with `error`, because no worker can start."""
         if self.broken is None:
             self.broken = error
@@ -386,16 +386,16 @@ class Crew:
         self._drop_all(error)
 
     def _drop_all(self, error: BaseException) -> None:
-        hires = {effect.number for effect in self._effects if isinstance(effect, Hire)}
+        hires = {effect.number for effect in self._effects if isinstance(effect, StartWorker)}
         failed = [effect for effect in self._effects if isinstance(effect, Fail)]
         self._effects.clear()
         self._effects.extend(failed)
-        for member in self.members.values():
-            if member.number not in hires:
-                self._effects.append(Kill(member.number))
-            self._effects.extend(Fail(batch, error) for batch in member.batches.values())
+        for worker in self.workers.values():
+            if worker.number not in hires:
+                self._effects.append(Kill(worker.number))
+            self._effects.extend(Fail(batch, error) for batch in worker.batches.values())
         self._effects.extend(Fail(batch, error) for batch in self.pending)
-        self.members.clear()
+        self.workers.clear()
         self.idle.clear()
-        self.roomy.clear()
+        self.has_capacity.clear()
         self.pending.clear()
