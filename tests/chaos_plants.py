@@ -121,6 +121,4 @@ def deaths_are_acted_on_late(_: str) -> None:
     from ftray.worker.submission.task_submitter import Submitter
 
     closed = Submitter.on_closed
-    _patch(
-        Submitter, "on_closed", lambda own, *more: own.core.runtime.reactor.call_later(1000, lambda: closed(own, *more))
-    )
+    _patch(Submitter, "on_closed", lambda own, *more: own._runtime.reactor.call_later(1000, lambda: closed(own, *more)))

@@ -37,7 +37,6 @@ from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.flushing import flush_before_exit
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
-from ftray.worker.submission.runtime_envs import prepare
 
 LAST_OUTPUT_TIMEOUT_S = 3.0
 """How long `shutdown` waits for remaining worker output. The node spends part of this time waiting for other nodes."""
@@ -133,7 +132,7 @@ def join(
             if core.runtime.environment and decode(core.runtime.environment).get("config", {}).get(
                 "eager_install", True
             ):
-                prepare(core, core.runtime.environment)
+                core.submitter.prepare_environment(core.runtime.environment)
     except BaseException:
         leave(core)
         raise
@@ -175,9 +174,7 @@ def leave(core: Core, node_ends: bool = True) -> None:
     that others hold stay available."""
     core_module.set_core(None)
     if not (node_ends or core.runtime.closed) and (core.runtime.table.holders() or core.actors.creation.may_repeat()):
-        from ftray.worker.submission.ownership_transfer import hand_over
-
-        hand_over(core)
+        core.ownership_transfer().hand_over()
     with core.runtime.lock:
         connected = not core.runtime.closed
         if connected:

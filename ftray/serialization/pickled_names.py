@@ -19,6 +19,8 @@ PICKLED_AS = {
     "ftray.serialization.deferred_names": "ftray.worker.late_names",
     "ftray.worker.objects.refs": "ftray.worker.refs",
     "ftray.worker.submission.streams": "ftray.worker.streams",
+    "ftray.worker.submission.ownership_transfer": "ftray.worker.succession",
+    "ftray.ownership.ownership_transfer": "ftray.ownership.succession",
     "ftray.worker.execution.gpus": "ftray.worker.gpus",
 }
 """The name in pickles, by the module that has the code."""

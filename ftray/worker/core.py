@@ -7,6 +7,7 @@ No component refers to `Core`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
@@ -42,11 +43,14 @@ if TYPE_CHECKING:
     from ftray.worker.execution.executor import Executor
     from ftray.worker.submission.actor_submitter import ActorClient
     from ftray.worker.submission.cancellation import Canceller
+    from ftray.worker.submission.lease_requests import LeaseRequests
+    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import Groups
     from ftray.worker.submission.recovery import Recovery
     from ftray.worker.submission.streams import Streams
     from ftray.worker.submission.task_manager import Outcomes
     from ftray.worker.submission.task_submitter import Submitter
+    from ftray.worker.submission.worker_failures import WorkerFailures
 
 HANDLE_INDEX = bytes(4)
 """The end of the id of the object that stands for an actor's handle."""
@@ -63,6 +67,9 @@ class Core:
     recovery: Recovery
     groups: Groups
     canceller: Canceller
+    leases: LeaseRequests
+    failures: WorkerFailures
+    ownership_transfer: Callable[[], OwnershipTransfer]
     executor: Executor | None
 
     def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectPlane] = ObjectPlane) -> None:
@@ -135,10 +142,11 @@ class Core:
 
     def send_demands(self) -> None:
         if self.submitter.dispatcher.lagging:
-            self.submitter.say_demands()
+            self.leases.send()
 
     def tick(self) -> bool:
-        return self.submitter.tick()
+        busy = self.executor is not None and self.executor.replies.owning.look()
+        return self.submitter.tick() or busy
 
     def on_fork(self) -> None:
         set_core(None)
@@ -157,8 +165,8 @@ class Core:
         node_id, why = message.node_id, message.why
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
         objects = self.recovery.on_node_dead(node_id, why)
-        self.submitter.node_gone(node_id, why)
-        lost = self.submitter.interrupted.pop(node_id, 0), objects, self.actors.node_gone(node_id, why)
+        self.failures.on_node_dead(node_id, why)
+        lost = self.failures.interrupted.pop(node_id, 0), objects, self.actors.on_node_dead(node_id, why)
         log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
         if self.executor is not None:
             self.executor.node_gone(node_id, why)

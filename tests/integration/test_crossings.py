@@ -206,7 +206,7 @@ def test_a_forced_cancellation_and_a_reply_that_waits_for_registrations(tmp_path
         wait_for_file(tmp_path / "ran")
         assert ftray.wait([ref], timeout=0)[0] == []
         ftray.cancel(ref, force=True)
-        wait_for_none(lambda: get_core().canceller.forced, what="leases whose workers are to die")
+        wait_for_none(lambda: get_core().submitter.attempts.forced, what="leases whose workers are to die")
     finally:
         os.kill(pid, signal.SIGCONT)
     check_cancelled(ref, "keep")
@@ -269,7 +269,7 @@ def test_a_forced_cancellation_that_finds_the_worker_dead(tmp_path: Path) -> Non
         lease, _ = core.submitter.dispatcher.find_pushed(ref.binary()[:16]) or pytest.fail("it was pushed")
         kill_unseen(lease)
         core.canceller.cancel_object(ref.binary(), True, True)
-        assert not core.canceller.forced
+        assert not core.submitter.attempts.forced
         core.runtime.flush()
     check_cancelled(ref, "holding")
 

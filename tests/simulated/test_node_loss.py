@@ -191,8 +191,8 @@ def test_a_queued_task_waits_for_its_lost_arguments_without_a_worker(cluster, tm
     summed = total.options(num_cpus=2).remote(array)
     waits, waited = Submitter.waits, []
 
-    def noted(submitter: Submitter, task: Any, payload: bytes) -> bool:
-        waited.append((task.task_id, found := waits(submitter, task, payload)))
+    def noted(submitter: Submitter, task: Any) -> bool:
+        waited.append((task.task_id, found := waits(submitter, task)))
         return found
 
     monkeypatch.setattr(Submitter, "waits", noted)

@@ -87,7 +87,7 @@ def test_a_group_that_has_no_room_says_why_and_comes_when_there_is(cluster):
     assert placement_group_table(group)["reason"] and not group.wait(0.5)
     row = wait_until(lambda: "tape" in (found := placement_group_table(group))["reason"] and found)
     assert row["state"] == "PENDING"
-    with pytest.raises(exceptions.GetTimeoutError, match="its placement group is not there yet"):
+    with pytest.raises(exceptions.GetTimeoutError, match="its placement group is not ready yet"):
         ftray.get(task, timeout=0.5)  # longer than what can never be may take
     node = id_of(cluster.add_node(2, resources={"tape": 1}))
     assert value(task)[0] == node

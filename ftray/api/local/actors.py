@@ -33,6 +33,7 @@ from ftray.worker.actor_host.modes import BaseMode
 from ftray.worker.execution.generators import iterate
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.submission.actor_creation import ActorCreator
+from ftray.worker.submission.actor_errors import death_error
 from ftray.worker.submission.actor_submitter import ActorClient
 from ftray.worker.submission.cancellation import Canceller
 
@@ -116,9 +117,9 @@ class LocalActors(ActorClient):
 
     core: LocalCore
 
-    def __init__(self, core: LocalCore) -> None:
-        super().__init__(core)
-        self.creation = LocalCreator(self)
+    def __init__(self, *collaborators: Any) -> None:
+        super().__init__(*collaborators)
+        self.creation = LocalCreator(self._runtime, self._gcs, self._objects, self)
         self.alive: dict[bytes, LocalActor] = {}
         self.running: dict[bytes, tuple[TaskRecord, Any]] = {}
         """Suspended async calls, each with its cancel function."""
@@ -136,7 +137,7 @@ class LocalActors(ActorClient):
         local_actor = self.alive.get(calls.actor_id)
         if calls.state == DEAD or local_actor is None:
             with core.runtime.lock:
-                core.outcomes.fail(task, self._death_error(calls, task))
+                core.outcomes.fail(task, death_error(calls, task))
                 core.runtime.flush()
             return
         call = MethodCall(core, local_actor, task, payload)
@@ -160,7 +161,7 @@ class LocalActors(ActorClient):
         how = f"a method called sys.exit({code!r})" if code else "exit_actor was called"
         cause = self._cause(local_actor, how)
         with core.runtime.lock:
-            self.doomed.setdefault(actor_id, []).append(task)  # it fails with the actor's death
+            self.unanswered.setdefault(actor_id, []).append(task)  # it fails with the actor's death
             core.gcs.command(ActorDied(actor_id, local_actor.incarnation, cause, may_restart=bool(code)), _ignored)
             core.runtime.flush()
         self.restart(actor_id)
@@ -222,7 +223,7 @@ class LocalActors(ActorClient):
         unfinished += [producer.call.task for producer in core.streams.producers.values()]
         for task in unfinished:
             if calls is not None and task.actor is calls:
-                core.outcomes.fail(task, self._death_error(calls, task))
+                core.outcomes.fail(task, death_error(calls, task))
                 task.cancelled = True  # its further results are ignored
                 core.streams.producers.pop(task.task_id, None)
         self._release(local_actor)
@@ -281,12 +282,12 @@ class ConstructorCall(Call):
 class LocalCreator(ActorCreator):
     """Constructs actors once they are registered."""
 
-    actors: LocalActors
+    _actors: LocalActors
 
     def create(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool
     ) -> bytes:
-        actors = self.actors
+        actors = self._actors
         if deps:
             actors.core.objects.wait_ready([IdRef(object_id) for _, object_id in deps], None)
         actors.alive[creation.task_id] = LocalActor(creation, deps, register.resources)

@@ -23,18 +23,16 @@ from ftray.serialization.codec import set_default_ref_loader
 from ftray.session.spec import NodeSpec, resources_of
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
-from ftray.worker.assembly import assemble_recovery
+from ftray.worker.assembly import add_submission
 from ftray.worker.core import Core
 from ftray.worker.objects.access import ObjectPlane
 from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, wait_lock
-from ftray.worker.submission.placement_groups import Groups
-from ftray.worker.submission.task_manager import Outcomes
 
 if TYPE_CHECKING:
-    from ftray.api.local.actors import LocalActor, LocalActors
+    from ftray.api.local.actors import LocalActor, LocalActors, LocalCanceller
     from ftray.api.local.calls import LocalSubmitter
     from ftray.api.local.control import LocalControl
     from ftray.api.local.items import LocalStreams
@@ -85,6 +83,7 @@ class LocalCore(Core):
     actors: LocalActors
     submitter: LocalSubmitter
     streams: LocalStreams
+    canceller: LocalCanceller
     gcs: LocalControl
 
     def __init__(self, config: Any) -> None:
@@ -193,13 +192,12 @@ def begin(
     from ftray.api.local.items import LocalStreams
 
     core = LocalCore(config_from(os.environ, {**(system_config or {}), "inline_bytes_max": NO_LIMIT}))
-    core.outcomes = Outcomes(core)
-    core.submitter = LocalSubmitter(core)
-    core.streams = core.objects.streams = LocalStreams(core)
-    core.actors = LocalActors(core)
-    core.canceller = LocalCanceller(core)
-    assemble_recovery(core)
-    core.groups = Groups(core)
+    add_submission(
+        core, streams_type=LocalStreams, submitter_type=LocalSubmitter, actors_type=LocalActors,
+        canceller_type=LocalCanceller,
+    )  # fmt: skip
+    core.streams.core = core.submitter.core = core.actors.core = core.canceller.core = core
+    core.objects.streams = core.streams
     core.runtime.namespace = namespace or os.urandom(16).hex()
     spec = NodeSpec(**{name: value for name, value in new_node.items() if name != "object_store_memory"})
     entrypoint = shown(" ".join(sys.argv))[:500]

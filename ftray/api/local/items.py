@@ -145,8 +145,8 @@ class LocalStreams(Streams):
 
     core: LocalCore
 
-    def __init__(self, core: LocalCore) -> None:
-        super().__init__(core)
+    def __init__(self, *collaborators: Any) -> None:
+        super().__init__(*collaborators)
         self.producers: dict[bytes, Producer] = {}
 
     def begin(self, task: TaskRecord) -> None:

@@ -19,8 +19,6 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
 from ftray.worker.rpc import import_paths
-from ftray.worker.submission.idle import give_back
-from ftray.worker.submission.wait_reasons import describe
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -162,7 +160,7 @@ def _pending(core: Core, limit: int) -> dict[str, Any]:
             {
                 "call": waits,
                 "objects": len(missing),
-                "waits": [f"{short_object(x)}: {describe(core, x)}" for x in missing[:5]],
+                "waits": [f"{short_object(x)}: {core.objects.describe(x)}" for x in missing[:5]],
             }
         )
     return {"rows": rows, "total": max(total, len(rows)), "blocked": blocked}
@@ -189,7 +187,7 @@ def _running(core: Core, limit: int) -> dict[str, Any]:
 
 def _settle(core: Core, limit: int) -> dict[str, Any]:
     """Releases idle leases before available resources are reported."""
-    give_back(core)
+    core.submitter.release_idle_leases()
     return {}
 
 

@@ -37,7 +37,7 @@ class Tracer:
         submitter: Any = core.submitter
         objects: Any = core.objects
         raylet: Any = core.raylet
-        submit, push, granted = submitter.submit, submitter.push, submitter.granted
+        submit, push, granted = submitter.submit, submitter.push, submitter.on_lease_granted
         outcomes: Any = core.outcomes
         done, finish, freed, send = outcomes.done, outcomes.finish, objects.freed, raylet.send
 
@@ -85,7 +85,7 @@ class Tracer:
             self.note("object_released", object=short_object(object_id))
             freed(object_id, entry)
 
-        submitter.submit, submitter.push, submitter.granted = traced_submit, traced_push, traced_grant
+        submitter.submit, submitter.push, submitter.on_lease_granted = traced_submit, traced_push, traced_grant
         outcomes.done, outcomes.finish = traced_done, traced_finish
         objects.freed, raylet.send = traced_free, traced_send
         self._begin_actors(core.actors)

@@ -201,9 +201,7 @@ class Ending:
                 core.runtime.reactor.read_rest(core.raylet.link)  # `EndInOrder` was sent before the signal
             needed = self.hands_over and (core.runtime.table.holders() or core.actors.creation.may_repeat())
         if needed:
-            from ftray.worker.submission.ownership_transfer import hand_over  # hardly any worker needs it
-
-            hand_over(core)
+            core.ownership_transfer().hand_over()
 
     def _limit(self) -> None:
         """Starts the `END_S` deadline."""

@@ -8,15 +8,15 @@ retries are counted separately. After a drain the task runs elsewhere at once, w
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
 
 from ftray.exceptions import OutOfMemoryError, WorkerCrashedError
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import DoomedSeen, WorkerDoomed
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_submitter import Submitter
 
 log = logging.getLogger("ftray.worker")
 
@@ -30,60 +30,54 @@ class Drained(str):
 class OomRetries:
     """Counts OOM kills per task, and schedules the retries."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
-        self.spent: dict[bytes, int] = {}
-        """Task -> number of OOM kills."""
+    def __init__(self, runtime: Runtime, raylet: RayletClient, outcomes: Outcomes, submitter: Submitter) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._outcomes = outcomes
+        self._submitter = submitter
 
-    def doomed(self, message: WorkerDoomed) -> None:
+    def on_kill_announced(self, message: WorkerDoomed) -> None:
         """A worker leased here is about to be killed."""
-        core = self.core
-        for lease in core.submitter.dispatcher.leases.values():
+        for lease in self._submitter.dispatcher.leases.values():
             if lease.worker_id == message.worker_id:
                 lease.doomed = Drained(message.reason) if message.drained else message.reason
-        core.raylet.send(DoomedSeen(message.worker_id))
-        core.runtime.reactor.flush_dirty()
+        self._raylet.send(DoomedSeen(message.worker_id))
+        self._runtime.reactor.flush_dirty()
 
-    def take(self, lease: Lease, task: TaskRecord) -> None:
+    def on_killed(self, lease: Lease, task: TaskRecord) -> None:
         """Retries or fails a task whose worker was killed."""
-        core = self.core
         if isinstance(lease.doomed, Drained):
-            self._elsewhere(lease, task)
+            self._retry_after_drain(lease, task)
             return
-        config = core.runtime.config
-        spent = self.spent.get(task.task_id, 0)
+        config = self._runtime.config
+        kills = self._outcomes.oom_kills.get(task.task_id, 0)
         allowed = config.task_oom_retries
-        if task.cancelled or task.retries_left == 0 or 0 <= allowed <= spent:
-            self.spent.pop(task.task_id, None)
-            times = f" {spent + 1} times" if spent else ""
-            core.outcomes.fail(task, OutOfMemoryError(f"{task.function.name} was ended{times}: {lease.doomed}"))
+        if task.cancelled or task.retries_left == 0 or 0 <= allowed <= kills:
+            self._outcomes.oom_kills.pop(task.task_id, None)
+            times = f" {kills + 1} times" if kills else ""
+            self._outcomes.fail(task, OutOfMemoryError(f"{task.function.name} was ended{times}: {lease.doomed}"))
             return
-        pause_ms = min(config.task_oom_pause_ms * 2**spent, PAUSE_MAX_MS)
+        pause_ms = min(config.task_oom_pause_ms * 2**kills, PAUSE_MAX_MS)
         log.warning(
             "%s was ended for want of memory, and runs again in %.1f s (repetition %d of %s): %s",
-            task.function.name, pause_ms / 1000.0, spent + 1, allowed if allowed >= 0 else "any number", lease.doomed,
+            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "any number", lease.doomed,
         )  # fmt: skip
-        self.spent[task.task_id] = spent + 1
+        self._outcomes.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
-        core.submitter.parked[task.task_id] = task, "rests after its worker was ended for want of memory"
-        core.runtime.reactor.call_later(pause_ms, lambda: self._again(task))
+        self._outcomes.parked[task.task_id] = task, "rests after its worker was ended for want of memory"
+        self._runtime.reactor.call_later(pause_ms, lambda: self._requeue(task))
 
-    def _elsewhere(self, lease: Lease, task: TaskRecord) -> None:
+    def _retry_after_drain(self, lease: Lease, task: TaskRecord) -> None:
         if lease.cls.retriable:
             task.next_attempt()
-            self.core.submitter.dispatcher.requeue([task])
+            self._submitter.dispatcher.requeue([task])
             return
         why = f"{task.function.name} was ended, and may not run again (max_retries=0): {lease.doomed}"
-        self.core.outcomes.fail(task, WorkerCrashedError(why))
+        self._outcomes.fail(task, WorkerCrashedError(why))
 
-    def _again(self, task: TaskRecord) -> None:
-        if not self.core.submitter.unpark(task) or self.core.runtime.closed:
+    def _requeue(self, task: TaskRecord) -> None:
+        if not self._outcomes.unpark(task) or self._runtime.closed:
             return
-        submitter = self.core.submitter
-        submitter.dispatcher.requeue([task])
-        submitter.after()
-        self.core.runtime.flush()
-
-    def ended(self, task_id: bytes) -> None:
-        """Forgets a retried task that has ended."""
-        self.spent.pop(task_id, None)
+        self._submitter.dispatcher.requeue([task])
+        self._submitter.after()
+        self._runtime.flush()

@@ -14,80 +14,88 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ftray.exceptions import TaskPlacementGroupRemoved
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
-from ftray.ownership.dispatch import ClassQueue
+from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.tasks import TaskRecord
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.task_manager import Outcomes
 
 log = logging.getLogger("ftray.worker")
 
 WARN_INTERVAL_MS = 60_000.0
 """One lost node can damage many groups; a process warns about the first one only."""
 
-Told = Callable[[bool], None]
+OnSettled = Callable[[bool], None]
 """Called once: True when all of a group's bundles are placed, False when it is removed."""
 
 
-class _Watched:
-    __slots__ = ("classes", "there", "told")
+class _WatchedGroup:
+    __slots__ = ("classes", "created", "waiters")
 
     def __init__(self) -> None:
-        self.there = False
-        self.told: list[Told] = []
+        self.created = False
+        self.waiters: list[OnSettled] = []
         self.classes: list[ClassQueue] = []
 
 
 class Groups:
-    """Watches the placement groups used here, and fails the tasks of removed ones."""
+    """Watches the placement groups used here, and fails the tasks of removed ones. `on_created` receives each task
+    class of a group that has all its bundles; `dispatch` carries out the dispatcher's decisions."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
-        self._watched: dict[bytes, _Watched] = {}
+    def __init__(
+        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, outcomes: Outcomes,
+        on_created: Callable[[ClassQueue], None], dispatch: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._gcs = gcs
+        self._dispatcher = dispatcher
+        self._outcomes = outcomes
+        self._on_created = on_created
+        self._dispatch = dispatch
+        self._watched: dict[bytes, _WatchedGroup] = {}
         self._any_removed = False
         self._warn_after_ms = 0.0
 
-    def when_settled(self, group_id: bytes, told: Told) -> None:
-        """Calls `told` when the group is ready or removed; at once if it is known to be ready."""
+    def when_settled(self, group_id: bytes, callback: OnSettled) -> None:
+        """Calls `callback` when the group is ready or removed; at once if it is known to be ready."""
         watched = self._watch(group_id)
-        if watched.there:
-            told(True)
+        if watched.created:
+            callback(True)
         else:
-            watched.told.append(told)
+            watched.waiters.append(callback)
 
     def use(self, cls: ClassQueue) -> None:
         """Associates a task class with its group."""
         self._watch(cls.group).classes.append(cls)
 
-    def _watch(self, group_id: bytes) -> _Watched:
+    def _watch(self, group_id: bytes) -> _WatchedGroup:
         watched = self._watched.get(group_id)
         if watched is None:
-            watched = self._watched[group_id] = _Watched()
-            self.core.gcs.watch_group(group_id, self._changed)
+            watched = self._watched[group_id] = _WatchedGroup()
+            self._gcs.watch_group(group_id, self._on_record)
         return watched
 
-    def _changed(self, record: GroupRecord | None, group_id: bytes) -> None:
+    def _on_record(self, record: GroupRecord | None, group_id: bytes) -> None:
         watched = self._watched.get(group_id)
         if watched is None:
             return
         if record is None:  # this head may be behind
-            self.core.gcs.group(group_id, partial(self._if_removed, group_id))
+            self._gcs.group(group_id, partial(self._if_removed, group_id))
             return
-        watched.there = record.state is GroupState.CREATED
-        if watched.there:
-            self._tell(watched, self.core.submitter.group_is_there)
+        watched.created = record.state is GroupState.CREATED
+        if watched.created:
+            self._notify(watched, self._on_created)
         elif record.state is GroupState.RESCHEDULING and record.missing:
             self._warn(record)
         else:
             self._if_removed(group_id, record)
 
     def _warn(self, record: GroupRecord) -> None:
-        now_ms = self.core.runtime.reactor.now_ms()
+        now_ms = self._runtime.reactor.now_ms()
         if now_ms >= self._warn_after_ms:
             self._warn_after_ms = now_ms + WARN_INTERVAL_MS
             log.warning(
@@ -99,26 +107,26 @@ class Groups:
         if group_id not in self._watched or (record is not None and record.state is not GroupState.REMOVED):
             return
         watched = self._watched.pop(group_id)
-        watched.there = False
-        self.core.gcs.unwatch_group(group_id)
+        watched.created = False
+        self._gcs.unwatch_group(group_id)
         self._any_removed = True
         for cls in watched.classes:
             cls.group_removed = record.cause.reason if record is not None and record.cause is not None else ""
-        self._tell(watched, self.end)
+        self._notify(watched, self.fail_queued)
 
-    def _tell(self, watched: _Watched, with_tasks: Callable[[ClassQueue], None]) -> None:
-        while watched.told:
-            watched.told.pop()(watched.there)
+    def _notify(self, watched: _WatchedGroup, on_class: Callable[[ClassQueue], None]) -> None:
+        while watched.waiters:
+            watched.waiters.pop()(watched.created)
         for cls in watched.classes:
-            with_tasks(cls)
-        self.core.submitter.after()
-        self.core.runtime.flush()
+            on_class(cls)
+        self._dispatch()
+        self._runtime.flush()
 
-    def is_there(self, cls: ClassQueue) -> bool:
+    def is_created(self, cls: ClassQueue) -> bool:
         """Whether all bundles of this class's group are placed. True if it has no group."""
-        return not cls.group or (cls.group in self._watched and self._watched[cls.group].there)
+        return not cls.group or (cls.group in self._watched and self._watched[cls.group].created)
 
-    def is_gone(self, cls: ClassQueue) -> bool:
+    def is_removed(self, cls: ClassQueue) -> bool:
         """Whether the group of these tasks was removed."""
         return cls.group_removed is not None
 
@@ -128,33 +136,32 @@ class Groups:
         text = f"{task.function.name} was to run in placement group {group}, which was removed"
         return TaskPlacementGroupRemoved(f"{text}: {why}" if why else text)
 
-    def end(self, cls: ClassQueue) -> None:
+    def fail_queued(self, cls: ClassQueue) -> None:
         """Fails the queued tasks of a class whose group was removed, and closes its leases."""
-        dispatcher = self.core.submitter.dispatcher
         for lease in list(cls.leases.values()):
-            dispatcher.close(lease)
-        for task in dispatcher.withdraw(cls.class_id):
-            self.core.outcomes.fail(task, self.error(task))
+            self._dispatcher.close(lease)
+        for task in self._dispatcher.withdraw(cls.class_id):
+            self._outcomes.fail(task, self.error(task))
 
-    def end_queued(self) -> None:
-        """The same for every class that requests leases: tasks may since have got their arguments, or be retrying."""
+    def fail_removed(self) -> None:
+        """`fail_queued` for each class that requests leases: tasks may since have become ready, or be retrying."""
         if self._any_removed:
-            for cls in list(self.core.submitter.dispatcher.demands.values()):
-                if cls.queue and self.is_gone(cls):
-                    self.end(cls)
+            for cls in list(self._dispatcher.demands.values()):
+                if cls.queue and self.is_removed(cls):
+                    self.fail_queued(cls)
 
-    def after_deaths(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
+    def on_worker_died(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
         """Handles tasks of one class whose worker died: fails them if their group was removed, else calls
         `otherwise`."""
         cls: ClassQueue = tasks[0].cls
 
         def read(record: GroupRecord | None) -> None:
             self._if_removed(cls.group, record)
-            if self.is_gone(cls):
+            if self.is_removed(cls):
                 for task in tasks:
-                    self.core.outcomes.fail(task, self.error(task))
+                    self._outcomes.fail(task, self.error(task))
             else:
                 otherwise(tasks)
-            self.core.runtime.flush()
+            self._runtime.flush()
 
-        self.core.gcs.group(cls.group, read)
+        self._gcs.group(cls.group, read)

@@ -12,11 +12,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import Any, assert_never
 
 from ftray.ids import short, short_object
 from ftray.ownership.lineage import ALL_RETURNS, Yielded
-from ftray.ownership.objects import ObjectTable, Resolution, location_of
+from ftray.ownership.objects import Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_effects import (
     Abandon,
@@ -33,30 +33,24 @@ from ftray.ownership.recovery_effects import (
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import FindCopies, MoveSeen, ObjectsMoved
 from ftray.wire.store_messages import EVERYWHERE, SpareCopies
-
-if TYPE_CHECKING:
-    from ftray.wire.reactor import Reactor
-    from ftray.worker.objects.store_client import StoreClient
-    from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.objects.store_client import StoreClient
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
 
 
 class Recovery:
-    """Each `on_` method is the event of that name in `Reconstruction`. `flush` sends what the owner has queued."""
+    """Each `on_` method is the event of that name in `Reconstruction`."""
 
     def __init__(
-        self, logic: Reconstruction, states: ObjectTable, tasks: TaskResubmitter, store: StoreClient,
-        raylet: RayletClient, reactor: Reactor, lineage_bytes_max: Callable[[], int], flush: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._logic = logic
-        self._states = states
-        self._tasks = tasks
-        self._store = store
+        self, runtime: Runtime, raylet: RayletClient, store: StoreClient, logic: Reconstruction, tasks: TaskResubmitter
+    ) -> None:
+        self._runtime = runtime
         self._raylet = raylet
-        self._reactor = reactor
-        self._lineage_bytes_max = lineage_bytes_max
-        self._flush = flush
+        self._store = store
+        self._logic = logic
+        self._tasks = tasks
         self._busy = False
         self.lineage = logic.lineage
 
@@ -64,7 +58,7 @@ class Recovery:
 
     def enable(self) -> None:
         """The cluster has other nodes: lineage is recorded from now on."""
-        self._logic.enable(self._lineage_bytes_max())
+        self._logic.enable(self._runtime.config.lineage_bytes_max)
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
         lost_nodes = self._logic.prepare_transfer(can_transfer)
@@ -76,12 +70,12 @@ class Recovery:
         self._run_effects()
 
     def on_replayed(self, task: TaskRecord, index: int, value: Resolution) -> bool:
-        goes_on = self._logic.on_replayed(task, index, value)
+        continues = self._logic.on_replayed(task, index, value)
         self._run_effects()
-        return goes_on
+        return continues
 
     def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
-        self._logic.on_ended(task, self._reactor.now_ms(), yielded, error)
+        self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, error)
         self._run_effects()
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
@@ -100,7 +94,7 @@ class Recovery:
         self._run_effects()
 
     def on_node_dead(self, node_id: bytes, why: str) -> int:
-        count = self._logic.on_node_dead(node_id, why, self._reactor.now_ms())
+        count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
         self._run_effects()
         return count
 
@@ -112,13 +106,13 @@ class Recovery:
     def _start_search(self) -> None:
         self._logic.start_search()
         self._run_effects()
-        self._flush()
+        self._runtime.flush()
 
     def _on_searched(self, search: SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
             self._run_effects()
-        self._flush()
+        self._runtime.flush()
 
     # --- effects -----------------------------------------------------------------------------------------------------
 
@@ -138,9 +132,9 @@ class Recovery:
         if isinstance(effect, FreeCopies):
             self._store.free_in_store(effect.object_id, EVERYWHERE if effect.node_id is None else effect.node_id)
         elif isinstance(effect, Wake):
-            self._states.wake(effect.object_id, effect.entry)
+            self._runtime.states.wake(effect.object_id, effect.entry)
         elif isinstance(effect, ScheduleSearch):
-            self._reactor.call_later(0, self._start_search)
+            self._runtime.reactor.call_later(0, self._start_search)
         elif isinstance(effect, SearchCopies):
             self._search(effect)
         elif isinstance(effect, CopyToOwner):
@@ -164,7 +158,7 @@ class Recovery:
         self._raylet.request(ask, partial(self._on_searched, search))
 
     def _copy_here(self, object_ids: tuple[bytes, ...]) -> None:
-        entries = self._states.entries
+        entries = self._runtime.states.entries
         stored = {x: self._store.whereabouts(entries[x]) for x in object_ids if location_of(entries.get(x))}
         if remote := {x: place for x, place in stored.items() if place.node_id != place.owner_node}:
             self._raylet.send(SpareCopies(remote))

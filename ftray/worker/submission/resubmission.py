@@ -5,29 +5,29 @@ Role: shell, under the core's lock. `Resubmitter` implements `ownership.recovery
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ftray.ownership.tasks import TaskRecord
-
-if TYPE_CHECKING:
-    from ftray.worker.submission.actor_submitter import ActorClient
-    from ftray.worker.submission.cancellation import Canceller
-    from ftray.worker.submission.streams import Streams
-    from ftray.worker.submission.task_manager import Outcomes
-    from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.streams import Streams
+from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.worker_failures import WorkerFailures
 
 
 class Resubmitter:
     """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
 
-    def __init__(
-        self, submitter: Submitter, actors: ActorClient, canceller: Canceller, outcomes: Outcomes, streams: Streams
-    ) -> None:
+    def connect(
+        self, streams: Streams, outcomes: Outcomes, submitter: Submitter, failures: WorkerFailures, actors: ActorClient,
+        canceller: Canceller,
+    ) -> None:  # fmt: skip
+        """Completes the construction: these components depend on the recovery logic, which needs this object."""
+        self._streams = streams
+        self._outcomes = outcomes
         self._submitter = submitter
+        self._failures = failures
         self._actors = actors
         self._canceller = canceller
-        self._outcomes = outcomes
-        self._streams = streams
 
     def find(self, task_id: bytes) -> TaskRecord | None:
         found = self._canceller.find(task_id)
@@ -40,7 +40,7 @@ class Resubmitter:
         submitter = self._submitter
         if task.actor is not None:
             self._actors.resubmit(task)
-        elif not (task.deps and submitter.waits(task, task.args)):
+        elif not (task.deps and submitter.waits(task)):
             submitter.dispatcher.enqueue(task)
             submitter.after()
 
@@ -49,7 +49,7 @@ class Resubmitter:
         if running is not task or task.attempt != attempt:
             return
         if lease is not None and next(iter(lease.inflight)) == task.task_id:
-            self._submitter.cut_off(lease.lease_id, "an item that its task had yielded is lost")
+            self._failures.revoke(lease.lease_id, "an item that its task had yielded is lost")
         else:
             self._streams.lift(task)
 
@@ -58,7 +58,7 @@ class Resubmitter:
             return
         self._outcomes.partial.pop(task.task_id, None)
         if task.actor is None:
-            self._submitter.abandon(task)
+            self._outcomes.abandon(task)
         else:
             task.cancelled = True
             task.actor.take_out(task)

@@ -7,8 +7,8 @@ The next item to arrive (the *head*) also has an entry, so a reader waits for it
 `wait`, under asyncio and trio. If the stream ends without it, the head is freed, which also wakes the reader.
 
 Rules: the stream holds an item from its arrival until it is read; then its reference takes over. When the handle and
-completion are gone, the worker is told to close the generator. For `num_returns="dynamic"` the completion is return 0,
-whose value lists the other references. A `core.callbacks` thread pickles it, since nothing is serialised under the
+completion are gone, the owner asks the worker to close the generator. For `num_returns="dynamic"` the completion is
+return 0, whose value lists the other references. A callback thread pickles it, since nothing is serialised under the
 lock.
 """
 
@@ -16,12 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
 from ftray.ownership.lineage import Yielded
 from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
+from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_errors import replay_error
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
@@ -30,10 +31,12 @@ from ftray.serialization.codec import serialize
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire import values as kinds
 from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.refs import ObjectRef
-
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.state import Runtime
 
 W = TypeVar("W")
 HANDLE_INDEX = 0xFFFF_FFFD
@@ -77,7 +80,7 @@ class StreamRecord:
     """One streaming task, from its submission until it has ended and its generator is gone."""
 
     __slots__ = (
-        "endpoint", "head", "head_id", "last_lost", "newest", "offset", "orphan", "state", "task", "task_id",
+        "endpoint", "head", "head_id", "last_lost", "newest", "offset", "state", "task", "task_id", "unreported_from",
         "worker_id",
     )  # fmt: skip
 
@@ -96,7 +99,7 @@ class StreamRecord:
         self.last_lost = -1
         self.head_id = b""
         self.head: Entry | None = None
-        self.orphan = -1
+        self.unreported_from = -1
         """From this item on, the previous attempt may have stored items without reporting them."""
 
     @property
@@ -110,29 +113,36 @@ class StreamRecord:
 class Streams:
     """Tracks the streams of tasks submitted here. Methods run under the core's lock unless noted."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
+    def __init__(
+        self, runtime: Runtime, objects: ObjectPlane, borrowing: Borrowing, peers: Peers, callbacks: Callbacks,
+        reconstruction: Reconstruction,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._objects = objects
+        self._borrowing = borrowing
+        self._peers = peers
+        self._callbacks = callbacks
+        self._reconstruction = reconstruction
         self.records: dict[bytes, StreamRecord] = {}
 
     def open(self, task: TaskRecord) -> None:
         """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
-        core = self.core
-        config = core.runtime.config
+        config = self._runtime.config
         state = Stream(task.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
         record = StreamRecord(task, state)
         self.records[task.task_id] = record
-        completion = core.runtime.table.add_owned(record.completion_id)
+        completion = self._runtime.table.add_owned(record.completion_id)
         completion.task = record
         if record.offset:
             return
         completion.waiters = CompletionWaiters(self, record)
-        handle = core.runtime.table.add_owned(return_id(task.task_id, HANDLE_INDEX))
+        handle = self._runtime.table.add_owned(return_id(task.task_id, HANDLE_INDEX))
         handle.task = record
         self._new_head(record)
 
     def _new_head(self, record: StreamRecord) -> None:
         record.head_id = head_id = record.item_id(record.state.arrived)
-        record.head = self.core.runtime.table.add_owned(head_id)
+        record.head = self._runtime.table.add_owned(head_id)
 
     # --- items arrive ------------------------------------------------------------------------------------------------
 
@@ -141,60 +151,58 @@ class Streams:
         record = self.records.get(message.task_id)
         value = message.value
         if record is None or record.task is None or message.attempt != record.task.attempt:
-            self._refuse(message, worker_id, endpoint)
+            self._reject(message, worker_id, endpoint)
             return
         state = record.state
         if state.attempt != message.attempt:
             record.worker_id, record.endpoint, record.newest = worker_id, endpoint, -1
             if message.attempt:
-                record.orphan = state.arrived
+                record.unreported_from = state.arrived
         verdict = state.item(message.attempt, message.index, value.size)
         record.newest = message.index
-        if verdict is SKIP and self._takes_back(record, message, payload, worker_id, endpoint):
+        if verdict is SKIP and self._accept_replayed(record, message, payload, worker_id, endpoint):
             pass
         elif verdict is TAKE:
-            core = self.core
             head, head_id = record.head, record.head_id
             if head is None:  # a dynamic task: single items have no waiters
                 head_id = record.item_id(message.index)
-                head = core.runtime.table.add_owned(head_id)
+                head = self._runtime.table.add_owned(head_id)
             else:
                 self._new_head(record)
             if value.refs:
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
                 token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-                core.runtime.table.receive_contained(head_id, inner, token)
-                core.runtime.run_effects()
+                self._runtime.table.receive_contained(head_id, inner, token)
+                self._runtime.run_effects()
             if value.kind == kinds.INLINE:
-                core.runtime.states.resolve(head_id, head, payload)
-                if 0 <= record.orphan <= message.index:
-                    core.objects.free_in_store(head_id)
+                self._runtime.states.resolve(head_id, head, payload)
+                if 0 <= record.unreported_from <= message.index:
+                    self._objects.free_in_store(head_id)
             else:
-                core.objects.take_value(head_id, value, payload)
+                self._objects.take_value(head_id, value, payload)
         else:
-            self._refuse(message, worker_id, endpoint)
+            self._reject(message, worker_id, endpoint)
             if verdict is GAP:
                 self._stop(record, f"item {state.arrived} did not arrive, but item {message.index} did")
                 return
         if state.free or message.attempt:
             self.tell(record, False)
 
-    def _takes_back(
+    def _accept_replayed(
         self, record: StreamRecord, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str
     ) -> bool:
         """Accepts a replayed item if the earlier attempt's copy was lost. Returns whether it did."""
-        core = self.core
         object_id = record.item_id(message.index)
-        entry = core.runtime.entries.get(object_id)
+        entry = self._runtime.entries.get(object_id)
         if entry is None or entry.state is not PENDING or entry is record.head:
             return False
         if message.value.refs:
             inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
-            core.runtime.table.receive_contained(
+            self._runtime.table.receive_contained(
                 object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index), extend=True
             )
-            core.runtime.run_effects()
-        core.objects.take_value(object_id, message.value, payload)
+            self._runtime.run_effects()
+        self._objects.take_value(object_id, message.value, payload)
         return True
 
     def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
@@ -212,20 +220,19 @@ class Streams:
             record.state.lift()
             self.tell(record, False)
 
-    def _refuse(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
+    def _reject(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         """Releases an unwanted item and the references in it."""
-        core = self.core
         value = message.value
         if value.refs:
-            core.borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
+            self._borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
         if value.kind == kinds.IN_STORE:
             record = self.records.get(message.task_id)
             # For a forgotten stream the index offset is unknown, and neither candidate object is needed.
             for offset in (0, 1) if record is None else (record.offset,):
                 object_id = return_id(message.task_id, message.index + offset)
-                entry = core.runtime.entries.get(object_id)
+                entry = self._runtime.entries.get(object_id)
                 if entry is None or entry.state is INLINE:
-                    core.objects.free_in_store(object_id)
+                    self._objects.free_in_store(object_id)
 
     def _stop(self, record: StreamRecord, why: str) -> None:
         """Fails the task and closes its generator after a protocol violation by the worker."""
@@ -239,7 +246,7 @@ class Streams:
     def read_all(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
         """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
         must be closed, since the cancellation may have reached the worker before the task did."""
-        link = self.core.peers.link_to(worker_id, endpoint)
+        link = self._peers.link_to(worker_id, endpoint)
         if link is not None:
             link.send(StreamRead(message.task_id, message.attempt, DROPPED if close else message.index + 1))
 
@@ -272,46 +279,45 @@ class Streams:
             return self.failed(task, replay_error(task, state.arrived, yielded))
         record.task = None
         if task.attempt:
-            self._free_untold(record)
+            self._free_unreported(record)
         if record.offset and not state.left:
-            self._list(record)
+            self._start_list(record)
             return
         self._drop_head(record)
         self._complete(record, NONE_PICKLED)
-        self.core.runtime.run_effects()
+        self._runtime.run_effects()
 
     def failed(self, task: TaskRecord, error: object) -> None:
         """The task has failed permanently, with packed bytes or an ftray exception."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
             return
-        core = self.core
         state = record.state
         record.task = None
         last = state.arrived
         lost_id = record.item_id(last)
         if task.attempt or isinstance(error, BaseException):
-            self._free_untold(record)
+            self._free_unreported(record)
         else:
-            core.objects.free_in_store(lost_id)  # it may have been stored before the failure
+            self._objects.free_in_store(lost_id)  # it may have been stored before the failure
         if record.offset and not state.left and not isinstance(error, BaseException):
             # The function's error becomes the last reference, as in a stream.
             state.fail()
-            entry = core.runtime.table.add_owned(lost_id)
-            core.runtime.states.fail(lost_id, entry, error)
-            self._list(record)
+            entry = self._runtime.table.add_owned(lost_id)
+            self._runtime.states.fail(lost_id, entry, error)
+            self._start_list(record)
             return
         if record.offset:
             state.end(last)
-            self._let_go(record, state.leave())
+            self._release_items(record, state.leave())
         else:
             state.fail()
             head, head_id = record.head, record.head_id
             record.head = None
             if head is not None and head.state is PENDING:
-                core.runtime.states.fail(head_id, head, error)
+                self._runtime.states.fail(head_id, head, error)
         self._complete(record, None, error)
-        core.runtime.run_effects()
+        self._runtime.run_effects()
 
     def kept(self, task: TaskRecord) -> int:
         """How many leading values of a retried task were already yielded by earlier attempts."""
@@ -321,31 +327,31 @@ class Streams:
             record = self.records.get(task.task_id)
             return record.state.arrived if record is not None else 0
         for index in range(task.num_returns):
-            entry = self.core.runtime.entries.get(return_id(task.task_id, index))
+            entry = self._runtime.entries.get(return_id(task.task_id, index))
             if entry is not None and entry.state is PENDING:
                 return index
         return task.num_returns
 
-    def _free_untold(self, record: StreamRecord) -> None:
+    def _free_unreported(self, record: StreamRecord) -> None:
         """Frees items that a dead worker may have stored without reporting them."""
-        config = self.core.runtime.config
-        most = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
+        config = self._runtime.config
+        count_max = config.generator_ahead_bytes_max // config.inline_bytes_max + 2 if config.inline_bytes_max else 2
         first = record.state.arrived
-        for index in range(first, first + min(most, config.generator_ahead_max + 1)):
-            self.core.objects.free_in_store(record.item_id(index))
+        for index in range(first, first + min(count_max, config.generator_ahead_max + 1)):
+            self._objects.free_in_store(record.item_id(index))
 
     def _complete(self, record: StreamRecord, value: Resolution | None, error: object = None) -> None:
         """Resolves the completion with `value`, or fails it with `error` if there is no value."""
         if record.state.left or record.offset:
             self.records.pop(record.task_id, None)
         completion_id = record.completion_id
-        entry = self.core.runtime.entries.get(completion_id)
+        entry = self._runtime.entries.get(completion_id)
         if entry is not None:
             entry.task = None
             if entry.state is PENDING and value is not None:
-                self.core.runtime.states.resolve(completion_id, entry, value)
+                self._runtime.states.resolve(completion_id, entry, value)
             elif entry.state is PENDING:
-                self.core.runtime.states.fail(completion_id, entry, error)
+                self._runtime.states.fail(completion_id, entry, error)
 
     def _drop_head(self, record: StreamRecord) -> None:
         """No more items will come: wakes the head's waiters, which find nothing."""
@@ -353,51 +359,50 @@ class Streams:
         if head is not None:
             record.head = None
             if head.state is PENDING:
-                self.core.runtime.states.resolve(record.head_id, head, NONE_PICKLED)
-            self._let_go_of((record.head_id,))
+                self._runtime.states.resolve(record.head_id, head, NONE_PICKLED)
+            self._release((record.head_id,))
 
-    def _let_go(self, record: StreamRecord, indexes: range) -> None:
-        self._let_go_of([record.item_id(index) for index in indexes])
+    def _release_items(self, record: StreamRecord, indexes: range) -> None:
+        self._release([record.item_id(index) for index in indexes])
 
-    def _let_go_of(self, object_ids: Sequence[bytes]) -> None:
+    def _release(self, object_ids: Sequence[bytes]) -> None:
         for object_id in object_ids:
-            self.core.runtime.table.remove_local(object_id)
+            self._runtime.table.remove_local(object_id)
 
     # --- dynamic: the list of references -----------------------------------------------------------------------------
 
-    def _list(self, record: StreamRecord) -> None:
+    def _start_list(self, record: StreamRecord) -> None:
         """Passes the items to a thread that builds the list of their references."""
         unread = record.state.leave()  # the thread takes over their holds
         ids = [record.item_id(index) for index in unread]
-        self.core.callbacks.submit(partial(self._make_list, record, ids))
-        self.core.runtime.run_effects()
+        self._callbacks.submit(partial(self._make_list, record, ids))
+        self._runtime.run_effects()
 
     def _make_list(self, record: StreamRecord, ids: list[bytes]) -> None:
         """Not under the lock."""
-        core = self.core
-        refs: list[ObjectRef[Any]] = [ObjectRef(object_id, core.objects) for object_id in ids]
+        refs: list[ObjectRef[Any]] = [ObjectRef(object_id, self._objects) for object_id in ids]
         object_id = record.completion_id
         value: Resolution | None = None
         failure: FtrayError | None = None
         try:
             serialized = serialize(DynamicObjectRefGenerator(refs))
-            if serialized.size <= core.runtime.config.inline_bytes_max:
+            if serialized.size <= self._runtime.config.inline_bytes_max:
                 value = serialized.to_bytes()
             else:
-                core.objects.write(object_id, serialized, core.runtime.worker_id, keep=True)
-                value = Location(core.runtime.node_id, serialized.size)
+                self._objects.write(object_id, serialized, self._runtime.worker_id, keep=True)
+                value = Location(self._runtime.node_id, serialized.size)
         except FtrayError as error:
             failure = error
-        with core.runtime.lock:
-            core.runtime.process_releases()
-            entry = core.runtime.entries.get(object_id)
+        with self._runtime.lock:
+            self._runtime.process_releases()
+            entry = self._runtime.entries.get(object_id)
             if entry is None and isinstance(value, Location):
-                core.objects.unhold(object_id)
-                core.objects.free_in_store(object_id)
+                self._objects.unhold(object_id)
+                self._objects.free_in_store(object_id)
             elif entry is not None and value is not None:
-                core.runtime.table.set_contains(object_id, ids)
+                self._runtime.table.set_contains(object_id, ids)
             self._complete(record, value, failure)
-            core.runtime.flush()
+            self._runtime.flush()
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -422,35 +427,34 @@ class Streams:
     def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
         """The next item's reference. If it is pending: None, the awaited object's id, and the registered waiter. At the
         end of the stream, none of these. Not under the lock."""
-        core = self.core
-        with core.runtime.lock:
-            if core.runtime.released:
-                core.runtime.process_releases()
+        with self._runtime.lock:
+            if self._runtime.released:
+                self._runtime.process_releases()
             object_id = self.take(record)
             if object_id is not None:
-                if core.runtime.reactor.dirty:
-                    core.runtime.flush()
-                return ObjectRef(object_id, core.objects), b"", None
+                if self._runtime.reactor.dirty:
+                    self._runtime.flush()
+                return ObjectRef(object_id, self._objects), b"", None
             head = record.head
             if head is None or head.state is not PENDING:
                 return None, b"", None
             waiter = make_waiter()
-            core.objects.hang(record.head_id, head, waiter)
-            core.runtime.flush()
+            self._objects.hang(record.head_id, head, waiter)
+            self._runtime.flush()
             return None, record.head_id, waiter
 
-    def tell(self, record: StreamRecord, hungry: bool) -> None:
+    def tell(self, record: StreamRecord, reader_waits: bool) -> None:
         """Sends the worker any due read progress."""
         keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
-        while (read := record.state.say(hungry, keep_open)) is not None:
-            link = self.core.peers.link_to(record.worker_id, record.endpoint)
+        while (read := record.state.say(reader_waits, keep_open)) is not None:
+            link = self._peers.link_to(record.worker_id, record.endpoint)
             if link is not None:
                 link.send(StreamRead(record.task_id, record.state.attempt, read))
 
     def _has_lost_items_ahead(self, record: StreamRecord) -> bool:
         """Whether a retry has yet to reach items that are lost. Closing it now would cost these another run."""
         if record.newest >= record.last_lost:
-            lost, stranded = self.core.reconstruction.is_lost, self.core.reconstruction.stranded
+            lost, stranded = self._reconstruction.is_lost, self._reconstruction.stranded
             ahead = reversed(range(record.newest + 1, record.state.arrived))
             record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
         return record.newest < record.last_lost
@@ -463,15 +467,15 @@ class Streams:
         if object_id[16:] == HANDLE_INDEX.to_bytes(4, "little"):
             unread = state.leave()
             self._drop_head(record)
-            self._let_go(record, unread)
+            self._release_items(record, unread)
             if record.task is None:
                 self.records.pop(record.task_id, None)
                 return
         elif not state.left and not record.offset:
             return  # it still has a reader
-        if record.completion_id not in self.core.runtime.entries:
+        if record.completion_id not in self._runtime.entries:
             if record.offset:
-                self._let_go(record, state.leave())
+                self._release_items(record, state.leave())
             state.drop()
             if record.task is not None:
                 record.task.forbid_retries()  # no reader needs a retry

@@ -6,16 +6,14 @@ diagnostics.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.task_submitter import Submitter
 
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
 
-
-def describe(core: Core, object_id: bytes) -> str:
+def describe(runtime: Runtime, submitter: Submitter, actors: ActorClient, object_id: bytes) -> str:
     """Why the object is not ready, as far as this process knows."""
     task_id = object_id[:16]
-    submitter = core.submitter
     task = submitter.unfinished.get(task_id)
     if task is not None:
         return f"{task.function.name}, which waits for {task.deps_left} arguments"
@@ -33,10 +31,9 @@ def describe(core: Core, object_id: bytes) -> str:
     if task_id in submitter.parked:
         task, why = submitter.parked[task_id]
         return f"{task.function.name}, which {why}"
-    told = core.actors.describe(task_id)
-    if told:
-        return told
-    entry = core.runtime.entries.get(object_id)
+    if description := actors.describe(task_id):
+        return description
+    entry = runtime.entries.get(object_id)
     if entry is not None and entry.owner is not None:
         return f"an object of process {entry.owner.hex()[:12]}"
     return "unknown"

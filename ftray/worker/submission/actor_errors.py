@@ -1,0 +1,86 @@
+"""The errors of calls to a dead actor.
+
+Role: shell, because it unpickles the error in a handle object.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from ftray.exceptions import (
+    ActorDiedError,
+    ActorError,
+    ActorPlacementGroupRemoved,
+    ActorUnschedulableError,
+    DeathCause,
+    FtrayError,
+    GcsUnavailableError,
+    RuntimeEnvSetupError,
+    TaskError,
+)
+from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.tables import ActorRecord, DeathKind
+from ftray.ownership.calls import ActorCalls
+from ftray.ownership.objects import FAILED
+from ftray.ownership.references import Entry
+from ftray.ownership.tasks import TaskRecord
+from ftray.runtime_env import SETUP
+from ftray.serialization.errors import load_task_error
+
+
+def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
+    """Converts a death record to the form that exceptions carry."""
+    if record is None:
+        return None
+    return DeathCause(
+        record.node_id, record.pid, record.worker_id, record.exit_code, record.signal, record.what,
+        tuple(record.stderr_tail), record.reason,
+    )  # fmt: skip
+
+
+def unregistered_error(calls: ActorCalls, handle: Entry) -> Exception:
+    """Why the GCS does not know an actor, judging by its handle object."""
+    error: Any = handle.value if handle.state is FAILED else None
+    if isinstance(error, bytes):
+        loaded = load_task_error(error)  # from the owner's `not_registered`; contains no user data
+        if isinstance(loaded, FtrayError):
+            return loaded
+    why = "it ended long ago" if error is None else f"its owner died before it was made: {error}"
+    return ActorDiedError(why, actor_id=calls.actor_id.hex(), class_name=calls.name)
+
+
+def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
+    """Why a call can't be answered. `task` is one that was in flight when the actor died."""
+    record = calls.cause
+    actor_id = calls.actor_id.hex()
+    if isinstance(record, ActorError | GcsUnavailableError):
+        return record
+    if isinstance(record, bytes | Exception):
+        why = f": {record}" if isinstance(record, Exception) else ""
+        why = f"an argument of its constructor failed{why}"
+        return ActorDiedError(why, actor_id=actor_id, class_name=calls.name)
+    if not isinstance(record, ActorRecord):
+        return ActorDiedError("", actor_id=actor_id, class_name=calls.name)
+    cause = cause_of(record.cause)
+    if record.kind == DeathKind.CREATION_FAILED:
+        text = cause.reason if cause is not None else ""
+        if cause is not None and cause.what == SETUP:
+            return RuntimeEnvSetupError(
+                f"actor {calls.name} was not created: its runtime environment could not be set up: {text}"
+            )
+        return ActorDiedError(TaskError(f"{calls.name}.__init__", text), actor_id=actor_id, class_name=calls.name)
+    if record.kind == DeathKind.REMOVED:
+        return ActorPlacementGroupRemoved(cause.reason if cause else "", actor_id=actor_id, class_name=calls.name)
+    if record.kind == DeathKind.UNSCHEDULABLE:
+        return ActorUnschedulableError(cause.reason if cause else "", actor_id=actor_id, class_name=calls.name)
+    if record.kind == DeathKind.WORKER_DIED and cause is not None:
+        # If calls run in order, the oldest was running; otherwise any may have been.
+        method = task.method if task is not None and calls.out_of_order else calls.ran
+        if method and cause.what == calls.name:
+            cause = dataclasses.replace(cause, what=f"{calls.name}.{method}")
+        return ActorDiedError(cause, actor_id=actor_id, class_name=calls.name)
+    reason = cause.reason if cause is not None and cause.reason else str(record.kind).replace("_", " ")
+    if record.kind == DeathKind.EXITED:
+        reason = f"the actor exited: {reason}"
+    return ActorDiedError(reason, actor_id=actor_id, class_name=calls.name)

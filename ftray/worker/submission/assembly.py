@@ -1,0 +1,107 @@
+"""Builds the submission components, lowest first, and registers their message handlers.
+
+Role: wiring. Calls back to a component that is built later go through the callbacks that are set here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ftray.ownership.dispatch import TaskDispatcher
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.retries import Retries
+from ftray.wire import messages
+from ftray.wire.node_messages import LeaseCutOff, PeerStates
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import Borrowing
+from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.dependencies import DependencyResolver
+from ftray.worker.submission.lease_requests import LeaseRequests
+from ftray.worker.submission.oom_retries import OomRetries
+from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.recovery import Recovery
+from ftray.worker.submission.resubmission import Resubmitter
+from ftray.worker.submission.streams import Streams
+from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.wait_reasons import describe
+from ftray.worker.submission.worker_failures import WorkerFailures
+
+if TYPE_CHECKING:
+    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
+
+
+class Submission:
+    """The submission components of one driver or worker. Local mode passes subclasses as the `_type` arguments."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
+        functions: FunctionTable, objects: ObjectPlane, borrowing: Borrowing, callbacks: Callbacks,
+        streams_type: type[Streams] = Streams, submitter_type: type[Submitter] = Submitter,
+        actors_type: type[ActorClient] = ActorClient, canceller_type: type[Canceller] = Canceller,
+    ) -> None:  # fmt: skip
+        def dispatch() -> None:
+            self.submitter.after()
+
+        def ownership_transfer() -> OwnershipTransfer:
+            from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
+
+            return OwnershipTransfer(
+                runtime, raylet, liveness, peers, functions, dispatcher, logic, recovery, groups, actors
+            )
+
+        config = runtime.config
+        dispatcher = TaskDispatcher(
+            config.lease_want_max, config.pipeline_depth_max, config.pipeline_work_ms * 1000.0,
+            config.recall_after_ms * 1000.0,
+        )  # fmt: skip
+        retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
+        resubmitter = Resubmitter()
+        self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
+        self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter)
+        self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
+        self.outcomes = outcomes = Outcomes(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
+        resolver = DependencyResolver(runtime, objects, streams, outcomes, logic, recovery)
+        self.groups = groups = Groups(
+            runtime, gcs, dispatcher, outcomes, lambda cls: self.leases.on_group_created(cls), dispatch
+        )
+        self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, outcomes, logic, groups, dispatch)
+        attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
+        self.submitter: Submitter = submitter_type(
+            runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, outcomes, logic, recovery,
+            resolver, leases, attempts,
+        )  # fmt: skip
+        submitter = self.submitter
+        oom = OomRetries(runtime, raylet, outcomes, submitter)
+        self.failures = failures = WorkerFailures(
+            runtime, raylet, dispatcher, retries, outcomes, logic, recovery, groups, attempts, submitter, oom
+        )
+        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, outcomes, resolver)
+        self.canceller = canceller_type(runtime, peers, outcomes, attempts, submitter, actors)
+        self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
+
+        resubmitter.connect(streams, outcomes, submitter, failures, actors, self.canceller)
+        submitter.on_lease_lost = failures.on_lease_lost
+        objects.recovery, objects.reconstruction = recovery, logic
+        objects.describe = partial(describe, runtime, submitter, actors)
+        register = raylet.router.register
+        register(messages.LeaseGranted, lambda message: submitter.on_lease_granted(message))
+        register(messages.LeaseReclaim, submitter.on_reclaim)
+        register(messages.LeaseInfeasible, leases.on_infeasible)
+        register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)
+        register(messages.WorkerDoomed, oom.on_kill_announced)
+        register(messages.ObjectsMoved, recovery.on_objects_moved)
+        register(LeaseCutOff, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
+        register(PeerStates, lambda message: failures.on_suspects(frozenset(message.suspects)))
+        peers.router.register(messages.CancelObject, self.canceller.on_cancel_object)

@@ -1,0 +1,157 @@
+"""Waits for the reference arguments of tasks and actor calls, and encodes them once they are ready.
+
+Role: shell, under the core's lock. An argument that was ready may be lost again, so callers check before each push.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ftray.ownership.objects import FAILED, PENDING
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.references import Entry
+from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.errors import error_payload
+from ftray.wire import values as kinds
+from ftray.wire.frames import PREFIX
+from ftray.wire.messages import (
+    Dependency,
+    PushActorTask,
+    PushTask,
+    Value,
+    decode,
+    encode,
+)
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.borrowing import value_of
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.recovery import Recovery
+from ftray.worker.submission.streams import Streams
+from ftray.worker.submission.task_manager import Outcomes
+
+OnResolved = Callable[[TaskRecord, Entry | None], None]
+"""Called with a task whose dependencies are all ready (None), or with the one that has failed."""
+
+
+class DependencyWaiter:
+    """Counts down a task's dependencies. A failed one ends the wait."""
+
+    __slots__ = ("on_resolved", "resolver", "task")
+
+    def __init__(self, resolver: DependencyResolver, task: TaskRecord, on_resolved: OnResolved) -> None:
+        self.resolver = resolver
+        self.task = task
+        self.on_resolved = on_resolved
+
+    def ready(self, object_id: bytes, entry: Entry) -> None:
+        task = self.task
+        task.deps_left -= 1
+        left = task.deps_left
+        if left < 0 or (left and entry.state is not FAILED):
+            return
+        if not task.cancelled:
+            self.resolver.unfinished.pop(task.task_id, None)
+            entries, failed = self.resolver.entries, None
+            for _, dependency_id in task.deps:
+                found = entries.get(dependency_id)
+                if found is not None and found.state is FAILED:
+                    failed = found
+                    break
+            self.on_resolved(task, failed)
+        if left:
+            task.deps_left = -1  # ignore the rest
+
+
+class DependencyResolver:
+    """Resolves a task's top-level references, and inlines the small values."""
+
+    def __init__(
+        self, runtime: Runtime, objects: ObjectPlane, streams: Streams, outcomes: Outcomes,
+        reconstruction: Reconstruction, recovery: Recovery,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._objects = objects
+        self._streams = streams
+        self._outcomes = outcomes
+        self._reconstruction = reconstruction
+        self._recovery = recovery
+        self.entries = runtime.entries
+        self.unfinished = outcomes.unfinished
+
+    def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
+        """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
+        already, fails the task and returns False."""
+        if self._reconstruction.stranded:
+            self._recovery.on_arguments_needed(task)
+        waiter = DependencyWaiter(self, task, on_resolved)
+        task.deps_left, failed = self._objects.hang_all([object_id for _, object_id in task.deps], waiter)
+        if task.deps_left:
+            self.unfinished[task.task_id] = task
+        elif failed is not None:
+            self._outcomes.fail(task, failed.value)
+        return failed is None
+
+    def has_lost_argument(self, task: TaskRecord) -> bool:
+        """Whether an argument was lost after it had been ready."""
+        if self._reconstruction.stranded:
+            self._recovery.on_arguments_needed(task)
+        entries = self.entries
+        return any(entries[object_id].state is PENDING for _, object_id in task.deps)
+
+    def frame(self, task: TaskRecord) -> bytes:
+        """The push frame of a task whose dependencies are ready. Small values are inlined."""
+        if task.frame and task.attempt == 0:
+            return task.frame
+        task.pushed = True
+        if task.frame:
+            header_len, _ = PREFIX.unpack_from(task.frame)
+            message: Any = decode(task.frame[8 : 8 + header_len])
+            message.attempt, message.kept = task.attempt, self._streams.kept(task)
+            header = encode(message)
+            payload = task.frame[8 + header_len :]
+            return PREFIX.pack(len(header), len(payload)) + header + payload
+        deps: list[Dependency] = []
+        parts = [task.args]
+        for position, object_id in task.deps:
+            entry = self.entries[object_id]
+            value, data = value_of(entry)
+            if value.kind == kinds.INLINE and b"ftray" not in data:
+                # It contains no references, so the worker need not know its owner.
+                deps.append(Dependency(position, object_id, b"", "", value))
+            else:
+                owner, endpoint = entry.owner or self._runtime.worker_id, entry.owner_endpoint or self._runtime.endpoint
+                deps.append(Dependency(position, object_id, owner, endpoint, value))
+            if data:
+                parts.append(data)
+        payload = b"".join(parts)
+        if len(payload) > self._runtime.config.frame_bytes_max:
+            deps, payload = self._oversized_arguments(task, len(payload))
+        kept = self._streams.kept(task) if task.attempt else 0
+        if task.actor is not None:
+            header = encode(
+                PushActorTask(
+                    task.task_id, task.actor.actor_id, task.method, task.num_returns, task.attempt, len(task.args),
+                    tuple(deps), task.group, task.ahead_max, task.function.given, kept,
+                )
+            )  # fmt: skip
+        else:
+            header = encode(
+                PushTask(
+                    task.task_id, task.function.function_id, task.num_returns, task.attempt, len(task.args),
+                    tuple(deps), task.function.given, task.ahead_max, task.function.max_calls, kept,
+                    task.function.place,
+                )
+            )  # fmt: skip
+        return PREFIX.pack(len(header), len(payload)) + header + payload
+
+    def _oversized_arguments(self, task: TaskRecord, size: int) -> tuple[list[Dependency], bytes]:
+        """Replaces arguments that exceed the message limit with an error for the worker to raise."""
+        error = error_payload(
+            ValueError(
+                f"the small arguments of {task.function.name} have {size:,} bytes in all, more than a message may have "
+                f"(frame_bytes_max is {self._runtime.config.frame_bytes_max:,}): pass a list of their "
+                "references, and get them in the task"
+            )
+        )
+        return [Dependency(0, b"", b"", "", Value(kinds.ERROR, len(error)))], task.args + error

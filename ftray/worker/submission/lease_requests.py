@@ -1,0 +1,176 @@
+"""Reports lease demand to the raylet, and handles the demand that the cluster cannot meet.
+
+Role: shell around `ownership/dispatch.py`, under the core's lock. The tasks of an infeasible class fail after
+`infeasible_timeout_ms`, unless they wait for a placement group or for the replacement of a lost node.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from ftray.exceptions import RuntimeEnvSetupError, TaskUnschedulableError
+from ftray.ids import group_of_resource
+from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
+from ftray.ownership.objects import IN_STORE
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.wire.messages import (
+    LeaseDemand,
+    LeaseEnvironmentFailed,
+    LeaseInfeasible,
+    ReturnLeases,
+)
+from ftray.wire.store_messages import Whereabouts
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.task_manager import Outcomes
+
+log = logging.getLogger("ftray.worker")
+
+NEAR_BYTES = 1 << 20
+"""Remote arguments smaller than this do not affect where a task runs."""
+
+
+def _needs_only_group_resources(cls: ClassQueue) -> bool:
+    """Whether a class needs only placement group resources, which were checked at the call. If no node seems to have
+    them, the resource reports are stale."""
+    return bool(cls.group) and all(map(group_of_resource, cls.resources))
+
+
+class AwaitedNode(str):
+    """Why a class is infeasible, if its tasks wait for the replacement of a lost node."""
+
+
+class LeaseRequests:
+    """The owner's side of the lease protocol. `dispatch` carries out the dispatcher's decisions."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, objects: ObjectPlane, dispatcher: TaskDispatcher,
+        outcomes: Outcomes, reconstruction: Reconstruction, groups: Groups, dispatch: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._raylet = raylet
+        self._objects = objects
+        self._dispatcher = dispatcher
+        self._outcomes = outcomes
+        self._reconstruction = reconstruction
+        self._groups = groups
+        self._dispatch = dispatch
+        self.infeasible_classes: dict[int, str] = {}
+        """Class id -> why no node can run its tasks."""
+
+    def send(self) -> None:
+        """Sends changed demands and returned leases to the raylet, at once."""
+        dispatcher = self._dispatcher
+        raylet, observer = self._raylet, self._runtime.observer
+        if dispatcher.lagging:
+            dispatcher.demands.update(dispatcher.lagging)
+            dispatcher.lagging.clear()
+        if dispatcher.demands:
+            self._groups.fail_removed()
+            for cls in dispatcher.demands.values():
+                cls.said = cls.want
+                if observer is not None:
+                    observer.on_leases_requested(cls.name, cls.want)
+                raylet.send(
+                    LeaseDemand(
+                        cls.class_id, cls.want, None if cls.declared else cls.resources, cls.name,
+                        "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
+                        self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
+                        None if cls.declared else cls.where, False, cls.failed_on, cls.excluded,
+                    )
+                )  # fmt: skip
+                cls.declared = True
+            dispatcher.demands.clear()
+        if dispatcher.returns:  # after the lower demand, or the returned leases would be granted again
+            if observer is not None:
+                observer.on_leases_returned(dispatcher.returns)
+            raylet.send(ReturnLeases(tuple(dispatcher.returns)))
+            dispatcher.returns.clear()
+        if len(dispatcher.by_id) > dispatcher.classes_max:
+            for class_id in dispatcher.forget_idle():
+                self.infeasible_classes.pop(class_id, None)
+                raylet.send(LeaseDemand(class_id, 0, last=True))
+        if raylet.link is not None and raylet.link.dirty:
+            raylet.link.flush()
+
+    def _next_arguments(self, cls: ClassQueue) -> dict[bytes, Whereabouts]:
+        """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
+        found = {}
+        for _, object_id in cls.queue[0].deps:
+            entry = self._runtime.entries[object_id]
+            if entry.state is IN_STORE:
+                found[object_id] = self._objects.whereabouts(entry)
+        return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
+
+    def on_infeasible(self, message: LeaseInfeasible) -> None:
+        """No node can run this class: warns now, and fails its tasks if that persists."""
+        cls = self._dispatcher.by_id.get(message.class_id)
+        if cls is None:
+            return
+        if cls.speculative:
+            for backup in self._dispatcher.withdraw(cls.class_id):
+                self._outcomes.backups.lose(backup)
+            self._dispatch()
+            return
+        if not message.missing:
+            self.infeasible_classes.pop(message.class_id, None)
+            return
+        if _needs_only_group_resources(cls) or not self._groups.is_created(cls):
+            self.infeasible_classes[message.class_id] = "its placement group is not ready yet"
+            return
+        if message.waits:
+            if message.missing not in self.infeasible_classes.values():
+                log.warning("%s %s", cls.name, message.missing)
+            self.infeasible_classes[message.class_id] = AwaitedNode(message.missing)
+            return
+        if message.class_id not in self.infeasible_classes and not message.never:
+            log.warning(
+                "%s cannot be scheduled: %s. It fails in %.1f s unless a node that fits joins.",
+                cls.name, message.missing, self._runtime.config.infeasible_timeout_ms / 1000.0,
+            )  # fmt: skip
+        self.infeasible_classes[message.class_id] = message.missing
+        self.fail_if_still_infeasible(cls, 0 if message.never else self._runtime.config.infeasible_timeout_ms)
+
+    def fail_if_still_infeasible(self, cls: ClassQueue, after_ms: float) -> None:
+        missing = self.infeasible_classes[cls.class_id]
+        if _needs_only_group_resources(cls) or isinstance(missing, AwaitedNode):
+            return
+
+        def fail() -> None:
+            if self.infeasible_classes.get(cls.class_id) is not missing or cls.leases:
+                return  # a suitable node has joined
+            if not self._groups.is_created(cls):
+                return  # it has lost bundles, which will be rescheduled
+            from ftray.gcs.state.lost_resources import never_fitted  # few programs need it
+
+            why = never_fitted(missing, after_ms) if after_ms and not cls.group else missing
+            for task in self._dispatcher.withdraw(cls.class_id):
+                error = TaskUnschedulableError(f"{task.function.name} cannot be scheduled: {why}")
+                self._outcomes.fail(task, error)
+            self._dispatch()
+
+        self._runtime.reactor.call_later(after_ms, fail)
+
+    def on_group_created(self, cls: ClassQueue) -> None:
+        """All bundles of a placement group are placed: a class that is infeasible now will stay so."""
+        if _needs_only_group_resources(cls):
+            self.infeasible_classes.pop(cls.class_id, None)
+        elif cls.class_id in self.infeasible_classes:
+            self.infeasible_classes[cls.class_id] = "no bundle of its placement group has what it needs"
+            self.fail_if_still_infeasible(cls, self._runtime.config.infeasible_timeout_ms)
+
+    def on_environment_failed(self, message: LeaseEnvironmentFailed) -> None:
+        """The node cannot set up a class's runtime environment: waiting tasks fail, and later ones try again."""
+        cls = self._dispatcher.by_id.get(message.class_id)
+        if cls is None:
+            return
+        tasks = self._dispatcher.withdraw(message.class_id)
+        if not tasks:
+            log.warning("the runtime environment of %s could not be set up: %s", cls.name, message.error)
+        for task in tasks:
+            text = f"the runtime environment of {task.function.name} could not be set up: {message.error}"
+            self._outcomes.fail(task, RuntimeEnvSetupError(text))
+        self._dispatch()

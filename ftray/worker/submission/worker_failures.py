@@ -1,0 +1,172 @@
+"""Handles the death of a leased worker and the loss of a node: retries their tasks, or fails them with the cause.
+
+Role: shell around `ownership/retries.py`, under the core's lock.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from functools import partial
+from typing import Any
+
+from ftray.exceptions import DeathCause, WorkerCrashedError
+from ftray.ownership.dispatch import Lease, TaskDispatcher
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.retries import Retries
+from ftray.ownership.tasks import TaskRecord
+from ftray.wire.messages import (
+    AskDeathCause,
+    KillWorker,
+)
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.oom_retries import OomRetries
+from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.recovery import Recovery
+from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_submitter import Submitter
+
+
+class WorkerFailures:
+    """Gives up the leases of dead or unreachable workers, and decides the fate of their tasks."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, outcomes: Outcomes,
+        reconstruction: Reconstruction, recovery: Recovery, groups: Groups, attempts: AttemptCanceller,
+        submitter: Submitter, oom: OomRetries,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._raylet = raylet
+        self._dispatcher = dispatcher
+        self._retries = retries
+        self._outcomes = outcomes
+        self._reconstruction = reconstruction
+        self._recovery = recovery
+        self._groups = groups
+        self._attempts = attempts
+        self._submitter = submitter
+        self._oom = oom
+        self.interrupted: Counter[bytes] = Counter()
+        """By node, the tasks that its loss has interrupted."""
+
+    def revoke(self, lease_id: int, why: str) -> None:
+        """Gives up a lease because of a lost node, whatever the state of its channel."""
+        lease = self._dispatcher.leases.get(lease_id)
+        if lease is None:
+            return
+        lease.node_lost = True
+        if lease.link is not None and not lease.link.closed:
+            self._runtime.reactor.drop(lease.link, why)
+        else:
+            self.on_lease_lost(lease, why)
+
+    def on_suspects(self, suspects: frozenset[bytes]) -> None:
+        """The cluster has other nodes, and these are suspect."""
+        self._retries.has_peers = True
+        self._recovery.enable()
+        self._outcomes.backups.on_suspects(suspects)
+        if self._recovery.on_suspects(suspects):
+            self._submitter.wait_for_lost_arguments()
+        self._submitter.after()
+        self._runtime.flush()
+
+    def on_node_dead(self, node_id: bytes, why: str) -> None:
+        """Treats all workers of a node as dead, even those whose channels are still open."""
+        reactor = self._runtime.reactor
+        leases = [lease for lease in self._dispatcher.leases.values() if lease.node_id == node_id]
+        for lease in leases:
+            self._dispatcher.close(lease)  # first: no retry may go to another worker of this node
+        for lease in leases:
+            self.revoke(lease.lease_id, why)
+        for link in list(self._submitter.channels.values()):
+            if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
+                reactor.drop(link, why)
+        self._outcomes.backups.on_suspects(self._reconstruction.suspects)
+        if self._reconstruction.enabled:
+            self._submitter.wait_for_lost_arguments()
+        self._submitter.after()
+
+    def on_lease_lost(self, lease: Lease, reason: str) -> None:
+        """The worker died: its tasks are retried elsewhere, or fail with the cause of death."""
+        self._submitter.channels.pop(lease.worker_id, None)
+        if lease.lease_id not in self._dispatcher.leases:
+            return
+        attempts = self._dispatcher.lost(lease)
+        # If only the channel broke, the worker must not keep running tasks that are about to be retried.
+        self._raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}"))
+        self._attempts.forced.pop(lease.lease_id, None)
+        tasks: list[TaskRecord] = []
+        running: TaskRecord | None = None
+        for index, attempt in enumerate(attempts):
+            task = self._outcomes.on_attempt_ended(lease, attempt)
+            if task is None:
+                self.interrupted[lease.node_id] += lease.node_lost
+            elif task.cancelled:
+                self._outcomes.fail(task, None)
+            elif index == 0 and lease.doomed:
+                self._oom.on_killed(lease, task)
+            else:
+                task.solo = attempt.solo
+                tasks.append(task)
+                running = task if index == 0 and not lease.ending else running
+        if lease.node_id == self._runtime.node_id:
+            self._retry(lease, tasks, running, reason)
+            return
+
+        # A dying node closes worker connections before it is known to be dead: ask whether worker or node died.
+        def on_cause(message: Any, payload: Any) -> None:
+            left = [task for task in tasks if self._outcomes.unpark(task)]
+            if message is not None:
+                lease.node_lost = message.node_lost
+                self._retry(lease, left, running if running in left else None, reason)
+
+        ask = partial(AskDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
+        if running is None or lease.node_lost:
+            self._raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
+            self._retry(lease, tasks, running, reason)
+            return
+        self._outcomes.parked.update((task.task_id, (task, "waits to learn why its worker died")) for task in tasks)
+        self._raylet.request(ask, on_cause)
+        self._submitter.after()
+        self._runtime.flush()
+
+    def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
+        """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
+        failing: list[TaskRecord] = []
+        if lease.node_lost and not lease.ending and not lease.doomed:
+            self.interrupted[lease.node_id] += len(tasks)
+            self._dispatcher.close_on(lease.cls.family, lease.node_id)
+            failing = self._retries.on_node_lost(tasks)
+        else:
+            self._retries.requeue_unstarted([task for task in tasks if task is not running])
+            if running is not None and not self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
+                failing = [running]
+        if self._groups.is_removed(lease.cls):
+            self._groups.fail_queued(lease.cls)
+        for task in [task for task in failing if self._reconstruction.is_provisional(task)]:
+            failing.remove(task)  # at once: it could not be abandoned while it waits for the cause of death
+            self._outcomes.fail(task, WorkerCrashedError(reason))
+        if failing and lease.cls.group:
+            self._groups.on_worker_died(failing, lambda left: self._fail_with_cause(left, lease.worker_id, reason))
+        elif failing:
+            self._fail_with_cause(failing, lease.worker_id, reason)
+        self._submitter.after()
+        self._runtime.flush()
+
+    def _fail_with_cause(self, tasks: list[TaskRecord], worker_id: bytes, reason: str) -> None:
+        """Asks the raylet why a worker died, then fails the tasks with that."""
+
+        def on_cause(message: Any, payload: Any) -> None:
+            cause: DeathCause | str = f"the worker's connection closed: {reason}"
+            if message is not None and message.cause is not None:
+                cause = DeathCause(**message.cause)
+            for task in tasks:
+                text = cause
+                if isinstance(cause, DeathCause):
+                    text = dataclasses.replace(cause, what=task.function.name)
+                self._outcomes.fail(task, WorkerCrashedError(text))
+            self._runtime.flush()
+
+        self._raylet.request(lambda request: AskDeathCause(request, worker_id), on_cause)
