@@ -40,9 +40,9 @@ STOP_TIMEOUT_S = 15.0
 POLL_S = 0.005
 HEADS = 3
 NUM_CPUS = 2.0
-RAYS_NUM_CPUS = 1.0
+RAY_NUM_CPUS = 1.0
 """The default for a node of Ray's test clusters."""
-RAYS_STORE_BYTES = 150 << 20
+RAY_STORE_BYTES = 150 << 20
 
 
 class ClusterError(FtrayError):
@@ -145,9 +145,9 @@ class Cluster:
         given = [[name for name, value in each.items() if value is not None] for each in (ours, rays)]
         if all(given):
             raise TypeError(f"{given[0][0]} and {given[1][0]} can't go together: a cluster has our arguments or Ray's")
-        self._as_rays = bool(given[1])
+        self._ray_style = bool(given[1])
         if heads is None:
-            heads = 1 if self._as_rays else HEADS
+            heads = 1 if self._ray_style else HEADS
         if heads < 1:
             raise ValueError(f"heads={heads}: a cluster has at least one")
         if not initialize_head and (connect or head_node_args):
@@ -157,16 +157,16 @@ class Cluster:
         self.session_root = scratch.make()
         self._common: dict[str, Any] = {
             "token": self.token, "session_root": self.session_root, "lifeline": True, "memory": 1 << 30,
-            "object_store_bytes": object_store_bytes or (RAYS_STORE_BYTES if self._as_rays else 64 << 20),
+            "object_store_bytes": object_store_bytes or (RAY_STORE_BYTES if self._ray_style else 64 << 20),
             "config": config or {}, "fsync": fsync,
         }  # fmt: skip
         self._head_num_cpus = head_num_cpus or 0.0
-        cpus = num_cpus if num_cpus is not None else RAYS_NUM_CPUS if self._as_rays else NUM_CPUS
+        cpus = num_cpus if num_cpus is not None else RAY_NUM_CPUS if self._ray_style else NUM_CPUS
         self._hooks = hooks
         self._node_args = {"num_cpus": cpus, **(node_args or {})}
         self.object_store_bytes: int = self._common["object_store_bytes"]
         """Object store size of each process."""
-        self._nodes_made = 0
+        self._nodes_started = 0
         self.nodes: list[NodeProcess] = []
         """The non-head nodes."""
         self.heads: list[NodeProcess | None] = [None] * heads
@@ -174,7 +174,7 @@ class Cluster:
         self.endpoints = [f"tcp:{self.host_of(f'head {i}')}:{port}" for i, port in enumerate(free_ports(heads))]
         self._closed = False
         try:
-            if not self._as_rays:
+            if not self._ray_style:
                 self.restart_heads(range(heads))
             elif initialize_head:
                 self.add_node(**(head_node_args or {}))
@@ -192,7 +192,7 @@ class Cluster:
 
         With Ray's arguments it is the head's session directory, which any program of this user can find. Ray tests rely
         on joining the first node, so that they can remove the others. Raises ClusterError if there is no head."""
-        if not self._as_rays:
+        if not self._ray_style:
             return self._heads_address
         if self.head_node is None:
             raise ClusterError("this cluster has no head yet: its first node is one, see add_node()")
@@ -256,11 +256,11 @@ class Cluster:
         if num_cpus is not None:
             arguments["num_cpus"] = num_cpus
         fields = node_fields({**self._node_args, **arguments}, self._common["config"])
-        if self._as_rays and self.head_node is None:
+        if self._ray_style and self.head_node is None:
             node = self.start_head(0, **fields)
         else:
-            name = f"node {self._nodes_made}"
-            self._nodes_made += 1
+            name = f"node {self._nodes_started}"
+            self._nodes_started += 1
             own = {
                 "head": False, "address": self._heads_address, "host": self.host_of(name), "hooks": self.hooks_of(name),
             }  # fmt: skip

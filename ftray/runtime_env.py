@@ -115,7 +115,7 @@ class RuntimeEnv(dict[str, Any]):
         return cls(**value)
 
     @property
-    def says_something(self) -> bool:
+    def has_settings(self) -> bool:
         """Whether it needs any setup in a worker."""
         return any(self.get(name) for name in FIELDS if name not in ("config", "excludes"))
 
@@ -148,7 +148,7 @@ def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
 
 def encode(environment: RuntimeEnv) -> str:
     """Encodes a packaged environment as canonical JSON; '' if it needs no setup."""
-    if not environment.says_something:
+    if not environment.has_settings:
         return ""
     data = {name: value for name, value in environment.items() if name != "excludes"}
     if data.get("config") == RuntimeEnvConfig():

@@ -200,7 +200,7 @@ def handover(data: bytes) -> None:
             socket.send_fds(theirs, [roles], fds) if fds else theirs.send(roles)
         theirs.close()
         while reactor.watched:
-            arrivals._arrived(ours)
+            arrivals._on_readable(ours)
         for sock, _ in reactor.adopted:
             sock.close()
         assert len(os.listdir("/proc/self/fd")) == before - 2, "a descriptor was lost"

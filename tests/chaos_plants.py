@@ -68,14 +68,14 @@ def sockets_are_left_open(_: str) -> None:
     """A link that is over keeps its descriptor, as if somebody still had a reference to it."""
     from ftray.wire.reactor import Reactor
 
-    hang_up, kept = Reactor._hang_up, []
+    hang_up, kept = Reactor._close_socket, []
 
     def keep(reactor: Reactor, link: Any) -> None:
         if link.sock is not None:
             kept.append(os.dup(link.sock.fileno()))
         hang_up(reactor, link)
 
-    _patch(Reactor, "_hang_up", keep)
+    _patch(Reactor, "_close_socket", keep)
 
 
 def a_helper_outlives_its_node(_: str) -> None:

@@ -17,7 +17,7 @@ import ftray
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import ExactlyOnceCounter
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.base import Workload, WorkloadContext
 from ftray.chaos.workloads.clients import Clients
 
 CLIENTS = 3
@@ -60,14 +60,14 @@ class Counter:
 class Counting:
     """Increments a new counter in each round and checks the history."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        name = f"counter/{self._place.driver}/{number}"
-        path = self._place.file_of(name)
-        counter = Counter.remote(self._place.trace, name, path)  # type: ignore[attr-defined]
-        clients = Clients(self._place, name)
+        name = f"counter/{self._context.driver}/{number}"
+        path = self._context.file_of(name)
+        counter = Counter.remote(self._context.trace, name, path)  # type: ignore[attr-defined]
+        clients = Clients(self._context, name)
 
         def call(action: str, *arguments: Value) -> Value:
             return int(ftray.get(counter.increment.remote(*arguments)))
@@ -82,5 +82,5 @@ class Counting:
         os.unlink(path)
 
 
-def make(place: Place) -> Workload:
-    return Counting(place)
+def make(context: WorkloadContext) -> Workload:
+    return Counting(context)

@@ -19,7 +19,7 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 ROUND_S = 2.0
@@ -82,26 +82,28 @@ def _on(node_id: str, remote: Any, **options: Any) -> Any:
 
 def _expect(name: str, found: list[bytes], sizes: tuple[int, ...] = SIZES) -> None:
     if found != [value(name, size) for size in sizes]:
-        raise WrongError(f"{name} has the wrong bytes")
+        raise WrongResultError(f"{name} has the wrong bytes")
 
 
 class NodeWork:
     """The activities on one node. Its objects are read on `reader`, the next node."""
 
-    def __init__(self, place: Place, node_id: str, reader: str) -> None:
-        self._trace = place.trace
+    def __init__(self, context: WorkloadContext, node_id: str, reader: str) -> None:
+        self._trace = context.trace
         self._node_id = node_id
         self._reader = reader
-        name = f"fragile/{place.driver}/{node_id}"
+        name = f"fragile/{context.driver}/{node_id}"
         has_driver = node_id == ftray.get_runtime_context().get_node_id()
-        self._keeper = _on(node_id, Keeper, max_restarts=0 if has_driver else -1).remote(place.trace, name)
+        self._keeper = _on(node_id, Keeper, max_restarts=0 if has_driver else -1).remote(context.trace, name)
         self._count = 0
         self._kept = "first", ftray.get(self._keeper.put.remote("first"))
 
     def call(self, name: str) -> None:
         counts = ftray.get([self._keeper.increment.remote() for _ in range(CALLS)])
         if counts != [self._count + 1 + index for index in range(CALLS)]:
-            raise WrongError(f"{name}: the actor counted {counts} after {self._count}; it restarted or repeated calls")
+            raise WrongResultError(
+                f"{name}: the actor counted {counts} after {self._count}; it restarted or repeated calls"
+            )
         self._count += CALLS
 
     def transfer(self, name: str) -> None:
@@ -125,10 +127,10 @@ class NodeWork:
 class Fragile:
     """Runs all activities on all nodes that have CPUs."""
 
-    def __init__(self, place: Place) -> None:
-        self._driver = place.driver
+    def __init__(self, context: WorkloadContext) -> None:
+        self._driver = context.driver
         ids = [node["NodeID"] for node in ftray.nodes() if node["Alive"] and node["Resources"].get("CPU")]
-        nodes = [NodeWork(place, *pair) for pair in itertools.pairwise([*ids, ids[0]])]
+        nodes = [NodeWork(context, *pair) for pair in itertools.pairwise([*ids, ids[0]])]
         self._activities = [each for at in nodes for each in (at.call, at.transfer, at.stream, at.lend, at.spread)]
 
     def round(self, number: int) -> None:
@@ -144,5 +146,5 @@ class Fragile:
             list(threads.map(repeat, itertools.count(), self._activities))
 
 
-def make(place: Place) -> Workload:
-    return Fragile(place)
+def make(context: WorkloadContext) -> Workload:
+    return Fragile(context)

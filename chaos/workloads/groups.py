@@ -10,7 +10,7 @@ from typing import Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.util.placement_group import get_current_placement_group, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -45,14 +45,14 @@ class Adder:
 class Groups:
     """Sums squares in a new placement group in each round."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        trace, name = self._place.trace, f"groups/{self._place.driver}/{number}"
+        trace, name = self._context.trace, f"groups/{self._context.driver}/{number}"
         group = placement_group([{"CPU": 2 * CPUS}] * BUNDLES, strategy="SPREAD")
         bundles = [PlacementGroupSchedulingStrategy(group, index) for index in range(-1, BUNDLES)]  # -1: any
-        adder = Adder.options(scheduling_strategy=self._place.rng.choice(bundles)).remote(trace, name)  # type: ignore[attr-defined]
+        adder = Adder.options(scheduling_strategy=self._context.rng.choice(bundles)).remote(trace, name)  # type: ignore[attr-defined]
         squares = [
             square.options(scheduling_strategy=bundles[index % len(bundles)]).remote(trace, f"{name}/{index}", index)
             for index in range(TASKS)
@@ -60,8 +60,10 @@ class Groups:
         found, expected = ftray.get(adder.add.remote(*squares)), (sum(each * each for each in range(TASKS)), {group})
         remove_placement_group(group)
         if found != expected:
-            raise WrongError(f"the sum of {name}, with its placement groups, is {found}, and should be {expected}")
+            raise WrongResultError(
+                f"the sum of {name}, with its placement groups, is {found}, and should be {expected}"
+            )
 
 
-def make(place: Place) -> Workload:
-    return Groups(place)
+def make(context: WorkloadContext) -> Workload:
+    return Groups(context)

@@ -18,7 +18,7 @@ import ftray
 from ftray.chaos.checkers import models
 from ftray.chaos.checkers.history import Value
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place
+from ftray.chaos.workloads.base import WorkloadContext
 from ftray.chaos.workloads.clients import Clients
 
 CLIENTS = 3
@@ -61,14 +61,14 @@ class Journaled:
 
 
 def use(
-    place: Place, title: str, model: str, draw: Callable[[Random, str, int], Call], calls: int,
+    context: WorkloadContext, title: str, model: str, draw: Callable[[Random, str, int], Call], calls: int,
     find: Callable[[Any], Any] = lambda actor: actor, **options: Any,
 ) -> None:  # fmt: skip
     """Runs a round. `draw` chooses each call from the client's name and sequence number. `find` returns the actor
     handle before each call. Raises WrongError if the history is not linearizable."""
-    path = place.file_of(title)
-    actor = Journaled.options(**options).remote(place.trace, title, path, model)  # type: ignore[attr-defined]
-    clients = Clients(place, title)
+    path = context.file_of(title)
+    actor = Journaled.options(**options).remote(context.trace, title, path, model)  # type: ignore[attr-defined]
+    clients = Clients(context, title)
 
     def call(who: str, sequence: int, action: str, *arguments: Value) -> Value:
         result: Value = ftray.get(find(actor).call.remote(who, sequence, action, arguments))

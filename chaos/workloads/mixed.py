@@ -9,7 +9,7 @@ from dataclasses import replace
 from importlib import import_module
 
 from ftray.chaos.workloads import WORKLOADS
-from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.base import Workload, WorkloadContext
 
 SIZE_MB = 32
 
@@ -17,9 +17,9 @@ SIZE_MB = 32
 class Mixed:
     """Runs one round of each other workload, in random order."""
 
-    def __init__(self, place: Place) -> None:
-        self._rng = place.rng
-        sized = replace(place, size_mb=place.size_mb or SIZE_MB)
+    def __init__(self, context: WorkloadContext) -> None:
+        self._rng = context.rng
+        sized = replace(context, size_mb=context.size_mb or SIZE_MB)
         able = [offered for offered in WORKLOADS.values() if offered.recovers and offered.kinds is None]
         modules = [offered.module for offered in able if offered.module != __name__]
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
@@ -30,5 +30,5 @@ class Mixed:
             part.round(number)
 
 
-def make(place: Place) -> Workload:
-    return Mixed(place)
+def make(context: WorkloadContext) -> Workload:
+    return Mixed(context)

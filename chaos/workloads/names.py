@@ -8,7 +8,7 @@ from __future__ import annotations
 from random import Random
 
 import ftray
-from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.base import Workload, WorkloadContext
 
 from .journaled import Call, use
 
@@ -19,12 +19,12 @@ KEYS = 3
 class Names:
     """Checks the history of a new named actor in each round."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        name = f"names/{self._place.driver}/{number}"
-        use(self._place, name, "KeyValue", draw, CALLS, lambda actor: ftray.get_actor(name), name=name)
+        name = f"names/{self._context.driver}/{number}"
+        use(self._context, name, "KeyValue", draw, CALLS, lambda actor: ftray.get_actor(name), name=name)
 
 
 def draw(rng: Random, who: str, sequence: int) -> Call:
@@ -34,5 +34,5 @@ def draw(rng: Random, who: str, sequence: int) -> Call:
     return action, ((key, f"{who}-{sequence}") if action.startswith("put") else (key,))
 
 
-def make(place: Place) -> Workload:
-    return Names(place)
+def make(context: WorkloadContext) -> Workload:
+    return Names(context)

@@ -12,8 +12,8 @@ import zlib
 from typing import Any
 
 import ftray
-from ftray.chaos.trace import OWNER, goes_on, traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.trace import OWNER, mark_resumed, traced
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.exceptions import OwnerDiedError
 
 STEPS = 15
@@ -54,11 +54,11 @@ def read(trace: str, name: str, refs: list[Any]) -> list[int]:
 class Owners:
     """Reads an actor's objects in a task and in the driver, and compares them."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        trace, name = self._place.trace, f"owners/{self._place.driver}/{number}"
+        trace, name = self._context.trace, f"owners/{self._context.driver}/{number}"
         keeper = Keeper.remote(trace, name)  # type: ignore[attr-defined]
         for step in range(STEPS):
             pid, refs = ftray.get(keeper.keep.remote(step))
@@ -66,14 +66,14 @@ class Owners:
                 found = ftray.get(read.remote(trace, f"{name}/{step}", refs))
                 found_here = [zlib.crc32(each) for each in ftray.get(refs)]
             except OwnerDiedError as error:
-                goes_on(trace, f"{OWNER}/{pid}")
+                mark_resumed(trace, f"{OWNER}/{pid}")
                 if ftray.get(keeper.process.remote()) == pid:
-                    raise WrongError(f"{name} was reported dead, but is alive", str(error)) from None
+                    raise WrongResultError(f"{name} was reported dead, but is alive", str(error)) from None
                 continue
             expected = [zlib.crc32(value(name, step, index)) for index in range(KEPT)]
             if not found == found_here == expected:
-                raise WrongError(f"the objects that {name} put in step {step} were read with wrong contents")
+                raise WrongResultError(f"the objects that {name} put in step {step} were read with wrong contents")
 
 
-def make(place: Place) -> Workload:
-    return Owners(place)
+def make(context: WorkloadContext) -> Workload:
+    return Owners(context)

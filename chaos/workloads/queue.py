@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from random import Random
 
-from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.base import Workload, WorkloadContext
 
 from .journaled import Call, use
 
@@ -17,11 +17,11 @@ CALLS = 25
 class Queueing:
     """Checks the history of a new queue in each round."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        use(self._place, f"queue/{self._place.driver}/{number}", "FifoQueue", draw, CALLS)
+        use(self._context, f"queue/{self._context.driver}/{number}", "FifoQueue", draw, CALLS)
 
 
 def draw(rng: Random, who: str, sequence: int) -> Call:
@@ -29,5 +29,5 @@ def draw(rng: Random, who: str, sequence: int) -> Call:
     return ("put", (f"{who}-{sequence}",)) if rng.random() < 0.55 else ("get", ())
 
 
-def make(place: Place) -> Workload:
-    return Queueing(place)
+def make(context: WorkloadContext) -> Workload:
+    return Queueing(context)

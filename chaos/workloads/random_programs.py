@@ -18,7 +18,7 @@ from ftray.chaos.nemeses import DRAIN_S
 from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render
 from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.config import Config
 from ftray.worker.core import get_core
 
@@ -54,10 +54,10 @@ def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, susp
 
 
 class RandomPrograms:
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
         self._config = get_core().runtime.config
-        self._faults = FaultLog(place.folder)
+        self._faults = FaultLog(context.folder)
         self._suspicions = Suspicions(os.environ["FTRAY_ADDRESS"])
         cpus = [int(count) for node in ftray.nodes() if node["Alive"] and (count := node["Resources"].get("CPU"))]
         self._shape = Shape(
@@ -66,12 +66,12 @@ class RandomPrograms:
         )  # fmt: skip
 
     def round(self, number: int) -> None:
-        name, seed = f"random/{self._place.driver}/{number}", self._place.rng.getrandbits(32)
+        name, seed = f"random/{self._context.driver}/{number}", self._context.rng.getrandbits(32)
         program = draw_program(random.Random(seed), self._shape)
-        runs = Path(self._place.file_of(name))
+        runs = Path(self._context.file_of(name))
         probe = Probe(lambda pause: time.sleep(PAUSE_S), path=runs)
         begun_ms = clock_ms()
-        with traced(self._place.trace, name):
+        with traced(self._context.trace, name):
             finished = finishes(program, probe)
         logged = self._faults.since(begun_ms - AFTERMATH_MS)
         faults = summarize(logged, clock_ms(), self._config, self._suspicions.take())
@@ -81,9 +81,9 @@ class RandomPrograms:
             problems = [f"no end after {HANG_S:g} s, {probe.where()}"]
         if problems:
             details = [*"\n".join(problems).splitlines(), str(faults), str(self._shape), *render(program).splitlines()]
-            raise WrongError(f"the random program of seed {seed} failed", *details)
+            raise WrongResultError(f"the random program of seed {seed} failed", *details)
         runs.unlink(missing_ok=True)
 
 
-def make(place: Place) -> Workload:
-    return RandomPrograms(place)
+def make(context: WorkloadContext) -> Workload:
+    return RandomPrograms(context)

@@ -15,7 +15,7 @@ from ftray.chaos.checkers.history import Value
 from ftray.chaos.checkers.models import KeyValue
 from ftray.chaos.control import Client, NoAnswerError
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload
+from ftray.chaos.workloads.base import Workload, WorkloadContext
 from ftray.chaos.workloads.clients import Clients
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.tables import Code
@@ -31,12 +31,12 @@ ANSWER_S = 20.0
 class Registry:
     """Checks the history of a few new keys in each round."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        name = f"registry/{self._place.driver}/{number}"
-        clients, keys = Clients(self._place, name), [f"{name}/{index}" for index in range(KEYS)]
+        name = f"registry/{self._context.driver}/{number}"
+        clients, keys = Clients(self._context, name), [f"{name}/{index}" for index in range(KEYS)]
 
         def client(who: str, rng: random.Random) -> None:
             with closing(self._service()) as service:
@@ -44,7 +44,7 @@ class Registry:
                     time.sleep(PAUSE_S)
                     key, action = rng.choice(keys), rng.choice(("get", "get", "put", "put", "put_new", "delete"))
                     arguments = (key, f"{who}-{call}") if action.startswith("put") else (key,)
-                    with traced(self._place.trace, f"{name}/{who}/{call}"):
+                    with traced(self._context.trace, f"{name}/{who}/{call}"):
                         clients.do(who, partial(ask, service), action, *arguments)
 
         clients.run(CLIENTS, client)
@@ -54,7 +54,7 @@ class Registry:
         clients.check_linearizable(KeyValue())
 
     def _service(self) -> Client:
-        return Client(self._place.heads, os.environ["FTRAY_TOKEN"])
+        return Client(self._context.heads, os.environ["FTRAY_TOKEN"])
 
 
 def ask(service: Client, action: str, key: str, value: str = "") -> Value:
@@ -70,5 +70,5 @@ def ask(service: Client, action: str, key: str, value: str = "") -> Value:
     return result.ok if action == "put_new" else result.value == 0
 
 
-def make(place: Place) -> Workload:
-    return Registry(place)
+def make(context: WorkloadContext) -> Workload:
+    return Registry(context)

@@ -12,7 +12,7 @@ import zlib
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
 PARTS = 4
 PIECE_BYTES = 300_000
@@ -43,19 +43,21 @@ def join(trace: str, seed: str, index: int, *pieces: bytes) -> int:
 class Shuffle:
     """Runs both stages and verifies the checksums."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        seed = f"shuffle/{self._place.driver}/{number}"
-        rows = [cut.remote(self._place.trace, seed, part) for part in range(PARTS)]
-        joined = [join.remote(self._place.trace, seed, index, *(row[index] for row in rows)) for index in range(PARTS)]
+        seed = f"shuffle/{self._context.driver}/{number}"
+        rows = [cut.remote(self._context.trace, seed, part) for part in range(PARTS)]
+        joined = [
+            join.remote(self._context.trace, seed, index, *(row[index] for row in rows)) for index in range(PARTS)
+        ]
         found = ftray.get(joined)
         for index in range(PARTS):
             expected = zlib.crc32(b"".join(piece(seed, part, index) for part in range(PARTS)))
             if found[index] != expected:
-                raise WrongError(f"{seed}/join/{index} received the wrong bytes")
+                raise WrongResultError(f"{seed}/join/{index} received the wrong bytes")
 
 
-def make(place: Place) -> Workload:
-    return Shuffle(place)
+def make(context: WorkloadContext) -> Workload:
+    return Shuffle(context)

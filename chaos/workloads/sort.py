@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
 if TYPE_CHECKING:
     from numpy import ndarray
@@ -85,24 +85,24 @@ def look(trace: str, name: str, path: str) -> Range:
 class Sort:
     """Sorts the keys and verifies the output in each round."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
-        size = place.size_mb or SIZE_MB
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
+        size = context.size_mb or SIZE_MB
         self._count = (size << 20) // KEY_BYTES
         self._parts = min(max(PARTS_MIN, size // PART_MB), PARTS_MAX)
-        free_mb = shutil.disk_usage(place.folder).free >> 20
+        free_mb = shutil.disk_usage(context.folder).free >> 20
         if free_mb < 2 * size:  # spilled objects plus sorted output
-            raise OSError(f"sorting {size:,} MB takes twice as much disk, and {place.folder} has {free_mb:,} MB free")
+            raise OSError(f"sorting {size:,} MB takes twice as much disk, and {context.folder} has {free_mb:,} MB free")
 
     def round(self, number: int) -> None:
-        trace, name = self._place.trace, f"sort/{self._place.driver}/{number}"
+        trace, name = self._context.trace, f"sort/{self._context.driver}/{number}"
         count, parts = self._count, self._parts
         borders = [count * index // parts for index in range(parts + 1)]
         rows = [
             split.options(num_returns=parts).remote(trace, f"{name}/split/{index}", *borders[index : index + 2], parts)
             for index in range(parts)
         ]
-        paths = [self._place.file_of(f"{name}/{index}") for index in range(parts)]
+        paths = [self._context.file_of(f"{name}/{index}") for index in range(parts)]
         merged = [
             merge.remote(trace, f"{name}/merge/{index}", path, *(row[index] for row in rows))
             for index, path in enumerate(paths)
@@ -114,7 +114,7 @@ class Sort:
             os.unlink(path)
         wrong = differences(found, count)
         if wrong:
-            raise WrongError(f"{name} has the wrong output", *wrong)
+            raise WrongResultError(f"{name} has the wrong output", *wrong)
 
 
 def differences(found: list[Range], count: int) -> list[str]:
@@ -134,7 +134,7 @@ def differences(found: list[Range], count: int) -> list[str]:
     return wrong
 
 
-def make(place: Place) -> Workload:
+def make(context: WorkloadContext) -> Workload:
     if importlib.util.find_spec("numpy") is None:
         raise ImportError("the workload 'sort' needs numpy: pip install numpy")
-    return Sort(place)
+    return Sort(context)

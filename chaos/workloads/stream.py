@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
 STREAMS = 3
 ITEMS = 12
@@ -37,19 +37,19 @@ def items(trace: str, name: str) -> Iterator[bytes]:
 class Streams:
     """Reads several generators and verifies their items."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        names = [f"stream/{self._place.driver}/{number}/{index}" for index in range(STREAMS)]
-        streams = [items.remote(self._place.trace, name) for name in names]
+        names = [f"stream/{self._context.driver}/{number}/{index}" for index in range(STREAMS)]
+        streams = [items.remote(self._context.trace, name) for name in names]
         for name, stream in zip(names, streams, strict=True):
             found = [zlib.crc32(ftray.get(ref)) for ref in stream]
             expected = [zlib.crc32(item(name, index)) for index in range(ITEMS)]
             if found != expected:
                 wrong = [index for index, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]]
-                raise WrongError(f"{name} gave {len(found)} items of {ITEMS}; the wrong ones are at {wrong}")
+                raise WrongResultError(f"{name} gave {len(found)} items of {ITEMS}; the wrong ones are at {wrong}")
 
 
-def make(place: Place) -> Workload:
-    return Streams(place)
+def make(context: WorkloadContext) -> Workload:
+    return Streams(context)

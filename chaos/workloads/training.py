@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
 if TYPE_CHECKING:
     from numpy import ndarray
@@ -91,14 +91,14 @@ def stepped(weights: Array, gradients: list[Array]) -> Array:
 class Training:
     """Trains for a few steps and compares the weights with a local computation."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
         import numpy
 
-        trace, name = self._place.trace, f"training/{self._place.driver}/{number}"
-        server = Server.remote(trace, name, self._place.file_of(name))  # type: ignore[attr-defined]
+        trace, name = self._context.trace, f"training/{self._context.driver}/{number}"
+        server = Server.remote(trace, name, self._context.file_of(name))  # type: ignore[attr-defined]
         expected = numpy.zeros(FEATURES)
         for step in range(STEPS):
             weights = server.read.remote()
@@ -107,16 +107,16 @@ class Training:
             ]
             taken = ftray.get(server.apply.remote(step, *gradients))
             if taken != step + 1:
-                raise WrongError(f"{name} has taken {taken} steps, and should have {step + 1}")
+                raise WrongResultError(f"{name} has taken {taken} steps, and should have {step + 1}")
             expected = stepped(expected, [gradient_of(expected, number, index) for index in range(SHARDS)])
         found = ftray.get(server.read.remote())
-        os.unlink(self._place.file_of(name))
+        os.unlink(self._context.file_of(name))
         if not numpy.allclose(found, expected, rtol=1e-9):
             away = float(abs(found - expected).max())
-            raise WrongError(f"the weights of {name} are not those of {STEPS} steps: one is {away:g} away")
+            raise WrongResultError(f"the weights of {name} are not those of {STEPS} steps: one is {away:g} away")
 
 
-def make(place: Place) -> Workload:
+def make(context: WorkloadContext) -> Workload:
     if importlib.util.find_spec("numpy") is None:
         raise ImportError("the workload 'training' needs numpy: pip install numpy")
-    return Training(place)
+    return Training(context)

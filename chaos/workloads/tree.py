@@ -9,7 +9,7 @@ import time
 
 import ftray
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
 WIDTH = 4
 DEPTH = 2
@@ -29,16 +29,16 @@ def branch(trace: str, name: str, depth: int) -> int:
 class Tree:
     """Runs a tree of tasks and verifies its sum."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
 
     def round(self, number: int) -> None:
-        name = f"tree/{self._place.driver}/{number}"
-        found = ftray.get(branch.remote(self._place.trace, name, DEPTH))
+        name = f"tree/{self._context.driver}/{number}"
+        found = ftray.get(branch.remote(self._context.trace, name, DEPTH))
         expected = WIDTH**DEPTH * (len(name) + 2 * DEPTH)
         if found != expected:
-            raise WrongError(f"the sum of {name} is {found}, and should be {expected}")
+            raise WrongResultError(f"the sum of {name} is {found}, and should be {expected}")
 
 
-def make(place: Place) -> Workload:
-    return Tree(place)
+def make(context: WorkloadContext) -> Workload:
+    return Tree(context)

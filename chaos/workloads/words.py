@@ -8,7 +8,7 @@ from __future__ import annotations
 import sysconfig
 from pathlib import Path
 
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.demo import job
 from ftray.demo.counting import differences
 
@@ -19,19 +19,19 @@ FILE_BYTES_MAX = 60_000
 class Words:
     """Runs the word count and compares it with a local count."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext) -> None:
+        self._context = context
         found = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
         paths = [str(path) for path in found if path.stat().st_size <= FILE_BYTES_MAX][:FILES]
         self._chunks = [paths[start : start + 3] for start in range(0, len(paths), 3)]
         self._expected = job.count_files(paths)
 
     def round(self, number: int) -> None:
-        (found,) = job.run(self._chunks, self._place.trace, label=f"words/{self._place.driver}/{number}/")
+        (found,) = job.run(self._chunks, self._context.trace, label=f"words/{self._context.driver}/{number}/")
         wrong = differences(found, self._expected)
         if wrong:
-            raise WrongError(f"round {number} has wrong word counts", *wrong)
+            raise WrongResultError(f"round {number} has wrong word counts", *wrong)
 
 
-def make(place: Place) -> Workload:
-    return Words(place)
+def make(context: WorkloadContext) -> Workload:
+    return Words(context)

@@ -1,7 +1,7 @@
 """Lets the harness inject faults into an existing cluster that has opted in.
 
-Role: shell. `Target` replaces the cluster that the harness would start. Its nodes are found through their sessions, as
-in the CLI, so they are on this machine and belong to this user.
+Role: shell. `ExistingCluster` replaces the cluster that the harness would start. Its nodes are found through their
+sessions, as in the CLI, so they are on this machine and belong to this user.
 
 Rules
 - The cluster must have the setting `chaos_allowed`. The setting is read from its control service, so neither a local
@@ -30,7 +30,7 @@ from ftray.session.folders import default_root
 ANSWER_S = 10.0
 STORE_BYTES = 128 << 20
 """The assumed size of each node's object store."""
-POSSIBLE = frozenset((
+SUPPORTED = frozenset((
     ("kill", "worker"), ("kill", "actor"), ("kill", "driver"), ("freeze", "worker"), ("freeze", "actor"),
     ("kill", "process"), ("freeze", "node"), ("fill-store", "node"), ("damage", "spilled"),
 ))  # fmt: skip
@@ -40,7 +40,7 @@ class RefusedError(FtrayError):
     """The cluster does not allow faults, or not these faults."""
 
 
-class Neighbour(NodeProcess):
+class ExistingNode(NodeProcess):
     """A running node that the harness did not start."""
 
     def __init__(self, session: Mapping[str, Any], name: str) -> None:
@@ -52,7 +52,7 @@ class Neighbour(NodeProcess):
         return int(self.ready["pid"])
 
 
-class Target(Cluster):
+class ExistingCluster(Cluster):
     """An existing cluster, with the interface of `Cluster`. Raises RefusedError."""
 
     def __init__(self, address: str, suite: Suite) -> None:
@@ -64,16 +64,16 @@ class Target(Cluster):
             raise RefusedError(f"this user has no cluster at {address} on this machine")
         self.token = sessions[0]["token"]
         self.endpoints = list(sessions[0]["gcs_endpoints"])
-        _check_consent(address, self.endpoints, self.token)
+        _check_allowed(address, self.endpoints, self.token)
         for fault in suite.fault:
-            if (fault.kind, fault.target) not in POSSIBLE:
-                able = ", ".join(sorted(" ".join(each) for each in POSSIBLE))
+            if (fault.kind, fault.target) not in SUPPORTED:
+                able = ", ".join(sorted(" ".join(each) for each in SUPPORTED))
                 what = f"{fault.kind} {fault.target}"
                 raise RefusedError(f"{what!r} needs a cluster that ftray chaos has started; supported here: {able}")
         # Heads are spared, and so is the driver's node, which comes first.
         sessions.sort(key=lambda session: not session["head"])
         hit = [sessions[0], *(session for session in sessions[1:] if not session["head"])]
-        self.nodes = [Neighbour(session, f"node {index}") for index, session in enumerate(hit)]
+        self.nodes = [ExistingNode(session, f"node {index}") for index, session in enumerate(hit)]
         self.heads = []
         self._hooks = None
         self.object_store_bytes = STORE_BYTES
@@ -93,7 +93,7 @@ class Target(Cluster):
         scratch.remove(self.session_root)
 
 
-def _check_consent(address: str, endpoints: list[str], token: str) -> None:
+def _check_allowed(address: str, endpoints: list[str], token: str) -> None:
     client = Client(endpoints, token)
     try:
         found = client.read(CLUSTER_NAMESPACE, b"id", ANSWER_S)

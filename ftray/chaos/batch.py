@@ -31,37 +31,37 @@ POLL_S = 0.1
 OUTCOMES = {code: outcome for outcome, code in EXIT_CODES.items()}
 
 
-class Running(NamedTuple):
+class SuiteProcess(NamedTuple):
     """A run in progress."""
 
     name: str
     process: subprocess.Popen[bytes]
-    said: IO[bytes]
-    begun: float
+    output: IO[bytes]
+    started: float
 
 
-def start(name: str, seed: int, reports: Path | None) -> Running:
+def start(name: str, seed: int, reports: Path | None) -> SuiteProcess:
     """Starts a suite."""
-    said = tempfile.TemporaryFile()
+    output = tempfile.TemporaryFile()
     command = [sys.executable, "-m", "ftray.cli", "chaos", "run", name, "--seed", str(seed)]
     if reports is not None:
         command += ["--report", os.fspath(reports / f"{name}.json")]
     process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=said, stderr=said, preexec_fn=signals.tied(signal.SIGINT),
+        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, preexec_fn=signals.tied(signal.SIGINT),
         process_group=0,  # we forward Ctrl-C once: a second signal would interrupt the cleanup
     )  # fmt: skip
-    return Running(name, process, said, time.monotonic())
+    return SuiteProcess(name, process, output, time.monotonic())
 
 
-def tell(run: Running) -> None:
+def report(run: SuiteProcess) -> None:
     """Prints the outcome of a finished run."""
     code = run.process.returncode
-    took_s = time.monotonic() - run.begun
+    took_s = time.monotonic() - run.started
     click.echo(f"{run.name:12}{OUTCOMES.get(code, f'ended with {code}'):12}{took_s:5.0f} s")
     if code:
-        run.said.seek(0)
-        click.echo(run.said.read().decode("utf-8", "replace"))
-    run.said.close()
+        run.output.seek(0)
+        click.echo(run.output.read().decode("utf-8", "replace"))
+    run.output.close()
 
 
 @click.command()
@@ -84,7 +84,7 @@ def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: P
     chosen = suites or sorted(
         (name for name in known if not read_named(name).long), key=lambda name: -read_named(name).duration_s
     )
-    waiting, running, worst = deque(chosen), list[Running](), 0
+    waiting, running, worst = deque(chosen), list[SuiteProcess](), 0
     number = secrets.randbits(32) if seed is None else seed
     try:
         while waiting or running:
@@ -93,7 +93,7 @@ def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: P
             for run in [run for run in running if run.process.poll() is not None]:
                 running.remove(run)
                 worst = max(worst, abs(run.process.returncode))
-                tell(run)
+                report(run)
             time.sleep(POLL_S)
     except KeyboardInterrupt:
         for run in running:

@@ -30,7 +30,7 @@ class Board:
         self.folder = folder
         self._held: dict[object, list[Condition]] = {}
         self._lock = threading.Lock()
-        self._edition = 0
+        self._version = 0
         with open(_path(folder, "edition"), "wb") as file:
             file.write(bytes(_BYTES))
         self._write()
@@ -41,7 +41,7 @@ class Board:
             self._held[key] = held
             self._write()
 
-    def renew(self) -> None:
+    def republish(self) -> None:
         """Publishes the current conditions again."""
         with self._lock:
             self._write()
@@ -53,16 +53,16 @@ class Board:
             self._write()
 
     def _write(self) -> None:
-        held = self.left([condition for each in self._held.values() for condition in each])
+        held = self.emulated([condition for each in self._held.values() for condition in each])
         path = _path(self.folder, "conditions")
         with open(f"{path}.new", "wb") as file:
             file.write(msgspec.json.encode(held))
         os.rename(f"{path}.new", path)
-        self._edition += 1
+        self._version += 1
         with open(_path(self.folder, "edition"), "r+b") as file:
-            file.write(self._edition.to_bytes(_BYTES, "little"))
+            file.write(self._version.to_bytes(_BYTES, "little"))
 
-    def left(self, held: list[Condition]) -> list[Condition]:
+    def emulated(self, held: list[Condition]) -> list[Condition]:
         """The conditions that the processes must emulate. A subclass may implement some by other means."""
         return held
 
@@ -74,7 +74,7 @@ class Reader:
         self._folder = folder
         with open(_path(folder, "edition"), "rb") as file:
             self._page = mmap.mmap(file.fileno(), _BYTES, prot=mmap.PROT_READ)
-        self._edition = bytes(_BYTES)
+        self._version = bytes(_BYTES)
         self._conditions = Conditions()
         self._ports: dict[tuple[str, int], str] = {}
         self._read_bytes = 0
@@ -83,14 +83,14 @@ class Reader:
     def conditions(self) -> Conditions:
         """The active conditions."""
         edition = self._page[:]
-        if edition != self._edition:
+        if edition != self._version:
             # The file may be newer than the number. The next call then reads it again.
             with open(_path(self._folder, "conditions"), "rb") as file:
                 self._conditions = Conditions(msgspec.json.decode(file.read(), type=list[Condition]))
-            self._edition = edition
+            self._version = edition
         return self._conditions
 
-    def enter(self, address: tuple[str, int], member: str) -> None:
+    def register(self, address: tuple[str, int], member: str) -> None:
         """Registers the member that owns an address."""
         fd = os.open(_path(self._folder, "ports"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

@@ -17,19 +17,19 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from ftray.chaos.fault_log import FaultLog, LoggedFault
-from ftray.chaos.injector import Made
-from ftray.chaos.kinds import HITS
+from ftray.chaos.injector import Injection
+from ftray.chaos.kinds import FAULT_TYPES
 from ftray.chaos.nemeses import NEMESES
 from ftray.chaos.record import Fault
 from ftray.chaos.suite import Planned
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 
-FELT_MS_MAX = 10_000.0
+RECOVERY_MS_MAX = 10_000.0
 """The longest that the next fault waits for interrupted work, which may never resume."""
-FELT_MS_MAX_UNTRACED = 2_000.0
+RECOVERY_MS_MAX_UNTRACED = 2_000.0
 """The same for tasks of user scripts, which may no longer need them."""
-AGAIN_MS = 20.0
+RETRY_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
 
 
@@ -41,33 +41,38 @@ def _parts(target: str) -> set[str]:
 
 
 class Campaign:
-    """Executes a schedule. `faults` has a record of each fault, in schedule order. `tell` receives a fault's number on
-    injection and on recovery. `zero_ms` is the start of the run, `begin_ms` that of the fault phase."""
+    """Executes a schedule. `faults` has a record of each fault, in schedule order. `notify` receives a fault's number
+    on injection and on recovery. `zero_ms` is the start of the run, `begin_ms` that of the fault phase."""
 
     def __init__(
         self,
-        scene: Scene,
+        context: FaultContext,
         schedule: Sequence[Planned],
         zero_ms: float,
         begin_ms: float,
-        tell: Callable[[str, int], None],
+        notify: Callable[[str, int], None],
     ) -> None:
-        self._scene = scene
-        self._log = FaultLog(scene.folder)
+        self._context = context
+        self._log = FaultLog(context.folder)
         self._zero_ms = zero_ms
-        self._tell = tell
+        self._notify = notify
         self._due = [begin_ms + each.at_ms for each in schedule]
         self._waiting: deque[int] = deque(range(len(schedule)))
         self._lasting = [each.for_ms for each in schedule]
-        self._active: dict[int, Made] = {}
+        self._active: dict[int, Injection] = {}
         """Faults that are not over."""
-        self._again_ms: dict[int, float] = {}
+        self._retry_ms: dict[int, float] = {}
         """The earliest next attempt for each `[[fault]]`."""
         self.busy_ms = begin_ms
         """When the last injected fault is due to end."""
         self.faults = [
             Fault(
-                number, each.line, each.kind, each.target, each.at_ms, budget_ms=HITS[each.kind, each.target].budget_ms
+                number,
+                each.line,
+                each.kind,
+                each.target,
+                each.at_ms,
+                budget_ms=FAULT_TYPES[each.kind, each.target].budget_ms,
             )
             for number, each in enumerate(schedule)
         ]
@@ -85,18 +90,18 @@ class Campaign:
         )
 
     @property
-    def finds_nobody(self) -> bool:
+    def finds_no_victim(self) -> bool:
         """Whether no fault is active and every remaining kind has failed to find a victim."""
         waiting = [self.faults[number] for number in self._waiting]
         return not self._active and {each.line for each in waiting} == {each.line for each in waiting if each.why_not}
 
     def step(self) -> None:
         """Injects and ends the faults that are due."""
-        self._look()
+        self._poll()
         now = clock_ms()
         for number in list(itertools.takewhile(lambda number: self._due[number] <= now, self._waiting)):
-            if self._again_ms.get(self.faults[number].line, 0.0) <= now and not self._blocked(number):
-                self._make(number)
+            if self._retry_ms.get(self.faults[number].line, 0.0) <= now and not self._blocked(number):
+                self._inject(number)
 
     def shorten(self) -> None:
         """Ends the fault phase early, as the suite asks. Faults that are not yet due are dropped from the plan."""
@@ -109,36 +114,36 @@ class Campaign:
         self._waiting.clear()
         for number in self._active:
             self._lasting[number] = 0.0
-        self._look()
+        self._poll()
 
     def _blocked(self, number: int) -> bool:
         parts = _parts(self.faults[number].target)
         return any(parts & _parts(self.faults[other].target) for other in self._active)
 
-    def _make(self, number: int) -> None:
+    def _inject(self, number: int) -> None:
         fault = self.faults[number]
         with self._log.locked():
-            made = NEMESES[fault.kind, fault.target](self._scene)
+            made = NEMESES[fault.kind, fault.target](self._context)
             if not isinstance(made, str):
                 self._log.append(LoggedFault(number, fault.kind, fault.target, len(made.pids), made.at_ms))
         if isinstance(made, str):
             fault.why_not = made
-            self._again_ms[fault.line] = clock_ms() + AGAIN_MS
+            self._retry_ms[fault.line] = clock_ms() + RETRY_MS
             return
         self._waiting.remove(number)
         self._active[number] = made
         self.busy_ms = max(self.busy_ms, made.at_ms + self._lasting[number])
         following = next((each for each in self._waiting if self.faults[each].line == fault.line), number)
-        self._again_ms[fault.line] = made.at_ms + (self._due[following] - self._due[number]) / 2
+        self._retry_ms[fault.line] = made.at_ms + (self._due[following] - self._due[number]) / 2
         fault.at_ms = made.at_ms - self._zero_ms
         fault.victim, fault.pids, fault.why_not = made.victim, made.pids, ""
-        self._tell("fault", number)
+        self._notify("fault", number)
 
-    def _nothing(self, made: Made) -> bool:
+    def _skip(self, made: Injection) -> bool:
         """Whether it hit between two tasks."""
-        return bool(made.workers) and not self._scene.tasks_of(made.workers)
+        return bool(made.workers) and not self._context.tasks_of(made.workers)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Ends expired faults and records recoveries."""
         now = clock_ms()
         for number, made in list(self._active.items()):
@@ -147,7 +152,7 @@ class Campaign:
                 if made.end is not None and now - made.at_ms >= self._lasting[number]:
                     made.end()
                     fault.until_ms = clock_ms() - self._zero_ms
-                elif made.end is None and (made.comes_back is None or not made.comes_back.is_alive()):
+                elif made.end is None and (made.restored is None or not made.restored.is_alive()):
                     fault.until_ms = now - self._zero_ms
                 if fault.until_ms is not None:
                     self._log.append(LoggedFault(number, fault.kind, fault.target, len(made.pids), made.at_ms, now))
@@ -155,8 +160,8 @@ class Campaign:
                 found = made.recovered()
                 if found is not None:
                     fault.recovery_ms, fault.recovery = found[0] - made.at_ms, found[1]
-                    self._tell("recovery", number)
-            felt = made.recovered is None or fault.recovery_ms is not None or self._nothing(made) or made.is_moot()
-            patience_ms = FELT_MS_MAX_UNTRACED if made.workers and not self._scene.traced else FELT_MS_MAX
+                    self._notify("recovery", number)
+            felt = made.recovered is None or fault.recovery_ms is not None or self._skip(made) or made.is_moot()
+            patience_ms = RECOVERY_MS_MAX_UNTRACED if made.workers and not self._context.traced else RECOVERY_MS_MAX
             if fault.until_ms is not None and (felt or now - made.at_ms > patience_ms):
                 del self._active[number]

@@ -13,17 +13,17 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-ANYBODY = ""
+ANY_MEMBER = ""
 
-What = Literal["cut", "late", "lossy", "full-disk", "short-memory"]
+ConditionKind = Literal["cut", "late", "lossy", "full-disk", "short-memory"]
 
 
 class Condition(msgspec.Struct, frozen=True):
     """One active fault."""
 
-    what: What
+    what: ConditionKind
     member: str
-    other: str = ANYBODY
+    other: str = ANY_MEMBER
     """The peer, for a connection fault."""
     leaving: bool = True
     """Applies to data that the member sends."""
@@ -35,16 +35,16 @@ class Condition(msgspec.Struct, frozen=True):
     """`cut`: the ICMP error that senders get, a key of `firewall.ICMP_ERRORS`. Without a firewall they get none."""
 
 
-class Way(NamedTuple):
+class PathState(NamedTuple):
     """The effect on data sent from one member to another."""
 
     cut: bool = False
-    late_ms: float = 0.0
+    delay_ms: float = 0.0
     lost: float = 0.0
     icmp: str = ""
 
 
-CLEAR = Way()
+CLEAR = PathState()
 
 
 class Conditions:
@@ -56,28 +56,28 @@ class Conditions:
     def __bool__(self) -> bool:
         return bool(self._held)
 
-    def way(self, sender: str, receiver: str) -> Way:
+    def path(self, sender: str, receiver: str) -> PathState:
         """The effect on data from `sender` to `receiver`."""
         if sender == receiver:
             return CLEAR
         found = CLEAR
         for each in self._held:
-            if not _meets(each, sender, receiver):
+            if not _applies(each, sender, receiver):
                 continue
             if each.what == "cut":
                 found = found._replace(cut=True, icmp=each.icmp or found.icmp)
             elif each.what == "late":
-                found = found._replace(late_ms=found.late_ms + each.amount)
+                found = found._replace(delay_ms=found.delay_ms + each.amount)
             elif each.what == "lossy":
                 found = found._replace(lost=max(found.lost, each.amount))
         return found
 
-    def holds(self, what: What, member: str) -> bool:
+    def holds(self, what: ConditionKind, member: str) -> bool:
         """Whether the member has this condition."""
         return any(each.what == what and each.member == member for each in self._held)
 
 
-def _meets(condition: Condition, sender: str, receiver: str) -> bool:
-    if condition.leaving and condition.member == sender and condition.other in (ANYBODY, receiver):
+def _applies(condition: Condition, sender: str, receiver: str) -> bool:
+    if condition.leaving and condition.member == sender and condition.other in (ANY_MEMBER, receiver):
         return True
-    return condition.arriving and condition.member == receiver and condition.other in (ANYBODY, sender)
+    return condition.arriving and condition.member == receiver and condition.other in (ANY_MEMBER, sender)

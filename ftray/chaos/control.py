@@ -2,9 +2,9 @@
 
 Role: shell. A `Client` runs one request at a time in the calling thread, on its own reactor.
 
-`Beat` writes an increasing number. The first write started after a head fault gives the recovery time, and the final
-value shows whether an acknowledged write was lost. `Beat` also records the deaths of nodes, workers and actors as they
-happen, because a node that was only frozen may be alive again by the end.
+`GcsProbe` writes an increasing number. The first write started after a head fault gives the recovery time, and the
+final value shows whether an acknowledged write was lost. `GcsProbe` also records the deaths of nodes, workers and
+actors as they happen, because a node that was only frozen may be alive again by the end.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ class NoAnswerError(Exception):
     """The control service has not answered in time."""
 
 
-def how_it_died(cause: DeathCauseRecord) -> str:
+def death_cause(cause: DeathCauseRecord) -> str:
     """One line: the signal or exit code, the cluster's reason, and the last line of stderr."""
     known = DeathCause(signal=cause.signal)
     status = f"killed by {known.signal_name()}" if cause.signal else f"exit code {cause.exit_code}"
     return ": ".join(filter(None, (status, cause.reason, *cause.stderr_tail[-1:])))
 
 
-def ended_in_order(cause: DeathCauseRecord) -> bool:
+def exited_gracefully(cause: DeathCauseRecord) -> bool:
     """Whether a worker exited by itself, was stopped by its node with a reason, or was no longer needed."""
     asked = cause.signal == signal.SIGTERM and bool(cause.reason)
     return asked or any(each in cause.reason for each in UNWANTED) or not (cause.signal or cause.exit_code)
@@ -94,7 +94,7 @@ class Client:
         record = answers[0]
         return record.value if isinstance(record, KvRecord) else None
 
-    def watch_lives(self, after: int, told: Callable[[Record], None]) -> None:
+    def watch_deaths(self, after: int, told: Callable[[Record], None]) -> None:
         """Calls `told` for each node change, actor change and worker exit after that revision. Calls happen only while
         this client waits."""
 
@@ -124,7 +124,7 @@ class Client:
         self._reactor.close()
 
 
-class Beat:
+class GcsProbe:
     """Writes a counter continuously and records deaths. Call `start`, then `stop`, which never raises."""
 
     def __init__(self, endpoints: Sequence[str], token: str, clock: Callable[[], float] = clock_ms) -> None:
@@ -136,32 +136,32 @@ class Beat:
         self.acknowledged = 0
         """The last acknowledged number, which is also the number of writes."""
         self.tried = 0
-        self.given_up: list[tuple[float, NodeRecord]] = []
+        self.dead_nodes: list[tuple[float, NodeRecord]] = []
         """Nodes that were declared dead, with the time of the notification."""
         self._died: deque[tuple[float, DeathCauseRecord]] = deque()
         self._dead: set[bytes] = set()
         self.actors: dict[str, tuple[float, ActorRecord]] = {}
         """The latest record of each recent actor and its arrival time, by hex id."""
 
-    def _heard(self, record: Record) -> None:
+    def _on_changes(self, record: Record) -> None:
         if isinstance(record, NodeRecord):
-            self._heard_of_node(record)
+            self._on_node_change(record)
         elif isinstance(record, ActorRecord):
             self.actors[record.actor_id.hex()] = self._clock(), record
             if len(self.actors) > REMEMBERED:
                 del self.actors[next(iter(self.actors))]
         elif isinstance(record, WorkerFailureRecord):
-            self._heard_of_worker(record)
+            self._on_worker_change(record)
 
-    def _heard_of_worker(self, record: WorkerFailureRecord) -> None:
-        if record.worker_id not in self._dead and not ended_in_order(record.cause):
+    def _on_worker_change(self, record: WorkerFailureRecord) -> None:
+        if record.worker_id not in self._dead and not exited_gracefully(record.cause):
             self._dead.add(record.worker_id)
             self._died.append((self._clock(), record.cause))
 
-    def _heard_of_node(self, node: NodeRecord) -> None:
-        known = any(node.node_id == other.node_id and node == other for _, other in self.given_up)
+    def _on_node_change(self, node: NodeRecord) -> None:
+        known = any(node.node_id == other.node_id and node == other for _, other in self.dead_nodes)
         if node.state is NodeState.DEAD and not known:
-            self.given_up.append((self._clock(), node))
+            self.dead_nodes.append((self._clock(), node))
 
     def start(self) -> None:
         self._thread.start()
@@ -178,7 +178,7 @@ class Beat:
                     continue
                 if result.ok:
                     if not self.acknowledged:  # an existing cluster may have had earlier deaths
-                        self._client.watch_lives(result.revision, self._heard)
+                        self._client.watch_deaths(result.revision, self._on_changes)
                     self.acknowledged = self.tried
                     self._answered.append((begun, self._clock()))
                     break
@@ -195,7 +195,7 @@ class Beat:
         while self._died:
             at_ms, cause = self._died.popleft()
             what = f"worker in {cause.what}" if cause.what else "worker"
-            yield Death(at_ms - zero_ms, what, cause.pid, how_it_died(cause), nodes.get(cause.node_id, 0))
+            yield Death(at_ms - zero_ms, what, cause.pid, death_cause(cause), nodes.get(cause.node_id, 0))
 
     def stop(self) -> None:
         """Stops writing. `lost` may be called afterwards."""

@@ -1,7 +1,7 @@
 """Runs a suite: starts a cluster and a workload, injects faults, and runs the checks.
 
 Role: shell. The phases are `record.PHASES`. Everything runs in the caller's thread, except waiting for replacements and
-writing to the control service (`control.Beat`).
+writing to the control service (`control.GcsProbe`).
 
 Rules
 - A workload that fails before the first fault says nothing about faults: the run is broken, not failed.
@@ -25,17 +25,17 @@ from typing import Any
 
 from ftray import __version__
 from ftray.chaos import final_checks, judging, machines, node_leaks, signals, task_marks
-from ftray.chaos.against import Target
+from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
-from ftray.chaos.control import Beat
-from ftray.chaos.kinds import HITS
+from ftray.chaos.control import GcsProbe
+from ftray.chaos.kinds import FAULT_TYPES
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
-from ftray.chaos.program import Orders, Program
+from ftray.chaos.program import DriverSpec, Program
 from ftray.chaos.record import OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
@@ -58,7 +58,7 @@ USAGES = 200
 USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
 """No fault needs trace entries older than this."""
-PRETENDED = {
+EMULATED = {
     "delay": "delay is emulated inside the processes, not by a network",
     "fill-disk": "the full disk is emulated: the victim's writes fail with ENOSPC",
     "fill-memory": "low memory is emulated: the victim's memory monitor reads full usage",
@@ -70,7 +70,7 @@ WITHOUT_FIREWALL = {
 }
 
 
-class BrokenError(Exception):
+class InvalidRunError(Exception):
     """The run cannot continue, and the cluster is not to blame. `details` are lines."""
 
     def __init__(self, text: str, details: Sequence[str] = ()) -> None:
@@ -92,7 +92,7 @@ class Engine:
             seed=seed,
             command=command,
             began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"),
-            machine=about_machine(),
+            machine=describe_machine(),
             workload=suite.workload.described(),
             cluster=f"existing cluster at {against}" if against else suite.cluster.described(),
             duration_s=suite.duration_s,
@@ -137,52 +137,54 @@ class Engine:
             run.outcome = verdict_of(run.checks)
         except KeyboardInterrupt:
             run.outcome = "interrupted"
-        except (BrokenError, FtrayError, OSError) as error:
+        except (InvalidRunError, FtrayError, OSError) as error:
             run.outcome, run.error = "broken", str(error)
         except Exception:  # must not look like a failed check
             run.outcome, run.error = "broken", f"internal error in the harness\n{traceback.format_exc()}"
         if run.phases:
             run.phases[-1].end_ms = self._now()
-        self._tell("end")
+        self._notify("end")
         return run
 
     # --- phases -------------------------------------------------------------------------------------------------------
 
     def _with_cluster(self) -> None:
         with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
-            beat = Beat(cluster.endpoints, cluster.token)
+            gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
             trace = TraceReader(path, self._history)
-            scene = Scene(cluster, trace, beat, self._drivers, self._rng, cluster.nodes[0], self.suite.workload.traced)
+            context = FaultContext(
+                cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], self.suite.workload.traced
+            )
             try:
-                beat.start()
+                gcs_probe.start()
                 for number in range(self.suite.workload.drivers):
-                    self._drivers.append(self._driver(scene, number))
-                self._calibrate(scene)
-                self._break(scene)
-                self._converge(scene)
+                    self._drivers.append(self._driver(context, number))
+                self._calibrate(context)
+                self._inject_faults(context)
+                self._converge(context)
                 self._phase("check")
-                self._check(scene)
+                self._check(context)
             finally:
-                scene.let_all_go_on()
+                context.resume_all()
                 for driver in self._drivers:
                     driver.close()
-                beat.close()
+                gcs_probe.close()
 
     def _cluster(self, trace: str) -> Cluster:
         if self._against:
             self._note("the cluster is shared, so its nodes are not checked for leaks")
             if not self.suite.workload.traced:
                 self._note("its workers do not report task retries, so their recoveries are not timed")
-            return Target(self._against, self.suite)
-        for kind in sorted(PRETENDED.keys() & {fault.kind for fault in self.suite.fault}):
-            self._note(PRETENDED[kind])
+            return ExistingCluster(self._against, self.suite)
+        for kind in sorted(EMULATED.keys() & {fault.kind for fault in self.suite.fault}):
+            self._note(EMULATED[kind])
         spec = self.suite.cluster
         more: dict[str, Any] = {
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }  # fmt: skip
         hooks = self._hooks if self.suite.workload.traced else [*self._hooks, (task_marks.HOOK, trace)]
-        if any(HITS[fault.kind, fault.target].layered for fault in self.suite.fault):
+        if any(FAULT_TYPES[fault.kind, fault.target].layered for fault in self.suite.fault):
             return LayeredCluster(spec.heads, spec.nodes, hooks=hooks, machines=self._machines(), **more)
         return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
 
@@ -199,51 +201,55 @@ class Engine:
                 self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
         return None if why_not else Machines()
 
-    def _driver(self, scene: Scene, number: int) -> Program:
+    def _driver(self, context: FaultContext, number: int) -> Program:
         spec = self.suite.workload
-        orders = Orders(
-            spec.name, number, self.run.seed, scene.trace.path, scene.folder,
-            scene.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
-            [hook for hook in scene.cluster.hooks_of(scene.home.name) if hook[0] != task_marks.HOOK],
+        driver_spec = DriverSpec(
+            spec.name, number, self.run.seed, context.trace.path, context.folder,
+            context.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
+            [hook for hook in context.cluster.hooks_of(context.home.name) if hook[0] != task_marks.HOOK],
         )  # fmt: skip
-        home = scene.home.session_dir
-        environ = {**scene.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
-        log = os.path.join(scene.folder, f"driver-{number}.log")
-        return Program(orders, environ, log, scene.cluster.inside(scene.home.name))
+        home = context.home.session_dir
+        environ = {**context.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
+        log = os.path.join(context.folder, f"driver-{number}.log")
+        return Program(driver_spec, environ, log, context.cluster.inside(context.home.name))
 
-    def _calibrate(self, scene: Scene) -> None:
+    def _calibrate(self, context: FaultContext) -> None:
         """Each driver runs one round without faults."""
         self._phase("calibrate")
         begun, limit_s = time.monotonic(), self.suite.workload.round_s + self._more_s
         while not all(driver.rounds for driver in self._drivers):
-            self._step(scene)
+            self._step(context)
             for driver in self._drivers:
                 if driver.problem is not None:
-                    raise BrokenError(
+                    raise InvalidRunError(
                         f"the workload fails without any fault: {driver.problem.text}", driver.problem.details
                     )
             if time.monotonic() > begun + limit_s:
                 text = f"the workload did not finish a round within {limit_s:g} s, without any fault"
                 advice = "If it needs longer, raise round_s under [workload] in a suite file."
-                raise BrokenError(text, [*self._drivers[0].last_words(), advice])
+                raise InvalidRunError(text, [*self._drivers[0].log_tail(), advice])
         self._converge_s += CONVERGE_ROUNDS * (time.monotonic() - begun)
 
-    def _break(self, scene: Scene) -> None:
+    def _inject_faults(self, context: FaultContext) -> None:
         self._phase("faults")
         begin_ms = clock_ms()
-        campaign = Campaign(scene, plan(self.suite, self._rng), self._zero_ms, begin_ms, self._told_of_fault)
+        campaign = Campaign(context, plan(self.suite, self._rng), self._zero_ms, begin_ms, self._on_fault)
         self._campaign, self.run.faults = campaign, campaign.faults
         end_ms = begin_ms + self.suite.duration_s * 1000
         least = self.suite.workload.rounds
         rounds = [driver.rounds + least for driver in self._drivers]
         while clock_ms() < end_ms or not campaign.done:
-            self._step(scene)
+            self._step(context)
             if least and all(driver.rounds >= enough for driver, enough in zip(self._drivers, rounds, strict=True)):
                 campaign.shorten()
                 break
             if any(driver.problem for driver in self._drivers):
                 break
-            if clock_ms() > end_ms and campaign.finds_nobody and judging.hits(self.suite, self.run).verdict == "held":
+            if (
+                clock_ms() > end_ms
+                and campaign.finds_no_victim
+                and judging.hits(self.suite, self.run).verdict == "held"
+            ):
                 break
             if clock_ms() > max(end_ms, campaign.busy_ms) + GRACE_S * 1000:
                 break
@@ -252,30 +258,30 @@ class Engine:
                 fault.why_not = OVER
         campaign.stop()
 
-    def _converge(self, scene: Scene) -> None:
+    def _converge(self, context: FaultContext) -> None:
         """After the faults, each driver runs one more round to show that the cluster works."""
         self._phase("converge")
         deadline = time.monotonic() + self._converge_s
         assert self._campaign is not None
         while not self._campaign.over and time.monotonic() < deadline:
-            self._step(scene)
-        self._step(scene)
+            self._step(context)
+        self._step(context)
         last_ms = max((fault.until_ms or 0.0 for fault in self.run.faults), default=0.0)
         for driver in self._drivers:
             driver.finish(self._zero_ms + last_ms)
-        while not all(driver.rests for driver in self._drivers) and time.monotonic() < deadline:
-            self._step(scene)
+        while not all(driver.is_idle for driver in self._drivers) and time.monotonic() < deadline:
+            self._step(context)
 
-    def _check(self, scene: Scene) -> None:
+    def _check(self, context: FaultContext) -> None:
         suite, run, drivers = self.suite, self.run, [*self._drivers, *self._killed]
         self._add(judging.hits(suite, run))
         for check in final_checks.results(drivers, self._converge_s):
             self._add(check)
-        self._add(final_checks.writes(scene))
-        self._hear_of_deaths(scene)
+        self._add(final_checks.writes(context))
+        self._collect_deaths(context)
         self._add(judging.deaths(suite, run))
-        if scene.failed:
-            self._add(Check("successors", "failed", "a killed process was not replaced", scene.failed))
+        if context.failed:
+            self._add(Check("successors", "failed", "a killed process was not replaced", context.failed))
         self._add(judging.recoveries(suite, run))
         faults = next(phase for phase in run.phases if phase.name == "faults")
         rounds_ms = [
@@ -286,12 +292,12 @@ class Engine:
         pace = judging.pace(suite, rounds_ms, faults.begin_ms, faults.end_ms)
         if pace is not None:
             self._add(pace)
-        self._add(final_checks.leaks(scene, in_nodes=not self._against))
-        self._measure(scene)
+        self._add(final_checks.leaks(context, in_nodes=not self._against))
+        self._measure(context)
         self._add(judging.memory(suite, self._used))
         self._add(judging.descriptors(self._used))
         if not self._against:
-            found = scene.logs.exceptions()
+            found = context.logs.exceptions()
             self._add(judging.checked("logs", "no head or node has logged an exception", "ftray has a defect", found))
         for driver in self._drivers:
             driver.leave(GONE_S)
@@ -305,80 +311,80 @@ class Engine:
 
     # --- while it runs ------------------------------------------------------------------------------------------------
 
-    def _step(self, scene: Scene) -> None:
-        scene.trace.read()
+    def _step(self, context: FaultContext) -> None:
+        context.trace.read()
         for index, driver in enumerate(self._drivers):
-            driver.hear()
+            driver.read_events()
             if driver.killed and driver.over:
                 driver.close()
                 self._killed.append(driver)
-                self._drivers[index] = self._driver(scene, driver.orders.driver + len(self._drivers))
+                self._drivers[index] = self._driver(context, driver.driver_spec.driver + len(self._drivers))
         now_ms = clock_ms()
         if self._campaign is not None:
             if now_ms - self._used_ms > max(USAGE_MS_MIN, self.suite.duration_s * 1000 / USAGES) or not self._used:
-                self._measure(scene)
-                scene.logs.exceptions()
+                self._measure(context)
+                context.logs.exceptions()
             self._campaign.step()
         if now_ms - self._forgotten_ms > FORGET_MS:
             self._history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
             self._forgotten_ms = now_ms
-        self._hear_of_deaths(scene)
+        self._collect_deaths(context)
         samples = self.run.samples
         if not samples or self._now() - samples[-1].at_ms >= self._sample_ms:
             if len(samples) >= SAMPLES_MAX:
                 del samples[1::2]
                 self._sample_ms *= 2
-            samples.append(Sample(self._now(), self._history.ended_count, scene.beat.acknowledged))
-            self._tell("sample", len(samples) - 1)
+            samples.append(Sample(self._now(), self._history.ended_count, context.gcs_probe.acknowledged))
+            self._notify("sample", len(samples) - 1)
         time.sleep(STEP_S)
 
-    def _measure(self, scene: Scene) -> None:
+    def _measure(self, context: FaultContext) -> None:
         """Samples the processes that existed before the first fault. Later ones start empty and may grow."""
         first, self._used_ms = not self._used, clock_ms()
-        for pid, name in scene.roots().items():
+        for pid, name in context.roots().items():
             key = f"{name} (process {pid})"
             if (first or key in self._used) and (usage := node_leaks.usage(pid)) is not None:
                 self._used.setdefault(key, []).append(usage)
 
-    def _hear_of_deaths(self, scene: Scene) -> None:
-        for at_ms, node in scene.beat.given_up[len(self.run.deaths) :]:
-            name = f"{'head' if node.endpoint in scene.cluster.endpoints else 'node'} {node.node_id.hex()[:6]}"
+    def _collect_deaths(self, context: FaultContext) -> None:
+        for at_ms, node in context.gcs_probe.dead_nodes[len(self.run.deaths) :]:
+            name = f"{'head' if node.endpoint in context.cluster.endpoints else 'node'} {node.node_id.hex()[:6]}"
             cause = node.cause.reason if node.cause is not None else ""
             self.run.deaths.append(Death(at_ms - self._zero_ms, name, node.pid, cause))
-            self._tell("death", len(self.run.deaths) - 1)
-        self._node_pids.update((node.node_id, node.pid) for node in scene.cluster.list_all_nodes())
-        for death in scene.beat.lost_workers(self._zero_ms, self._node_pids):
+            self._notify("death", len(self.run.deaths) - 1)
+        self._node_pids.update((node.node_id, node.pid) for node in context.cluster.list_all_nodes())
+        for death in context.gcs_probe.lost_workers(self._zero_ms, self._node_pids):
             self.run.lost.append(death)
-            self._tell("lost", len(self.run.lost) - 1)
+            self._notify("lost", len(self.run.lost) - 1)
 
     def _now(self) -> float:
         return clock_ms() - self._zero_ms
 
-    def _tell(self, kind: Kind, index: int = 0) -> None:
+    def _notify(self, kind: Kind, index: int = 0) -> None:
         event = Event(kind, self._now(), index)
         for watcher in self._watchers:
             watcher(self.run, event)
 
-    def _told_of_fault(self, kind: str, number: int) -> None:
-        self._tell("fault" if kind == "fault" else "recovery", number)
+    def _on_fault(self, kind: str, number: int) -> None:
+        self._notify("fault" if kind == "fault" else "recovery", number)
 
     def _phase(self, name: str) -> None:
         now = self._now()
         if self.run.phases:
             self.run.phases[-1].end_ms = now
         self.run.phases.append(Phase(name, now))
-        self._tell("phase", len(self.run.phases) - 1)
+        self._notify("phase", len(self.run.phases) - 1)
 
     def _add(self, check: Check) -> None:
         self.run.checks.append(check)
-        self._tell("check", len(self.run.checks) - 1)
+        self._notify("check", len(self.run.checks) - 1)
 
     def _note(self, text: str) -> None:
         self.run.notes.append(text)
-        self._tell("note", len(self.run.notes) - 1)
+        self._notify("note", len(self.run.notes) - 1)
 
 
-def about_machine() -> dict[str, str]:
+def describe_machine() -> dict[str, str]:
     """The environment that the run's figures depend on."""
     return {
         "ftray": __version__,

@@ -27,7 +27,7 @@ from collections import deque
 from typing import Any, ClassVar
 
 from ftray.chaos.board import Reader
-from ftray.chaos.conditions import ANYBODY, CLEAR, Way
+from ftray.chaos.conditions import ANY_MEMBER, CLEAR, PathState
 from ftray.chaos.trace import clock_ms
 
 IDLE_POLL_S, BUSY_POLL_S = 0.02, 0.002
@@ -116,7 +116,7 @@ class FaultySocket(socket.socket):
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self._tcp = self.family != socket.AF_UNIX and self.type == socket.SOCK_STREAM
-        self._peer = ANYBODY
+        self._peer = ANY_MEMBER
         self._unpublished = False
         """An outgoing connection whose address is not yet on the board."""
         self._buffer: deque[tuple[float, memoryview]] = deque()
@@ -144,7 +144,7 @@ class FaultySocket(socket.socket):
     def connect_ex(self, address: Any) -> int:
         if self._tcp:
             self._peer, self._unpublished = self.network.board.member_at(address[:2]), True
-            if any(way.cut for way in self._ways()):
+            if any(path.cut for path in self._paths()):
                 self._syn_lost = self._muted = True
                 return errno.EINPROGRESS
         return super().connect_ex(address)
@@ -166,15 +166,15 @@ class FaultySocket(socket.socket):
                 self._publish()
             if not self.is_delayed():
                 return super().send(data, flags)
-            way, copy = self._ways()[0], memoryview(bytes(data))
-            late_ms = way.late_ms + (RETRANSMIT_MS if self.network.rng.random() < way.lost else 0.0)
-            self._buffer.append((clock_ms() + late_ms, copy))
+            path, copy = self._paths()[0], memoryview(bytes(data))
+            delay_ms = path.delay_ms + (RETRANSMIT_MS if self.network.rng.random() < path.lost else 0.0)
+            self._buffer.append((clock_ms() + delay_ms, copy))
             return len(copy)
 
     def recv(self, count: int, flags: int = 0) -> bytes:
         with self.network.lock:
             self._check_timeout()
-            if self._ways()[1].cut and not self.getblocking():
+            if self._paths()[1].cut and not self.getblocking():
                 self._set_muted(True)
                 raise BlockingIOError
         return super().recv(count, flags)
@@ -183,7 +183,7 @@ class FaultySocket(socket.socket):
         with self.network.lock:
             if self.network.sockets.get(self.fileno()) is self:  # not in a forked child
                 del self.network.sockets[self.fileno()]
-                if not self._ways()[0].cut:
+                if not self._paths()[0].cut:
                     self._flush(float("inf"))
             super().close()
 
@@ -191,7 +191,7 @@ class FaultySocket(socket.socket):
 
     def is_delayed(self) -> bool:
         """Whether a write has to go through the buffer."""
-        return bool(self._buffer) or self._ways()[0] != CLEAR
+        return bool(self._buffer) or self._paths()[0] != CLEAR
 
     def set_events(self, epoll: select.epoll, events: int | None) -> None:
         """Registers the socket with an epoll object, or unregisters it if `events` is None."""
@@ -207,7 +207,7 @@ class FaultySocket(socket.socket):
         """Applies the conditions and sends the data that is due. Returns whether more is pending."""
         if self._syn_lost or self._timed_out:
             return False
-        (leaving, arriving), now = self._ways(), clock_ms()
+        (leaving, arriving), now = self._paths(), clock_ms()
         self._cut_since = (self._cut_since or now) if leaving.cut or arriving.cut else None
         # In a one-way cut neither end receives acknowledgements, so both time out.
         if self._cut_since is not None and 0 < self._timeout_ms < now - self._cut_since:
@@ -223,13 +223,13 @@ class FaultySocket(socket.socket):
 
     def _publish(self) -> None:
         self._unpublished = False
-        self.network.board.enter(self.getsockname()[:2], self.network.member)
+        self.network.board.register(self.getsockname()[:2], self.network.member)
 
     def _check_timeout(self) -> None:
         if self._timed_out:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
-    def _ways(self) -> tuple[Way, Way]:
+    def _paths(self) -> tuple[PathState, PathState]:
         """The effects on outgoing and on incoming data."""
         board, member = self.network.board, self.network.member
         if not self._tcp or not (conditions := board.conditions()):
@@ -237,7 +237,7 @@ class FaultySocket(socket.socket):
         if not self._peer:
             with contextlib.suppress(OSError):  # not connected
                 self._peer = board.member_at(super().getpeername()[:2])
-        return conditions.way(member, self._peer), conditions.way(self._peer, member)
+        return conditions.path(member, self._peer), conditions.path(self._peer, member)
 
     def _flush(self, now: float) -> None:
         while self._buffer and self._buffer[0][0] <= now:

@@ -10,17 +10,17 @@ import pickle
 import sys
 import threading
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 
 
-class Piece:
+class Chunk:
     """Bytes that are deserialized without a copy."""
 
     def __init__(self, data: pickle.PickleBuffer) -> None:
         self.data = data
 
-    def __reduce_ex__(self, protocol: object) -> tuple[type[Piece], tuple[pickle.PickleBuffer]]:
-        return Piece, (pickle.PickleBuffer(self.data),)
+    def __reduce_ex__(self, protocol: object) -> tuple[type[Chunk], tuple[pickle.PickleBuffer]]:
+        return Chunk, (pickle.PickleBuffer(self.data),)
 
 
 def main() -> None:
@@ -31,8 +31,8 @@ def main() -> None:
 
     def fill() -> None:
         ftray.init(log_to_driver=False)
-        for _ in range(int(sys.argv[1]) // PIECE_BYTES):
-            held.append(ftray.get(ftray.put(Piece(pickle.PickleBuffer(bytearray(PIECE_BYTES))))))
+        for _ in range(int(sys.argv[1]) // CHUNK_BYTES):
+            held.append(ftray.get(ftray.put(Chunk(pickle.PickleBuffer(bytearray(CHUNK_BYTES))))))
 
     threading.Thread(target=fill, daemon=True).start()
     sys.stdin.buffer.read()

@@ -12,7 +12,7 @@ from ftray.chaos import judging, node_leaks
 from ftray.chaos.control import NoAnswerError
 from ftray.chaos.program import Program
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 
 ANSWER_S = 60.0
 LEFT_S = 10.0
@@ -30,14 +30,14 @@ def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
     counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
     problems: dict[str, list[str]] = {}
     for driver in drivers:
-        name, problem = f"driver {driver.orders.driver}", driver.problem
+        name, problem = f"driver {driver.driver_spec.driver}", driver.problem
         counts.update(driver.judged)
         if problem is not None:
             lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
             problems.setdefault(problem.check, []).extend(lines)
-        elif not driver.rests:
+        elif not driver.is_idle:
             lines = [f"{name} did not finish within {limit_s:.0f} s after the last fault"]
-            problems.setdefault(RESULTS, []).extend(lines + driver.last_words())
+            problems.setdefault(RESULTS, []).extend(lines + driver.log_tail())
     for check, (good, bad) in _WORDS.items():
         if check in problems:
             yield Check(check, "failed", bad, problems[check])
@@ -45,22 +45,22 @@ def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
             yield Check(check, "held", good.format(counts[check]))
 
 
-def writes(scene: Scene) -> Check:
+def writes(context: FaultContext) -> Check:
     """Stops the writer and checks that the control service kept all acknowledged writes."""
-    scene.beat.stop()
+    context.gcs_probe.stop()
     try:
-        lost = scene.beat.lost(ANSWER_S)
+        lost = context.gcs_probe.lost(ANSWER_S)
     except NoAnswerError as error:
         lost = f"the control service does not answer: {error}"
-    good = f"all {scene.beat.acknowledged:,} acknowledged writes were kept"
+    good = f"all {context.gcs_probe.acknowledged:,} acknowledged writes were kept"
     return judging.checked("writes", good, "the control service has lost writes", [lost] if lost else [])
 
 
-def leaks(scene: Scene, in_nodes: bool) -> Check:
+def leaks(context: FaultContext, in_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
-    if not all(driver.rests and driver.problem is None for driver in scene.drivers):
+    if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
-    held = [f"driver {driver.orders.driver}: {line}" for driver in scene.drivers for line in driver.left or ()]
+    held = [f"driver {driver.driver_spec.driver}: {line}" for driver in context.drivers for line in driver.left or ()]
     if in_nodes:
-        held += node_leaks.waited(lambda: node_leaks.in_nodes(scene), LEFT_S)
+        held += node_leaks.waited(lambda: node_leaks.in_nodes(context), LEFT_S)
     return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.cluster_utils import NodeProcess
 
 Recovered = Callable[[], "tuple[float, str] | None"]
@@ -21,7 +21,7 @@ Recovered = Callable[[], "tuple[float, str] | None"]
 
 
 @dataclass(slots=True)
-class Made:
+class Injection:
     """An injected fault."""
 
     victim: str
@@ -29,7 +29,7 @@ class Made:
     at_ms: float
     end: Callable[[], None] | None = None
     """Ends the fault. None if it ends by itself."""
-    comes_back: threading.Thread | None = None
+    restored: threading.Thread | None = None
     """Exits when the victim has been replaced."""
     recovered: Recovered | None = None
     """None if it interrupted nothing."""
@@ -39,61 +39,63 @@ class Made:
     """Whether no recovery is to be expected after all, as for an actor that is not restarted."""
 
 
-Nemesis = Callable[[Scene], "Made | str"]
+Nemesis = Callable[[FaultContext], "Injection | str"]
 
 
-def begun_again(scene: Scene, pids: list[int], at_ms: float, unheard: bool = False) -> Recovered:
+def tasks_retried(context: FaultContext, pids: list[int], at_ms: float, unheard: bool = False) -> Recovered:
     """Detects the first retry of the tasks that these processes were running. The trace is reread after the kill,
     because the task seen earlier may have finished. `unheard`: the processes were cut off first, so a task that
     finished counts too."""
-    history = scene.history
+    history = context.history
 
     def look() -> tuple[float, str] | None:
-        running = {pid: history.interrupted(pid) for pid in pids} if unheard and scene.traced else scene.tasks_of(pids)
-        again = [(history.began_again(running[pid], at_ms, pid), running[pid]) for pid in pids if pid in running]
+        running = (
+            {pid: history.interrupted(pid) for pid in pids} if unheard and context.traced else context.tasks_of(pids)
+        )
+        again = [(history.retried_at(running[pid], at_ms, pid), running[pid]) for pid in pids if pid in running]
         return min(((when, f"{task} restarted") for when, task in again if when is not None), default=None)
 
     return look
 
 
-def other_nodes(scene: Scene) -> list[NodeProcess]:
+def other_nodes(context: FaultContext) -> list[NodeProcess]:
     """All nodes except the driver's."""
-    return [node for node in list(scene.cluster.nodes) if node is not scene.home and node.ready]
+    return [node for node in list(context.cluster.nodes) if node is not context.home and node.ready]
 
 
-def busy_node(scene: Scene) -> tuple[NodeProcess, list[int]] | str:
+def busy_node(context: FaultContext) -> tuple[NodeProcess, list[int]] | str:
     """A node other than the driver's that is running tasks, and the workers that run them."""
-    others = {node.pid: node for node in other_nodes(scene)}
-    rows = scene.workers()
-    running = scene.running()
+    others = {node.pid: node for node in other_nodes(context)}
+    rows = context.workers()
+    running = context.running()
     workers: dict[int, list[int]] = {}
     for node, row in rows:
-        if node.pid in others and (row["pid"] in running or not scene.traced):
+        if node.pid in others and (row["pid"] in running or not context.traced):
             workers.setdefault(node.pid, []).append(row["pid"])
     if not workers:
         return "no node except the driver's was running a task"
-    pid = scene.rng.choice(sorted(workers))
+    pid = context.rng.choice(sorted(workers))
     return others[pid], workers[pid]
 
 
-def written_again(scene: Scene, at_ms: float) -> Recovered:
+def write_acknowledged(context: FaultContext, at_ms: float) -> Recovered:
     """Detects the first acknowledged write that started after the fault."""
 
     def look() -> tuple[float, str] | None:
-        answered_ms = scene.beat.answered_after(at_ms)
+        answered_ms = context.gcs_probe.answered_after(at_ms)
         return None if answered_ms is None else (answered_ms, "the next write was acknowledged")
 
     return look
 
 
-def head_of(scene: Scene, leads: bool) -> tuple[int, NodeProcess] | str:
+def head_of(context: FaultContext, leads: bool) -> tuple[int, NodeProcess] | str:
     """The leader or a follower, with its index."""
-    leader = scene.leader()
+    leader = context.leader()
     if leader is None:
         return "there was no leader"
-    followers = [index for index, head in enumerate(scene.cluster.heads) if head is not None and index != leader]
+    followers = [index for index, head in enumerate(context.cluster.heads) if head is not None and index != leader]
     if not leads and not followers:
         return "there was no follower"
-    index = leader if leads else scene.rng.choice(followers)
-    head = scene.cluster.heads[index]
+    index = leader if leads else context.rng.choice(followers)
+    head = context.cluster.heads[index]
     return "the victim had just exited" if head is None else (index, head)

@@ -130,16 +130,16 @@ def _survivable_cuts(suite: Suite, run: Run) -> int:
 def memory(suite: Suite, used: Mapping[str, Sequence[Usage]]) -> Check:
     """Checks for memory growth. `used` has each process's samples, starting before the first fault."""
     grown = {name: _growth([each.memory_bytes for each in series]) / (1 << 20) for name, series in used.items()}
-    return _piled_up("memory", "MB", grown, suite.checks.memory_growth_mb)
+    return _check_growth("memory", "MB", grown, suite.checks.memory_growth_mb)
 
 
 def descriptors(used: Mapping[str, Sequence[Usage]]) -> Check:
     """The same for open files."""
     grown = {name: _growth([each.descriptors for each in series]) for name, series in used.items()}
-    return _piled_up("descriptors", "open files", grown, DESCRIPTORS_MORE)
+    return _check_growth("descriptors", "open files", grown, DESCRIPTORS_MORE)
 
 
-def _piled_up(check: str, unit: str, grown: Mapping[str, float], limit: float) -> Check:
+def _check_growth(check: str, unit: str, grown: Mapping[str, float], limit: float) -> Check:
     lines = {name: f"{name} grew by {max(0, amount):.0f} {unit}" for name, amount in grown.items()}
     most = f"; the largest growth: {lines[max(grown, key=grown.__getitem__)]}" if grown else ""
     over = [line for name, line in lines.items() if grown[name] > limit]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 
-class Hit(NamedTuple):
+class FaultType(NamedTuple):
     """A kind of fault on a kind of target."""
 
     about: str
@@ -21,28 +21,28 @@ class Hit(NamedTuple):
     """Whether the cluster's processes have to be started with `layer.py`."""
 
 
-def _layered(about: str, budget_ms: float | None = None) -> Hit:
-    return Hit(about, budget_ms, lasts=True, layered=True)
+def _layered(about: str, budget_ms: float | None = None) -> FaultType:
+    return FaultType(about, budget_ms, lasts=True, layered=True)
 
 
-HITS: dict[tuple[str, str], Hit] = {
-    ("kill", "worker"): Hit("SIGKILL to a worker that is running a task", 30),
-    ("kill", "actor"): Hit("SIGKILL to the process of an actor", 50),
-    ("kill", "process"): Hit("SIGKILL to a worker or an actor, whichever the program has", 50),
-    ("kill", "owner"): Hit("SIGKILL to an actor whose objects others read, in the workload 'owners'", 200),
-    ("kill", "node"): Hit("SIGKILL to a node, and so to all of its workers; a new node joins", 200),
-    ("kill", "leader"): Hit("SIGKILL to the leader, which is restarted", 50),
-    ("kill", "follower"): Hit("SIGKILL to a follower, which is restarted"),
-    ("kill", "driver"): Hit("SIGKILL to a driver other than the first", 1000),
-    ("freeze", "worker"): Hit("SIGSTOP to a worker that is running a task", lasts=True),
-    ("freeze", "actor"): Hit("SIGSTOP to the process of an actor", lasts=True),
-    ("freeze", "node"): Hit("SIGSTOP to a node, while its workers keep running", lasts=True),
-    ("freeze", "leader"): Hit("SIGSTOP to the leader", 600, lasts=True),
-    ("freeze", "follower"): Hit("SIGSTOP to a head that does not lead", lasts=True),
-    ("restart", "heads"): Hit("rolling restart of the heads"),
-    ("restart", "nodes"): Hit("rolling replacement of all nodes except the driver's"),
-    ("drain", "node"): Hit("a new node joins, and a busy node is drained"),
-    ("power", "heads"): Hit("SIGKILL to all heads at once, which are restarted"),
+FAULT_TYPES: dict[tuple[str, str], FaultType] = {
+    ("kill", "worker"): FaultType("SIGKILL to a worker that is running a task", 30),
+    ("kill", "actor"): FaultType("SIGKILL to the process of an actor", 50),
+    ("kill", "process"): FaultType("SIGKILL to a worker or an actor, whichever the program has", 50),
+    ("kill", "owner"): FaultType("SIGKILL to an actor whose objects others read, in the workload 'owners'", 200),
+    ("kill", "node"): FaultType("SIGKILL to a node, and so to all of its workers; a new node joins", 200),
+    ("kill", "leader"): FaultType("SIGKILL to the leader, which is restarted", 50),
+    ("kill", "follower"): FaultType("SIGKILL to a follower, which is restarted"),
+    ("kill", "driver"): FaultType("SIGKILL to a driver other than the first", 1000),
+    ("freeze", "worker"): FaultType("SIGSTOP to a worker that is running a task", lasts=True),
+    ("freeze", "actor"): FaultType("SIGSTOP to the process of an actor", lasts=True),
+    ("freeze", "node"): FaultType("SIGSTOP to a node, while its workers keep running", lasts=True),
+    ("freeze", "leader"): FaultType("SIGSTOP to the leader", 600, lasts=True),
+    ("freeze", "follower"): FaultType("SIGSTOP to a head that does not lead", lasts=True),
+    ("restart", "heads"): FaultType("rolling restart of the heads"),
+    ("restart", "nodes"): FaultType("rolling replacement of all nodes except the driver's"),
+    ("drain", "node"): FaultType("a new node joins, and a busy node is drained"),
+    ("power", "heads"): FaultType("SIGKILL to all heads at once, which are restarted"),
     ("cut", "node"): _layered("a node is cut off in both directions"),
     ("cut", "leader"): _layered("the leader is cut off in both directions", 600),
     ("cut", "follower"): _layered("a follower is cut off in both directions"),
@@ -68,21 +68,23 @@ HITS: dict[tuple[str, str], Hit] = {
     ("lose", "driver-node"): _layered("a tenth of the packets from and to the driver's node is lost"),
     ("lose", "heads"): _layered("a tenth of the packets from and to all heads is lost"),
     ("lose", "all"): _layered("a tenth of all packets between machines is lost"),
-    ("vanish", "node"): Hit("a node dies without closing its connections; a new node joins", 2000, False, True),
-    ("vanish", "leader"): Hit("the leader dies without closing its connections, and is restarted", 600, False, True),
+    ("vanish", "node"): FaultType("a node dies without closing its connections; a new node joins", 2000, False, True),
+    ("vanish", "leader"): FaultType(
+        "the leader dies without closing its connections, and is restarted", 600, False, True
+    ),
     ("fill-disk", "node"): _layered("a node's disk is too full to spill objects"),
     ("fill-disk", "leader"): _layered("the leader's disk is too full for its journal", 600),
     ("fill-memory", "node"): _layered("a node runs low on memory and kills workers"),
-    ("fill-store", "node"): Hit("a driver occupies 60 % of a node's object store", lasts=True),
-    ("damage", "spilled"): Hit("one byte of a spilled object is corrupted"),
-    ("damage", "journal"): Hit("a follower dies and one byte of its journal is corrupted; it is replaced"),
-    ("erase", "journal"): Hit("a follower dies and loses its disk; it is replaced"),
+    ("fill-store", "node"): FaultType("a driver occupies 60 % of a node's object store", lasts=True),
+    ("damage", "spilled"): FaultType("one byte of a spilled object is corrupted"),
+    ("damage", "journal"): FaultType("a follower dies and one byte of its journal is corrupted; it is replaced"),
+    ("erase", "journal"): FaultType("a follower dies and loses its disk; it is replaced"),
 }
 """The faults, by (kind, target)."""
 
-KINDS = tuple(dict.fromkeys(kind for kind, _ in HITS))
+KINDS = tuple(dict.fromkeys(kind for kind, _ in FAULT_TYPES))
 
 
 def targets_of(kind: str) -> tuple[str, ...]:
     """The valid targets of a kind."""
-    return tuple(target for each, target in HITS if each == kind)
+    return tuple(target for each, target in FAULT_TYPES if each == kind)

@@ -61,7 +61,7 @@ def install(text: str) -> None:
         "machine_memory": machine_memory,
     }
     _installed.callback(setattr, OsFiles, "pwrite", OsFiles.pwrite)
-    OsFiles.pwrite = staticmethod(calls["pwrite"])  # type: ignore
+    OsFiles.pwrite = staticmethod(calls["pwrite"])  # type: ignore[arg-type, assignment, method-assign]
     _installed.callback(network.close)
     _installed.callback(system.override, system.override(calls))
 

@@ -16,33 +16,33 @@ from typing import Any
 
 from ftray.chaos import firewall, layer
 from ftray.chaos.board import Board
-from ftray.chaos.conditions import Condition, Conditions, Way
+from ftray.chaos.conditions import Condition, Conditions, PathState
 from ftray.chaos.machines import Machines, why_no_firewall
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.session import scratch
 
 
-class CuttingBoard(Board):
+class NamespaceBoard(Board):
     """Applies cuts between namespaces instead of inside the processes."""
 
     def __init__(self, folder: str, machines: Machines) -> None:
         self._machines = machines
         super().__init__(folder)
 
-    def left(self, held: list[Condition]) -> list[Condition]:
+    def emulated(self, held: list[Condition]) -> list[Condition]:
         has_firewall = not why_no_firewall()
         real = [each for each in held if each.what == "cut" or (has_firewall and each.what == "lossy")]
         silent = Conditions([each for each in real if not (has_firewall and each.icmp)])
-        self._machines.cut(lambda sender, receiver: silent.way(sender, receiver).cut)
+        self._machines.cut(lambda sender, receiver: silent.path(sender, receiver).cut)
         if has_firewall:
-            self._machines.filter(lambda sender, receiver: _action(Conditions(real).way(sender, receiver)))
+            self._machines.filter(lambda sender, receiver: _action(Conditions(real).path(sender, receiver)))
         return [each for each in held if each not in real]
 
 
-def _action(way: Way) -> str:
-    if way.icmp:
-        return firewall.ICMP_ERRORS[way.icmp]
-    return firewall.loss(way.lost) if way.lost else ""
+def _action(path: PathState) -> str:
+    if path.icmp:
+        return firewall.ICMP_ERRORS[path.icmp]
+    return firewall.loss(path.lost) if path.lost else ""
 
 
 class LayeredCluster(Cluster):
@@ -55,12 +55,12 @@ class LayeredCluster(Cluster):
     ) -> None:  # fmt: skip
         self._machines = machines
         folder = scratch.make()
-        self.board = CuttingBoard(folder, machines) if machines is not None else Board(folder)
-        self._more = list(hooks)
+        self.board = NamespaceBoard(folder, machines) if machines is not None else Board(folder)
+        self._extra_hooks = list(hooks)
         try:
             super().__init__(heads, nodes, hooks=self.hooks_of, **more)
         except BaseException:
-            self._tidy()
+            self._clean_up()
             raise
 
     def host_of(self, name: str) -> str:
@@ -70,7 +70,7 @@ class LayeredCluster(Cluster):
         if self._machines is None:
             return super().inside(name)
         self._machines.address(name)
-        self.board.renew()  # a member that is cut off from all must be cut off from a new machine too
+        self.board.republish()  # a member that is cut off from all must be cut off from a new machine too
         return self._machines.inside(name)
 
     def remove_node(self, node: NodeProcess, signum: int = signal.SIGTERM, allow_graceful: bool = True) -> None:
@@ -81,7 +81,7 @@ class LayeredCluster(Cluster):
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
         """The hooks for a member's processes, including the drivers on its node."""
-        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._more]
+        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._extra_hooks]
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """Like `Cluster.connect`, but not with machines. This process shares the faults of the first node."""
@@ -94,9 +94,9 @@ class LayeredCluster(Cluster):
     def shutdown(self) -> None:
         """Shuts down the cluster and removes the layer."""
         super().shutdown()
-        self._tidy()
+        self._clean_up()
 
-    def _tidy(self) -> None:
+    def _clean_up(self) -> None:
         layer.uninstall()
         scratch.remove(self.board.folder)
         if self._machines is not None:

@@ -148,7 +148,7 @@ class Machines:
 
     def cut(self, is_cut: Callable[[str, str], bool]) -> None:
         """Drops packets between the pairs for which `is_cut(sender, receiver)` is true, replacing earlier cuts."""
-        orders: dict[str, list[str]] = {}
+        driver_spec: dict[str, list[str]] = {}
         with self._lock:
             if self._closed:
                 return
@@ -157,11 +157,11 @@ class Machines:
             for sender, receiver in wanted ^ self._cut:
                 entry = f"{SUBNET}.{self._numbers.get(receiver, OWN)} dev {'eth0' if sender else 'switch'}"
                 # Also before a delete: the kernel may have dropped the entry, and `ip` stops at the first failure.
-                orders.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {NOBODY} nud permanent")
+                driver_spec.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {NOBODY} nud permanent")
                 if (sender, receiver) not in wanted:
-                    orders[sender].append(f"neighbour del {entry}")
+                    driver_spec[sender].append(f"neighbour del {entry}")
             self._cut = wanted
-            for sender, lines in sorted(orders.items(), key=lambda each: -len(each[1])):  # the victim first
+            for sender, lines in sorted(driver_spec.items(), key=lambda each: -len(each[1])):  # the victim first
                 with self._in(self._spaces.get(sender, self._switch)):
                     _ip(*lines)
 

@@ -19,11 +19,11 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from ftray.chaos.control import Beat
-from ftray.chaos.injector import Made
-from ftray.chaos.kinds import HITS, KINDS, targets_of
+from ftray.chaos.control import GcsProbe
+from ftray.chaos.injector import Injection
+from ftray.chaos.kinds import FAULT_TYPES, KINDS, targets_of
 from ftray.chaos.nemeses import NEMESES
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
@@ -48,23 +48,23 @@ class Chaos:
         if home is None:
             raise ValueError("this driver is connected to a head: fault injection needs a node (nodes=1 or more)")
         trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        beat = Beat(cluster.endpoints, cluster.token)
-        self._scene = Scene(cluster, trace, beat, [], random.Random(seed), home, traced=False)
+        gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
+        self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(seed), home, traced=False)
         self._lock = threading.Lock()
-        self.made: list[Made] = []
+        self.made: list[Injection] = []
         """All injected faults, in order."""
 
-    def kill(self, target: str = "worker", within_s: float = WITHIN_S) -> Made:
+    def kill(self, target: str = "worker", within_s: float = WITHIN_S) -> Injection:
         """Waits for a victim and sends it SIGKILL. A worker or node must be running a task. The victim is replaced;
         `wait` blocks until then. Raises NotHitError."""
         return self.hit("kill", target, within_s)
 
-    def frozen(self, target: str, within_s: float = WITHIN_S) -> AbstractContextManager[Made]:
+    def frozen(self, target: str, within_s: float = WITHIN_S) -> AbstractContextManager[Injection]:
         """Freezes a victim during a `with` block. Raises NotHitError."""
         return self.during("freeze", target, within_s)
 
     @contextmanager
-    def during(self, kind: str, target: str, within_s: float = WITHIN_S) -> Iterator[Made]:
+    def during(self, kind: str, target: str, within_s: float = WITHIN_S) -> Iterator[Injection]:
         """Keeps a lasting fault active during a `with` block. Raises NotHitError."""
         made = self.hit(kind, target, within_s)
         try:
@@ -73,13 +73,13 @@ class Chaos:
             if made.end is not None:
                 made.end()
 
-    def hit(self, kind: str, target: str, within_s: float = WITHIN_S) -> Made:
+    def hit(self, kind: str, target: str, within_s: float = WITHIN_S) -> Injection:
         """Injects a fault of `ftray chaos list`. `end()` on the result ends a lasting one. Raises NotHitError."""
         self._check(kind, target)
         deadline = time.monotonic() + within_s
         while True:
             with self._lock:
-                made = NEMESES[kind, target](self._scene)
+                made = NEMESES[kind, target](self._context)
             if not isinstance(made, str):
                 self.made.append(made)
                 return made
@@ -90,9 +90,9 @@ class Chaos:
     def _check(self, kind: str, target: str) -> None:
         if kind not in KINDS:
             raise ValueError(f"there is no fault {kind!r}{known_are(kind, KINDS)}")
-        if (kind, target) not in HITS:
+        if (kind, target) not in FAULT_TYPES:
             raise ValueError(f"{kind!r} has no target {target!r}{known_are(target, targets_of(kind))}")
-        if HITS[kind, target].layered and self._scene.board is None:
+        if FAULT_TYPES[kind, target].layered and self._context.board is None:
             raise ValueError(f"'{kind} {target}' needs @pytest.mark.ftray_cluster(all_faults=True)")
 
     @contextmanager
@@ -101,7 +101,7 @@ class Chaos:
         none was injected."""
         pairs = [each.split() for each in faults or [""]]
         for pair in pairs:
-            if len(pair) != 2 or (pair[0], pair[1]) not in HITS or HITS[pair[0], pair[1]].lasts:
+            if len(pair) != 2 or (pair[0], pair[1]) not in FAULT_TYPES or FAULT_TYPES[pair[0], pair[1]].lasts:
                 raise ValueError(f"{' '.join(pair)!r} is not a repeatable fault: use, for example, 'kill worker'")
             self._check(*pair)
         before, stop = len(self.made), threading.Event()
@@ -130,15 +130,15 @@ class Chaos:
     def wait(self) -> None:
         """Waits until all killed processes are replaced. Raises FtrayError if a replacement failed."""
         for made in list(self.made):
-            if made.comes_back is not None:
-                made.comes_back.join()
-        if self._scene.failed:
-            raise FtrayError(f"a killed process was not replaced: {self._scene.failed[0]}")
+            if made.restored is not None:
+                made.restored.join()
+        if self._context.failed:
+            raise FtrayError(f"a killed process was not replaced: {self._context.failed[0]}")
 
     def close(self) -> None:
         """Resumes frozen processes, then calls `wait`."""
         try:
-            self._scene.let_all_go_on()
+            self._context.resume_all()
             self.wait()
         finally:
-            self._scene.beat.close()
+            self._context.gcs_probe.close()

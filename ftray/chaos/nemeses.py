@@ -1,7 +1,7 @@
 """The fault injectors.
 
-Role: shell. The table at the end has one function per row of `kinds.py`. Each injects its fault and returns a `Made`,
-or returns the reason why it cannot do so now.
+Role: shell. The table at the end has one function per row of `kinds.py`. Each injects its fault and returns a
+`Injection`, or returns the reason why it cannot do so now.
 
 `making.py` has the shared parts, `network.py` the network faults, and `spoiling.py` the disk and memory faults.
 """
@@ -14,18 +14,18 @@ import time
 from typing import Any
 
 from ftray.chaos.injector import (
-    Made,
+    Injection,
     Nemesis,
     Recovered,
-    begun_again,
     busy_node,
     head_of,
     other_nodes,
-    written_again,
+    tasks_retried,
+    write_acknowledged,
 )
 from ftray.chaos.network import NETWORK
-from ftray.chaos.resource_faults import SPOILING
-from ftray.chaos.target import Scene, name_of
+from ftray.chaos.resource_faults import RESOURCE_FAULTS
+from ftray.chaos.target import FaultContext, name_of
 from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
 from ftray.gcs.state.tables import ActorState
@@ -36,31 +36,31 @@ DRAIN_S, DRAINED_S = 2.0, 30.0
 """The deadline for tasks on a draining node, and the timeout for the whole drain."""
 
 
-def _picked(scene: Scene, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | str:
+def _picked(context: FaultContext, actor: bool) -> tuple[NodeProcess, dict[str, Any]] | str:
     """A worker that is in a task; or one that hosts an actor."""
-    found = [(node, row) for node, row in scene.workers() if bool(row["actor_id"]) is actor]
-    running = scene.running()
-    if not actor and scene.traced:
+    found = [(node, row) for node, row in context.workers() if bool(row["actor_id"]) is actor]
+    running = context.running()
+    if not actor and context.traced:
         found = [(node, row) for node, row in found if row["pid"] in running]
     elif not actor:
         found = [(node, row) for node, row in found if row["lease_id"] and row["running"]]
-        marked = scene.tasks_of(row["pid"] for _, row in found)
+        marked = context.tasks_of(row["pid"] for _, row in found)
         found = [(node, row) for node, row in found if row["pid"] in marked] or found
     if not found:
         return "there was no actor" if actor else "no worker was running a task"
-    return scene.rng.choice(sorted(found, key=lambda each: each[1]["pid"]))
+    return context.rng.choice(sorted(found, key=lambda each: each[1]["pid"]))
 
 
-def _alive_again(scene: Scene, actor_id: str, pid: int, at_ms: float) -> Recovered:
+def _actor_restarted(context: FaultContext, actor_id: str, pid: int, at_ms: float) -> Recovered:
     """Detects the actor's restart: when its constructor starts, or when it finishes if the actor is not traced."""
-    history = scene.history
+    history = context.history
 
     def look() -> tuple[float, str] | None:
         constructor = history.constructor_in(pid)
-        again_ms = history.began_again(constructor, at_ms, pid)
+        again_ms = history.retried_at(constructor, at_ms, pid)
         if again_ms is not None:
             return again_ms, f"{constructor} restarted"
-        heard_ms, actor = scene.beat.actors.get(actor_id, (0.0, None))
+        heard_ms, actor = context.gcs_probe.actors.get(actor_id, (0.0, None))
         if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and heard_ms > at_ms:
             return heard_ms, f"{actor.class_name} was alive again"
         return None
@@ -68,189 +68,197 @@ def _alive_again(scene: Scene, actor_id: str, pid: int, at_ms: float) -> Recover
     return look
 
 
-def _is_dead(scene: Scene, actor_id: str) -> bool:
-    heard = scene.beat.actors.get(actor_id)
+def _is_dead(context: FaultContext, actor_id: str) -> bool:
+    heard = context.gcs_probe.actors.get(actor_id)
     return heard is not None and heard[1].state is ActorState.DEAD
 
 
-def _kill_worker(scene: Scene, actor: bool) -> Made | str:
-    picked = _picked(scene, actor)
+def _kill_worker(context: FaultContext, actor: bool) -> Injection | str:
+    picked = _picked(context, actor)
     if isinstance(picked, str):
         return picked
     node, row = picked
     pid = row["pid"]
     at_ms = clock_ms()
-    if not scene.kill(pid):
+    if not context.kill(pid):
         return "the victim had just exited"
     if actor:
-        made = Made(name_of(pid, row, node), [pid], at_ms, recovered=_alive_again(scene, row["actor_id"], pid, at_ms))
-        made.is_moot = lambda: _is_dead(scene, row["actor_id"])
+        made = Injection(
+            name_of(pid, row, node), [pid], at_ms, recovered=_actor_restarted(context, row["actor_id"], pid, at_ms)
+        )
+        made.is_moot = lambda: _is_dead(context, row["actor_id"])
         return made
-    return Made(name_of(pid, row, node), [pid], at_ms, recovered=begun_again(scene, [pid], at_ms), workers=[pid])
+    return Injection(
+        name_of(pid, row, node), [pid], at_ms, recovered=tasks_retried(context, [pid], at_ms), workers=[pid]
+    )
 
 
-def _kill_process(scene: Scene) -> Made | str:
-    for actor in scene.rng.sample((False, True), 2):
-        made = _kill_worker(scene, actor)
+def _kill_process(context: FaultContext) -> Injection | str:
+    for actor in context.rng.sample((False, True), 2):
+        made = _kill_worker(context, actor)
         if not isinstance(made, str):
             return made
     return "no worker was running a task, and there was no actor"
 
 
-def _kill_owner(scene: Scene) -> Made | str:
-    history = scene.history
-    rows = scene.workers()
-    read = {f"{task.rpartition('/')[0]}/{OWNER}/{CONSTRUCTOR}" for task in scene.running().values()}
+def _kill_owner(context: FaultContext) -> Injection | str:
+    history = context.history
+    rows = context.workers()
+    read = {f"{task.rpartition('/')[0]}/{OWNER}/{CONSTRUCTOR}" for task in context.running().values()}
     owners = [(node, row) for node, row in rows if history.constructor_in(row["pid"]) in read]
     if not owners:
         return "no task of the workload 'owners' was reading"
-    node, row = scene.rng.choice(owners)
-    pid, at_ms, rounds = row["pid"], clock_ms(), [(driver, driver.rounds) for driver in scene.drivers]
-    if not scene.kill(pid):
+    node, row = context.rng.choice(owners)
+    pid, at_ms, rounds = row["pid"], clock_ms(), [(driver, driver.rounds) for driver in context.drivers]
+    if not context.kill(pid):
         return "the victim had just exited"
 
     def look() -> tuple[float, str] | None:
-        told_ms = history.began_again(f"{OWNER}/{pid}", at_ms, pid)
+        told_ms = history.retried_at(f"{OWNER}/{pid}", at_ms, pid)
         return None if told_ms is None else (told_ms, "its readers were notified")
 
-    made = Made(name_of(pid, row, node), [pid], at_ms, recovered=look)
+    made = Injection(name_of(pid, row, node), [pid], at_ms, recovered=look)
     made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # no task was reading
     return made
 
 
-def _stop_worker(scene: Scene, actor: bool) -> Made | str:
-    picked = _picked(scene, actor)
+def _stop_worker(context: FaultContext, actor: bool) -> Injection | str:
+    picked = _picked(context, actor)
     if isinstance(picked, str):
         return picked
     node, row = picked
     pid = row["pid"]
     at_ms = clock_ms()
-    if not scene.stop(pid):
+    if not context.stop(pid):
         return "the victim had just exited"
-    return Made(name_of(pid, row, node), [pid], at_ms, lambda: scene.go_on(pid))
+    return Injection(name_of(pid, row, node), [pid], at_ms, lambda: context.resume(pid))
 
 
-def _kill_node(scene: Scene) -> Made | str:
-    found = busy_node(scene)
+def _kill_node(context: FaultContext) -> Injection | str:
+    found = busy_node(context)
     if isinstance(found, str):
         return found
     node, workers = found
     pid = node.pid
     at_ms = clock_ms()
-    if not scene.kill(pid):
+    if not context.kill(pid):
         return "the victim had just exited"
-    back = scene.again(lambda: scene.replace_node(node))
+    back = context.again(lambda: context.replace_node(node))
     victim = f"node {node.node_id[:6]} (process {pid})"
-    recovered = begun_again(scene, workers, at_ms)
-    return Made(victim, [pid], at_ms, comes_back=back, recovered=recovered, workers=workers)
+    recovered = tasks_retried(context, workers, at_ms)
+    return Injection(victim, [pid], at_ms, restored=back, recovered=recovered, workers=workers)
 
 
-def _drain_node(scene: Scene) -> Made | str:
-    found = busy_node(scene)
+def _drain_node(context: FaultContext) -> Injection | str:
+    found = busy_node(context)
     if isinstance(found, str):
         return found
     node = found[0]
 
     def drain() -> None:
-        scene.cluster.add_node()  # first, because the node's work may need all of its resources
-        scene.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
+        context.cluster.add_node()  # first, because the node's work may need all of its resources
+        context.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
         node.wait(DRAINED_S)
-        scene.cluster.remove_node(node)
+        context.cluster.remove_node(node)
         if node.process.returncode:
             raise ClusterError(f"node {node.node_id[:6]} did not exit gracefully after a drain of {DRAINED_S:g} s")
 
-    return Made(f"node {node.node_id[:6]} (process {node.pid})", [node.pid], clock_ms(), comes_back=scene.again(drain))
+    return Injection(
+        f"node {node.node_id[:6]} (process {node.pid})", [node.pid], clock_ms(), restored=context.again(drain)
+    )
 
 
-def _stop_node(scene: Scene) -> Made | str:
-    others = other_nodes(scene)
+def _stop_node(context: FaultContext) -> Injection | str:
+    others = other_nodes(context)
     if not others:
         return "there was no node except the driver's"
-    node = scene.rng.choice(others)
+    node = context.rng.choice(others)
     at_ms = clock_ms()
-    if not scene.stop(node.pid):
+    if not context.stop(node.pid):
         return "the victim had just exited"
-    return Made(f"node {node.node_id[:6]} (process {node.pid})", [node.pid], at_ms, lambda: scene.go_on(node.pid))
+    return Injection(
+        f"node {node.node_id[:6]} (process {node.pid})", [node.pid], at_ms, lambda: context.resume(node.pid)
+    )
 
 
-def _kill_head(scene: Scene, leads: bool) -> Made | str:
-    found = head_of(scene, leads)
+def _kill_head(context: FaultContext, leads: bool) -> Injection | str:
+    found = head_of(context, leads)
     if isinstance(found, str):
         return found
     index, head = found
     at_ms = clock_ms()
-    if not scene.kill(head.pid):
+    if not context.kill(head.pid):
         return "the victim had just exited"
-    back = scene.again(lambda: scene.restart_heads([index]))
-    recovered = written_again(scene, at_ms) if leads else None
-    return Made(f"head {index} (process {head.pid})", [head.pid], at_ms, comes_back=back, recovered=recovered)
+    back = context.again(lambda: context.restart_heads([index]))
+    recovered = write_acknowledged(context, at_ms) if leads else None
+    return Injection(f"head {index} (process {head.pid})", [head.pid], at_ms, restored=back, recovered=recovered)
 
 
-def _stop_head(scene: Scene, leads: bool) -> Made | str:
-    found = head_of(scene, leads)
+def _stop_head(context: FaultContext, leads: bool) -> Injection | str:
+    found = head_of(context, leads)
     if isinstance(found, str):
         return found
     index, head = found
     at_ms = clock_ms()
-    if not scene.stop(head.pid):
+    if not context.stop(head.pid):
         return "the victim had just exited"
-    recovered = written_again(scene, at_ms) if leads else None
+    recovered = write_acknowledged(context, at_ms) if leads else None
     victim = f"head {index} (process {head.pid})"
-    return Made(victim, [head.pid], at_ms, lambda: scene.go_on(head.pid), recovered=recovered)
+    return Injection(victim, [head.pid], at_ms, lambda: context.resume(head.pid), recovered=recovered)
 
 
-def _power_heads(scene: Scene) -> Made | str:
-    heads = [(index, head) for index, head in enumerate(scene.cluster.heads) if head is not None]
+def _power_heads(context: FaultContext) -> Injection | str:
+    heads = [(index, head) for index, head in enumerate(context.cluster.heads) if head is not None]
     at_ms = clock_ms()
-    pids = [head.pid for _, head in heads if scene.kill(head.pid)]
-    back = scene.again(lambda: scene.restart_heads([index for index, _ in heads]))
-    return Made(f"all {len(pids)} heads", pids, at_ms, comes_back=back, recovered=written_again(scene, at_ms))
+    pids = [head.pid for _, head in heads if context.kill(head.pid)]
+    back = context.again(lambda: context.restart_heads([index for index, _ in heads]))
+    return Injection(f"all {len(pids)} heads", pids, at_ms, restored=back, recovered=write_acknowledged(context, at_ms))
 
 
-def _restart_heads(scene: Scene) -> Made | str:
-    heads = [(index, head.pid) for index, head in enumerate(scene.cluster.heads) if head is not None]
+def _restart_heads(context: FaultContext) -> Injection | str:
+    heads = [(index, head.pid) for index, head in enumerate(context.cluster.heads) if head is not None]
 
     def one_by_one() -> None:
         for index, _ in heads:
-            scene.cluster.stop_head(index, signal.SIGTERM)
-            scene.cluster.restart_head(index)
+            context.cluster.stop_head(index, signal.SIGTERM)
+            context.cluster.restart_head(index)
 
     at_ms = clock_ms()
     pids = [pid for _, pid in heads]
-    return Made(f"{len(heads)} heads, one at a time", pids, at_ms, comes_back=scene.again(one_by_one))
+    return Injection(f"{len(heads)} heads, one at a time", pids, at_ms, restored=context.again(one_by_one))
 
 
-def _restart_nodes(scene: Scene) -> Made | str:
-    nodes = other_nodes(scene)
+def _restart_nodes(context: FaultContext) -> Injection | str:
+    nodes = other_nodes(context)
     if not nodes:
         return "there was no node except the driver's"
 
     def one_by_one() -> None:
         for node in nodes:
-            scene.replace_node(node, signal.SIGTERM)
+            context.replace_node(node, signal.SIGTERM)
 
     at_ms = clock_ms()
     pids = [node.pid for node in nodes]
-    return Made(f"{len(nodes)} nodes, one at a time", pids, at_ms, comes_back=scene.again(one_by_one))
+    return Injection(f"{len(nodes)} nodes, one at a time", pids, at_ms, restored=context.again(one_by_one))
 
 
-def _kill_driver(scene: Scene) -> Made | str:
-    others = [driver for driver in scene.drivers[1:] if driver.ready and not driver.over]
+def _kill_driver(context: FaultContext) -> Injection | str:
+    others = [driver for driver in context.drivers[1:] if driver.ready and not driver.over]
     if not others:
         return "there was no driver except the first"
-    driver = scene.rng.choice(others)
+    driver = context.rng.choice(others)
     pid = driver.process.pid
-    said = scene.ask(scene.home) or {"drivers": []}
+    said = context.ask(context.home) or {"drivers": []}
     job = next((row["job_id"] for row in said["drivers"] if row["pid"] == pid), "")
     at_ms = clock_ms()
     driver.killed = True
-    if not scene.kill(pid):
+    if not context.kill(pid):
         return "the victim had just exited"
     cleaned: list[float] = []
 
     def watch() -> None:
         while clock_ms() < at_ms + CLEANED_MS:
-            if not any(row["job_id"] == job for _, row in scene.workers()):
+            if not any(row["job_id"] == job for _, row in context.workers()):
                 cleaned.append(clock_ms())
                 break
             time.sleep(POLL_S)
@@ -260,27 +268,29 @@ def _kill_driver(scene: Scene) -> Made | str:
     def look() -> tuple[float, str] | None:
         return (cleaned[0], "its workers were gone") if cleaned else None
 
-    return Made(f"driver {driver.orders.driver} (process {pid})", [pid], at_ms, recovered=look if job else None)
+    return Injection(
+        f"driver {driver.driver_spec.driver} (process {pid})", [pid], at_ms, recovered=look if job else None
+    )
 
 
 NEMESES: dict[tuple[str, str], Nemesis] = {
-    ("kill", "worker"): lambda scene: _kill_worker(scene, actor=False),
-    ("kill", "actor"): lambda scene: _kill_worker(scene, actor=True),
+    ("kill", "worker"): lambda context: _kill_worker(context, actor=False),
+    ("kill", "actor"): lambda context: _kill_worker(context, actor=True),
     ("kill", "process"): _kill_process,
     ("kill", "owner"): _kill_owner,
     ("kill", "node"): _kill_node,
-    ("kill", "leader"): lambda scene: _kill_head(scene, leads=True),
-    ("kill", "follower"): lambda scene: _kill_head(scene, leads=False),
+    ("kill", "leader"): lambda context: _kill_head(context, leads=True),
+    ("kill", "follower"): lambda context: _kill_head(context, leads=False),
     ("kill", "driver"): _kill_driver,
-    ("freeze", "worker"): lambda scene: _stop_worker(scene, actor=False),
-    ("freeze", "actor"): lambda scene: _stop_worker(scene, actor=True),
+    ("freeze", "worker"): lambda context: _stop_worker(context, actor=False),
+    ("freeze", "actor"): lambda context: _stop_worker(context, actor=True),
     ("freeze", "node"): _stop_node,
-    ("freeze", "leader"): lambda scene: _stop_head(scene, leads=True),
-    ("freeze", "follower"): lambda scene: _stop_head(scene, leads=False),
+    ("freeze", "leader"): lambda context: _stop_head(context, leads=True),
+    ("freeze", "follower"): lambda context: _stop_head(context, leads=False),
     ("restart", "heads"): _restart_heads,
     ("restart", "nodes"): _restart_nodes,
     ("drain", "node"): _drain_node,
     ("power", "heads"): _power_heads,
     **NETWORK,
-    **SPOILING,
+    **RESOURCE_FAULTS,
 }

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ftray.chaos import signals
 from ftray.chaos.judging import Usage
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.session import dir_lock
 
 MARK = "FTRAY_CHAOS_RUN"
@@ -29,12 +29,12 @@ def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
     return found
 
 
-def in_nodes(scene: Scene) -> list[str]:
+def in_nodes(context: FaultContext) -> list[str]:
     """The leases, allocated resources, actors and objects that remain when no driver holds anything."""
     found = []
-    for node in list(scene.cluster.nodes):
+    for node in list(context.cluster.nodes):
         name = f"node {node.node_id[:6]}"
-        said, memory = scene.ask(node), scene.ask(node, "memory")
+        said, memory = context.ask(node), context.ask(node, "memory")
         if said is None or memory is None:
             found.append(f"{name} does not answer")
             continue

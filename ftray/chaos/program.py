@@ -1,6 +1,6 @@
 """The driver process that runs a workload, and its protocol with the engine.
 
-Role: shell. `Program` starts `python -m ftray.chaos.program` with its `Orders`. The process runs and reports rounds
+Role: shell. `Program` starts `python -m ftray.chaos.program` with its `DriverSpec`. The process runs and reports rounds
 until it is told to stop. It then stays connected and idle until it is told to exit, because its exit would make the
 cluster clean up any leaks. Its output goes to a file.
 
@@ -33,7 +33,7 @@ HELD_S = 10.0
 LINES = 30
 
 
-class Orders(msgspec.Struct, frozen=True):
+class DriverSpec(msgspec.Struct, frozen=True):
     """The driver's arguments."""
 
     workload: str
@@ -52,7 +52,7 @@ class Orders(msgspec.Struct, frozen=True):
     """See `NodeSpec`."""
 
 
-class Told(msgspec.Struct, frozen=True):
+class DriverEvent(msgspec.Struct, frozen=True):
     """A message to the engine, sent as a line of JSON."""
 
     kind: Literal["ready", "round", "wrong", "error", "left", "end"]
@@ -66,22 +66,32 @@ class Told(msgspec.Struct, frozen=True):
     check: str = RESULTS
     """The check that this fails."""
     judged: dict[str, int] = {}
-    """`Place.judged`, cumulative."""
+    """`WorkloadContext.judged`, cumulative."""
 
 
 class Program:
-    """A driver process, started within `place`. `environ` points it to the cluster."""
+    """A driver process, started within `context`. `environ` points it to the cluster."""
 
     def __init__(
-        self, orders: Orders, environ: dict[str, str], log: str, place: AbstractContextManager[None] | None = None
+        self,
+        driver_spec: DriverSpec,
+        environ: dict[str, str],
+        log: str,
+        context: AbstractContextManager[None] | None = None,
     ) -> None:
-        self.orders = orders
+        self.driver_spec = driver_spec
         self.log = log
         reader, writer = os.pipe()
         try:
-            with open(log, "ab") as output, place or nullcontext():
+            with open(log, "ab") as output, context or nullcontext():
                 self.process = subprocess.Popen(
-                    [sys.executable, "-m", "ftray.chaos.program", str(writer), msgspec.json.encode(orders).decode()],
+                    [
+                        sys.executable,
+                        "-m",
+                        "ftray.chaos.program",
+                        str(writer),
+                        msgspec.json.encode(driver_spec).decode(),
+                    ],
                     stdin=subprocess.PIPE,
                     stdout=output,
                     stderr=output,
@@ -100,13 +110,13 @@ class Program:
         self.ends_ms: list[float] = []
         """When it connected, and when each successful round ended."""
         self.judged: dict[str, int] = {}
-        """See `Place`."""
+        """See `WorkloadContext`."""
         self.ready = False
         self.killed = False
         """Killed by a fault, so its exit is not a failure."""
         self.over = False
         """It has disconnected or died."""
-        self.problem: Told | None = None
+        self.problem: DriverEvent | None = None
         """The failure that stopped its rounds."""
         self.left: list[str] | None = None
         """Its leaks after the last round; None until reported."""
@@ -117,11 +127,11 @@ class Program:
         return max(0, len(self.ends_ms) - 1)
 
     @property
-    def rests(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether it has done its last round."""
         return self.over or self.left is not None
 
-    def hear(self) -> None:
+    def read_events(self) -> None:
         """Processes its new messages."""
         ended = self.process.poll() is not None
         while True:
@@ -133,14 +143,14 @@ class Program:
                 break
             *lines, self._rest = (self._rest + data).split(b"\n")
             for line in lines:
-                self._take(msgspec.json.decode(line, type=Told))
+                self._take(msgspec.json.decode(line, type=DriverEvent))
         if ended and not self.over:
             self.over = True
             if self.problem is None and self.process.returncode and not self.killed:
                 how = f"its process ended with {self.process.returncode}"
-                self.problem = Told("error", clock_ms(), self.rounds, how, self.last_words())
+                self.problem = DriverEvent("error", clock_ms(), self.rounds, how, self.log_tail())
 
-    def _take(self, told: Told) -> None:
+    def _take(self, told: DriverEvent) -> None:
         if told.kind == "ready":
             self.ready = True
             self.ends_ms.append(told.at_ms)
@@ -154,23 +164,23 @@ class Program:
         else:
             self.over = True
 
-    def last_words(self) -> list[str]:
+    def log_tail(self) -> list[str]:
         """The last lines of its output."""
         with open(self.log, encoding="utf-8", errors="replace") as file:
             return file.read()[-8192:].splitlines()[-LINES:]
 
     def finish(self, after_ms: float) -> None:
         """Tells it to stop after a round that started after that time."""
-        self._say(after_ms)
+        self._send(after_ms)
 
     def leave(self, timeout_s: float) -> None:
         """Tells an idle driver to exit gracefully."""
-        if self.rests:
-            self._say(0)
+        if self.is_idle:
+            self._send(0)
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(timeout_s)
 
-    def _say(self, at_ms: float) -> None:
+    def _send(self, at_ms: float) -> None:
         assert self.process.stdin is not None
         try:
             self.process.stdin.write(b"%f\n" % at_ms)
@@ -198,7 +208,7 @@ class Program:
 
 def main() -> None:
     """Runs the workload's rounds and reports them to the engine."""
-    out, orders = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=Orders)
+    out, driver_spec = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=DriverSpec)
     os.set_inheritable(out, False)
     said: queue.SimpleQueue[float] = queue.SimpleQueue()
 
@@ -208,35 +218,39 @@ def main() -> None:
         os._exit(3)  # the engine is gone
 
     def tell(kind: Any, number: int = 0, text: str = "", details: list[str] | None = None, **more: Any) -> None:
-        os.write(out, msgspec.json.encode(Told(kind, clock_ms(), number, text, details or [], **more)) + b"\n")
+        os.write(out, msgspec.json.encode(DriverEvent(kind, clock_ms(), number, text, details or [], **more)) + b"\n")
 
     threading.Thread(target=listen, name="chaos-orders", daemon=True).start()
     number = 0
     try:
         import ftray
-        from ftray.chaos.workloads.base import Place, WrongError
+        from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 
-        run_hooks(orders.hooks)
-        rng = random.Random(f"{orders.seed} {orders.driver}")
-        place = Place(orders.trace, orders.folder, rng, orders.driver, orders.heads, orders.size_mb)
-        if orders.workload == SCRIPT:
+        run_hooks(driver_spec.hooks)
+        rng = random.Random(f"{driver_spec.seed} {driver_spec.driver}")
+        context = WorkloadContext(
+            driver_spec.trace, driver_spec.folder, rng, driver_spec.driver, driver_spec.heads, driver_spec.size_mb
+        )
+        if driver_spec.workload == SCRIPT:
             from ftray.chaos.workloads import script
 
-            workload = script.make(place, orders.script, orders.check, orders.arguments, orders.hooks)
+            workload = script.make(
+                context, driver_spec.script, driver_spec.check, driver_spec.arguments, driver_spec.hooks
+            )
         else:
             ftray.init(log_to_driver=False)
-            workload = import_module(WORKLOADS[orders.workload].module).make(place)
+            workload = import_module(WORKLOADS[driver_spec.workload].module).make(context)
         tell("ready")
         begun_ms, last_ms = 0.0, math.inf
         try:
             while begun_ms <= last_ms:
                 begun_ms = clock_ms()
                 workload.round(number)
-                tell("round", number, judged=dict(place.judged))
+                tell("round", number, judged=dict(context.judged))
                 number += 1
                 if last_ms == math.inf and not said.empty():
                     last_ms = said.get()
-        except WrongError as error:
+        except WrongResultError as error:
             tell("wrong", number, str(error), list(error.details), check=error.check)
         del workload
         if ftray.is_initialized():

@@ -28,7 +28,7 @@ STOPPED = "stopped"
 """The file in a run's folder that lists the stopped processes, one per line."""
 _PREFIX = "program_"
 _PR_SET_PDEATHSIG = 1
-_STILL_S = 2.0
+_STOP_TIMEOUT_S = 2.0
 """How long to wait for a process to stop. A thread in disk I/O handles no signals."""
 
 
@@ -43,7 +43,7 @@ def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
     except (AttributeError, OSError):  # some kernels, security profiles and Pythons have none
         pidfd = -1
     try:
-        if (roots and not is_below(pid, roots)) or not dir_lock.start_ticks(pid):
+        if (roots and not is_descendant(pid, roots)) or not dir_lock.start_ticks(pid):
             return False
         if pidfd >= 0:
             signal.pidfd_send_signal(pidfd, signum)
@@ -57,7 +57,7 @@ def send(pid: int, signum: int, below: Iterable[int] = ()) -> bool:
             os.close(pidfd)
 
 
-def is_below(pid: int, roots: set[int]) -> bool:
+def is_descendant(pid: int, roots: set[int]) -> bool:
     """Whether a process is one of `roots` or a descendant."""
     while pid > 1:
         if pid in roots:
@@ -82,13 +82,13 @@ def stop(pid: int, folder: str, below: Iterable[int] = ()) -> bool:
         print(json.dumps({"pid": pid, "start_ticks": dir_lock.start_ticks(pid)}), file=file)
     if not send(pid, signal.SIGSTOP, below):
         return False
-    deadline = time.monotonic() + _STILL_S
-    while not stands_still(pid) and time.monotonic() < deadline:
+    deadline = time.monotonic() + _STOP_TIMEOUT_S
+    while not is_stopped(pid) and time.monotonic() < deadline:
         time.sleep(0.0002)
     return True
 
 
-def stands_still(pid: int) -> bool:
+def is_stopped(pid: int) -> bool:
     """Whether each thread of a process is stopped, or has ended."""
     for path in glob.glob(f"/proc/{pid}/task/*/stat"):
         with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -97,7 +97,7 @@ def stands_still(pid: int) -> bool:
     return True
 
 
-def go_on(pid: int, below: Iterable[int] = ()) -> bool:
+def resume(pid: int, below: Iterable[int] = ()) -> bool:
     """SIGCONT; see `send`."""
     return send(pid, signal.SIGCONT, below)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ftray.chaos.kinds import HITS, KINDS, targets_of
+from ftray.chaos.kinds import FAULT_TYPES, KINDS, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
 from ftray.scheduling.resources import CPU, GPU, parse_resources
@@ -282,7 +282,7 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
             reason = f"{at_s:g} s is not within the {suite.duration_s:g} s of the fault phase"
             raise ImpossibleError((*here, "at_s", index), reason)
     _number((*here, "for_s"), spec.for_s, 0.001, DURATION_S_MAX)
-    if HITS[kind, target].lasts and spec.every_s is not None and spec.for_s > spec.every_s:
+    if FAULT_TYPES[kind, target].lasts and spec.every_s is not None and spec.for_s > spec.every_s:
         reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they must not overlap"
         raise ImpossibleError((*here, "every_s"), reason)
     if spec.hits_min is not None:
@@ -309,7 +309,7 @@ def plan(suite: Suite, rng: Random) -> list[Planned]:
     """The faults of a run, in the order of their times."""
     faults = []
     for line, spec in enumerate(suite.fault):
-        lasts_ms = spec.for_s * 1000 if HITS[spec.kind, spec.target].lasts else 0.0
+        lasts_ms = spec.for_s * 1000 if FAULT_TYPES[spec.kind, spec.target].lasts else 0.0
         for at_s in spec.at_s or _drawn(suite.duration_s, _count(suite, spec), rng):
             faults.append(Planned(line, at_s * 1000, spec.kind, spec.target, lasts_ms))
     return sorted(faults, key=lambda fault: fault.at_ms)

@@ -17,7 +17,7 @@ from typing import Any
 
 from ftray.chaos import signals, task_marks
 from ftray.chaos.board import Board
-from ftray.chaos.control import Beat
+from ftray.chaos.control import GcsProbe
 from ftray.chaos.logs import Logs
 from ftray.chaos.program import Program
 from ftray.chaos.trace import TraceReader
@@ -29,7 +29,7 @@ ASK_S = 2.0
 LEADER_S = 0.3
 
 
-class Scene:
+class FaultContext:
     """The injectors' view of the cluster. The first of `drivers` is spared. `traced`: whether the workload's tasks are
     in the trace. Those of user scripts are not, but may have marks (`marks.py`)."""
 
@@ -37,7 +37,7 @@ class Scene:
         self,
         cluster: Cluster,
         trace: TraceReader,
-        beat: Beat,
+        gcs_probe: GcsProbe,
         drivers: list[Program],
         rng: random.Random,
         home: NodeProcess,
@@ -47,7 +47,7 @@ class Scene:
         self.trace = trace
         self.history = trace.history
         self.logs = Logs(cluster.session_root)
-        self.beat = beat
+        self.gcs_probe = gcs_probe
         self.drivers = drivers
         self.rng = rng
         self.home = home
@@ -69,7 +69,7 @@ class Scene:
 
     def roots(self) -> dict[int, str]:
         """The ancestors of all other processes of the run, with their names."""
-        drivers = {each.process.pid: f"driver {each.orders.driver}" for each in self.drivers if not each.over}
+        drivers = {each.process.pid: f"driver {each.driver_spec.driver}" for each in self.drivers if not each.over}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
     def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:
@@ -118,18 +118,18 @@ class Scene:
         return signals.kill(pid, self.roots())
 
     def stop(self, pid: int) -> bool:
-        """Like `kill`, but freezes the process until `go_on`."""
+        """Like `kill`, but freezes the process until `resume`."""
         self.stopped.add(pid)
         if signals.stop(pid, self.folder, self.roots()):
             return True
         self.stopped.discard(pid)
         return False
 
-    def go_on(self, pid: int) -> None:
+    def resume(self, pid: int) -> None:
         self.stopped.discard(pid)
-        signals.go_on(pid, self.roots())
+        signals.resume(pid, self.roots())
 
-    def let_all_go_on(self) -> None:
+    def resume_all(self) -> None:
         """Ends all faults, however the fault phase ended."""
         self.over = True
         if self.board is not None:
@@ -138,7 +138,7 @@ class Scene:
             helper.kill()
             helper.wait()
         for pid in list(self.stopped):
-            self.go_on(pid)
+            self.resume(pid)
 
     # --- replacements -------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
-from ftray.chaos.trace import goes_on
+from ftray.chaos.trace import mark_resumed
 from ftray.ids import TASK_ID_BYTES
 
 HOOK = "ftray.chaos.task_marks:install"
@@ -40,7 +40,7 @@ def install(trace: str) -> None:
         def marked(link: Any, message: Any, payload: Any) -> None:
             os.pwrite(fd, message.task_id, place)
             if message.attempt:
-                goes_on(trace, _name(message.task_id))
+                mark_resumed(trace, _name(message.task_id))
             execute(link, message, payload)
             os.pwrite(fd, _IDLE, place)
 

@@ -32,27 +32,27 @@ class Lines:
     """A watcher that prints a line per event."""
 
     def __init__(self, say: Callable[[str], object], quiet: bool = False) -> None:
-        self._say = say
+        self._echo = say
         self._quiet = quiet
 
     def __call__(self, run: Run, event: Event) -> None:
         text = "" if self._quiet else line_of(run, event)
         if text:
-            self._say(f"{event.at_ms / 1000:7.2f} s  {text}")
+            self._echo(f"{event.at_ms / 1000:7.2f} s  {text}")
 
     def end(self, run: Run) -> None:
         """Prints the final summary."""
         if run.error:
-            self._say(f"The run is invalid: {_lines(run.error)}")
-        self._say(f"{run.undecided or ENDS[run.outcome or 'broken']}. To repeat: {visible(run.command)}")
+            self._echo(f"The run is invalid: {_lines(run.error)}")
+        self._echo(f"{run.undecided or ENDS[run.outcome or 'broken']}. To repeat: {visible(run.command)}")
 
 
 def line_of(run: Run, event: Event) -> str:
     """The text of an event, or '' if it is not shown."""
-    return _lines(_told(run, event))
+    return _lines(_describe(run, event))
 
 
-def _told(run: Run, event: Event) -> str:
+def _describe(run: Run, event: Event) -> str:
     if event.kind == "phase":
         return PHASES.get(run.phases[event.index].name, run.phases[event.index].name)
     if event.kind == "fault":

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 CONSTRUCTOR = "constructor"
 OWNER = "owner"
 """An actor that owns the objects read by tasks `NAME/...` traces its constructor as `NAME/owner/constructor`. When the
-readers learn of its death, `goes_on` is called with `owner/PID`."""
+readers learn of its death, `mark_resumed` is called with `owner/PID`."""
 
 
 def clock_ms() -> float:
@@ -34,7 +34,7 @@ def traced(path: str, task: str) -> Iterator[None]:
         write("end")
 
 
-def goes_on(path: str, name: str) -> None:
+def mark_resumed(path: str, name: str) -> None:
     """Records a restart of something whose start and end are not traced."""
     with _lines(path, name) as write:
         write("again")
@@ -132,7 +132,7 @@ class History:
         """The task that a killed process was running or had started last; empty if none."""
         return self._running.get(pid) or self._last.get(pid, "")
 
-    def began_again(self, task: str, after_ms: float, killed_pid: int) -> float | None:
+    def retried_at(self, task: str, after_ms: float, killed_pid: int) -> float | None:
         """When another process first started the task after that time."""
         for pid, at_ms in self.begins.get(task, ()):
             if at_ms > after_ms and pid != killed_pid:

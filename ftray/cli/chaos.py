@@ -54,7 +54,7 @@ def command() -> None:
 @json_option
 def list_command(as_json: bool) -> None:
     """List the shipped suites, the faults and the workloads."""
-    from ftray.chaos.kinds import HITS
+    from ftray.chaos.kinds import FAULT_TYPES
     from ftray.chaos.suites import names, read_named
     from ftray.chaos.workloads import WORKLOADS
 
@@ -63,13 +63,15 @@ def list_command(as_json: bool) -> None:
         answer = {
             "ok": True,
             "suites": {name: {"about": suite.about, "duration_s": suite.duration_s} for name, suite in suites.items()},
-            "faults": [{"kind": kind, "target": target, "about": hit.about} for (kind, target), hit in HITS.items()],
+            "faults": [
+                {"kind": kind, "target": target, "about": hit.about} for (kind, target), hit in FAULT_TYPES.items()
+            ],
             "workloads": {name: offered.about for name, offered in WORKLOADS.items()},
         }
         click.echo(json.dumps(answer))
         return
     _section("Suites", [(name, f"{suite.about} ({suite.duration_s:g} s)") for name, suite in suites.items()])
-    _section("Faults", [(f"{kind} {target}", hit.about) for (kind, target), hit in HITS.items()])
+    _section("Faults", [(f"{kind} {target}", hit.about) for (kind, target), hit in FAULT_TYPES.items()])
     _section("Workloads", [(name, offered.about) for name, offered in WORKLOADS.items()])
 
 
@@ -145,25 +147,25 @@ def run(
 
             watchers = [shown.enter_context(watching(out))]
         elif not as_json:
-            watchers = [Lines(_say)]
+            watchers = [Lines(_echo)]
         done = Engine(chosen, suite, number, shlex.join(words), watchers, against=against or "").go()
     code = done.exit_code
     if as_json:
-        _say(json.dumps({"ok": code == 0, **json.loads(encode(done))}))
+        _echo(json.dumps({"ok": code == 0, **json.loads(encode(done))}))
     else:
-        Lines(_say).end(done)
+        Lines(_echo).end(done)
     if report is not None or done.outcome == "failed":
         try:
             page = _write(report or Path(f"ftray-chaos-{Path(suite.strip()).stem}-{number}.html"), done)
             if not as_json:
-                _say(f"Report: {page}")
+                _echo(f"Report: {page}")
         except OSError as error:
             click.secho(f"Error: the report can't be written: {error}", err=True, fg="red")
             code = code if report is None else EXIT_CODES["broken"]
     sys.exit(code)
 
 
-def _say(text: str) -> None:
+def _echo(text: str) -> None:
     """Prints a line. A broken pipe does not stop the run."""
     try:
         click.echo(text)

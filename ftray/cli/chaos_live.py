@@ -29,7 +29,7 @@ def watching(out: Console) -> Iterator[Watcher]:
         lines = Lines(lambda text: live.console.print(text, soft_wrap=True))
 
         def told(run: Run, event: Event) -> None:
-            view.heard(run, event)
+            view.on_event(run, event)
             lines(run, event)
 
         yield told
@@ -43,7 +43,7 @@ class _View:
         self._ahead_ms = 0.0
         """How much this clock is ahead of the run's."""
 
-    def heard(self, run: Run, event: Event) -> None:
+    def on_event(self, run: Run, event: Event) -> None:
         self._ahead_ms = time.monotonic() * 1000 - event.at_ms
         self._run = run
 

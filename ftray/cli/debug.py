@@ -23,7 +23,7 @@ from ftray.wire.text import visible
 ASK, ATTACH = b"\x05", b"attach\n"
 SOCKETS = "b-*.sock"
 """As in `worker/diagnostics/debugging.py`, which would be slow to import."""
-LOOK_S = 0.2
+POLL_S = 0.2
 ANSWER_S = 5.0
 
 
@@ -54,7 +54,7 @@ def command(pid: int | None, address: str | None, session_root: str | None, as_j
 
     def found() -> list[dict[str, Any]]:
         folders = [escape(session["session_dir"]) for session in local_sessions(session_root, address)]
-        rows = [_look(path) for folder in folders for path in glob(f"{folder}/sockets/{SOCKETS}")]
+        rows = [_poll(path) for folder in folders for path in glob(f"{folder}/sockets/{SOCKETS}")]
         wanted = [row for row in rows if row is not None and pid in (None, row["pid"])]
         return sorted(wanted, key=lambda row: float(row["since"]))
 
@@ -70,7 +70,7 @@ def command(pid: int | None, address: str | None, session_root: str | None, as_j
     sys.exit(OK)
 
 
-def _look(path: str) -> dict[str, Any] | None:
+def _poll(path: str) -> dict[str, Any] | None:
     """Reads a breakpoint's description; None if it is gone."""
     try:
         with socket.socket(socket.AF_UNIX) as peer:
@@ -105,7 +105,7 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
             if not told:
                 told = True
                 click.echo("nothing waits at a breakpoint: the next one is waited for, until Ctrl-C")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def _attach(row: dict[str, Any]) -> bool:

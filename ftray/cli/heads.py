@@ -28,7 +28,7 @@ CHANGE_TIMEOUT_S = 20.0
 DONE_TIMEOUT_S = 60.0
 ALIAS_TRIES = 12
 """How often an address that may be a load balancer is dialled to reach a particular head."""
-GUEST_TIMEOUT_S = 5.0
+CANDIDATE_TIMEOUT_S = 5.0
 """Time allowed for a new, ready head to find the leader."""
 POLL_S = 0.05
 _LEGACY_CODES = {"(not_leader)": Code.NOT_LEADER, "under way": Code.UNAVAILABLE, "waits to be added": NO_CANDIDATE}
@@ -244,7 +244,7 @@ class _Heads:
                 code = error.code or next((code for words, code in _LEGACY_CODES.items() if words in text), "")
                 wait = code in (Code.NOT_LEADER, Code.UNAVAILABLE)
                 if code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
-                    wait = time.monotonic() < began + GUEST_TIMEOUT_S  # it is still finding the leader
+                    wait = time.monotonic() < began + CANDIDATE_TIMEOUT_S  # it is still finding the leader
             except (OSError, FtrayError) as error:
                 text, wait = str(error), True
             except Failure as failure:

@@ -25,7 +25,7 @@ from ftray.wire.text import is_text
 
 READY_TIMEOUT_S = 90.0
 PROBE_TIMEOUT_S = 5.0
-ASK_AGAIN_S = 0.25
+RETRY_S = 0.25
 STDERR_LINES = 15
 
 
@@ -50,9 +50,9 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
         node.begin(spec)
         return node, node.ready(READY_TIMEOUT_S)
     except NotStartedError as error:
-        if error.said:
-            raise explained(error.said, error.kind, spec) from None
-        lines = error.last_words.splitlines()[-STDERR_LINES:]
+        if error.reported:
+            raise explained(error.reported, error.kind, spec) from None
+        lines = error.stderr_tail.splitlines()[-STDERR_LINES:]
         words = "its last words were:\n    " + "\n    ".join(lines) if lines else "it printed nothing"
         raise Failure(error.how, words, exit_code_of_node=error.exit_code) from None
     except BaseException:
@@ -74,7 +74,7 @@ def explained(error: str, kind: str, spec: dict[str, Any]) -> Failure:
 TOKEN_REMEDY = "set FTRAY_TOKEN to the content of the token file of the head node (`ftray start --head` names it)"
 
 
-class NotYet(Failure):
+class RetryableFailure(Failure):
     """A failure that may pass while machines and their DNS records come up."""
 
 
@@ -85,18 +85,18 @@ def retry(check: Callable[[], None], wait_s: float, tell: Callable[[str], object
     while True:
         try:
             return check()
-        except NotYet as failure:
+        except RetryableFailure as failure:
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 raise
             if not told:
                 told = True
                 tell(f"{failure.message}: this node waits for it, {wait_s:g} s at most")
-        time.sleep(min(ASK_AGAIN_S, left_s))
+        time.sleep(min(RETRY_S, left_s))
 
 
 def _lookup_failure(option: str, host: str, error: OSError) -> Failure:
-    kind = NotYet if isinstance(error, socket.gaierror) else Failure
+    kind = RetryableFailure if isinstance(error, socket.gaierror) else Failure
     return kind(
         f"{option} {host} can't be looked up: {error.strerror or error}",
         "give an address, or a name that all machines of the cluster know",
@@ -120,7 +120,7 @@ def check_port_free(host: str, port: int) -> None:
             if error.errno == errno.EADDRINUSE:
                 raise port_in_use(host, port) from None
             where = tcp_endpoint(host, port).removeprefix("tcp:") + (f" ({address})" if is_name(host) else "")
-            raise (NotYet if is_name(host) else Failure)(  # A name may still resolve to the replaced machine.
+            raise (RetryableFailure if is_name(host) else Failure)(  # A name may still resolve to the replaced machine.
                 f"cannot listen on {where}: {error.strerror}",
                 "give --host an address of this machine (0.0.0.0 for all of them)",
             ) from None
@@ -186,7 +186,7 @@ def _ask_heads(endpoints: list[str], token: bytes) -> None:
             tried.append(f"{where}: something answers there that is not an ftray head")
         except OSError as error:
             tried.append(f"{where}: {error.strerror or error}")
-    raise NotYet(
+    raise RetryableFailure(
         f"no head answers ({'; '.join(tried)})",
         "check the address that `ftray start --head` printed, and that its --host is one that this machine can reach; "
         "`ftray heads list` on a machine of the cluster shows where its heads are now",

@@ -14,8 +14,8 @@ from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import FAILED, finish
 from ftray.cli.tables import Rows, console, size
 
-LOOK_AGAIN_S = 0.3
-LOOKS_AGAIN = 3
+RECHECK_S = 0.3
+RECHECKS = 3
 """A problem is reported only if every poll finds it."""
 
 
@@ -55,9 +55,9 @@ def command(address: str | None, shown: int, check: bool, session_root: str | No
 
         session = local_session(session_root, address)
         report = build(ask(session, "memory", limit=max(shown, 1_000)))
-        for _ in range(LOOKS_AGAIN):
+        for _ in range(RECHECKS):
             if report["problems"]:
-                time.sleep(LOOK_AGAIN_S)  # lets messages in flight arrive
+                time.sleep(RECHECK_S)  # lets messages in flight arrive
                 report = confirmed(report, build(ask(session, "memory", limit=max(shown, 1_000))))
         report["objects"] = report["objects"][:shown]
         problems.extend(report["problems"])

@@ -31,7 +31,7 @@ def run_search(
 ) -> NoReturn:  # fmt: skip
     """Runs the seeds, prints the answer, and exits."""
     batch.keep_hypothesis_out_of_the_way()
-    show = Show(len(seeds), search, out, as_json=as_json, fail_fast=fail_fast, show_log=show_log)
+    show = ProgressDisplay(len(seeds), search, out, as_json=as_json, fail_fast=fail_fast, show_log=show_log)
     try:
         batch.run_batch(
             seeds, search, show, jobs=min(jobs or usable_cpus(), len(seeds)), twice=twice, shrink=not no_shrink,
@@ -43,7 +43,7 @@ def run_search(
     sys.exit(show.exit_code)
 
 
-class Show:
+class ProgressDisplay:
     """The listener of a batch: prints failures and progress, and writes the files of failures."""
 
     def __init__(
@@ -75,8 +75,8 @@ class Show:
 
     def found(self, outcome: Result) -> None:
         self.failed[outcome.seed] = outcome
-        self._say(f"seed {outcome.seed}: {outcome.kind} failure: {_first_line(outcome.message)}")
-        self._say(f"  {outcome.replay}")
+        self._echo(f"seed {outcome.seed}: {outcome.kind} failure: {_first_line(outcome.message)}")
+        self._echo(f"  {outcome.replay}")
 
     def shrinking(self, seed: int, text: str) -> None:
         self._shrinking[seed] = f"seed {seed}, {text}"
@@ -93,9 +93,9 @@ class Show:
         self._last_trace = outcome.trace
         if not outcome.ok:
             self.failed[outcome.seed] = outcome = self._saved(outcome)
-            self._say(f"{outcome}\n")
+            self._echo(f"{outcome}\n")
         elif self._show_log:
-            self._say("\n".join([outcome.inputs(), *outcome.log]))
+            self._echo("\n".join([outcome.inputs(), *outcome.log]))
         self._progress()
         return not (self.failed and self._fail_fast)
 
@@ -154,11 +154,11 @@ class Show:
                 path.write_bytes(data)
             except OSError as error:
                 reason = error.strerror or error
-                self._say(f"{path} could not be written ({reason}). Write this to it, to replay the run:")
-                self._say(data.decode(), err=self._as_json)
+                self._echo(f"{path} could not be written ({reason}). Write this to it, to replay the run:")
+                self._echo(data.decode(), err=self._as_json)
         return outcome
 
-    def _say(self, text: str, err: bool = False) -> None:
+    def _echo(self, text: str, err: bool = False) -> None:
         if not self._as_json or err:
             self._clear()
             click.echo(text, err=err)

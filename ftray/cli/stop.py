@@ -21,7 +21,7 @@ import click
 
 from ftray.cli.options import json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.session.addresses import started_by_command
+from ftray.session.addresses import started_by_cli
 from ftray.session.dir_lock import State
 from ftray.session.folders import clean_session, default_root, find_sessions, send_signal
 
@@ -111,7 +111,7 @@ def _in_time(has_ended: Callable[[], bool], deadline: float) -> bool:
 
 
 def _started(root: str, state: State) -> list[dict[str, Any]]:
-    return [session for session in find_sessions(root, state) if started_by_command(session)]
+    return [session for session in find_sessions(root, state) if started_by_cli(session)]
 
 
 def _show(answer: dict[str, Any]) -> None:

@@ -51,7 +51,7 @@ class LeaderKiller:
         kill = Kill(LEADER, head.pid, clock_ms(), "the control service")
         signals.kill(head.pid)
         self._write(kill)
-        self._restart = threading.Thread(target=self._again, args=(index,), name="demo-head", daemon=True)
+        self._restart = threading.Thread(target=self._restart_head, args=(index,), name="demo-head", daemon=True)
         self._restart.start()
         return kill
 
@@ -69,7 +69,7 @@ class LeaderKiller:
             core.gcs.command(KvPut(NAMESPACE, b"beat", str(kill.pid).encode()), answered)
             core.runtime.flush()
 
-    def _again(self, index: int) -> None:
+    def _restart_head(self, index: int) -> None:
         try:
             self._cluster.stop_head(index, signal.SIGKILL)
             self._cluster.restart_head(index)

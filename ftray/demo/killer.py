@@ -115,7 +115,7 @@ class Killer:
                 if kill.victim != GATHERER:
                     kill.task = self._history.running().get(pid, "")  # it may have ended just before
                     task = self._history.interrupted(pid)
-                again_ms = self._history.began_again(task, kill.at_ms, pid)
+                again_ms = self._history.retried_at(task, kill.at_ms, pid)
                 if again_ms is not None:
                     kill.task = task
                     kill.recovery_ms = again_ms - kill.at_ms

@@ -66,11 +66,11 @@ class Nodes:
         node, worker = self._rng.choice(found)
         kill = Kill(NODE, node.pid, clock_ms(), running[worker], worker)
         signals.kill(node.pid)
-        self._restart = threading.Thread(target=self._again, args=(node,), name="demo-node", daemon=True)
+        self._restart = threading.Thread(target=self._replace_node, args=(node,), name="demo-node", daemon=True)
         self._restart.start()
         return kill
 
-    def _again(self, node: NodeProcess) -> None:
+    def _replace_node(self, node: NodeProcess) -> None:
         try:
             self._cluster.remove_node(node, signal.SIGKILL)
             self._cluster.add_node()

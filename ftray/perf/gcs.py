@@ -209,7 +209,7 @@ def _freeze(clients: Clients, leader: int) -> None:
 def _thaw(clients: Clients, leader: int) -> None:
     head = clients.cluster.heads[leader]
     assert head is not None
-    signals.go_on(head.pid)
+    signals.resume(head.pid)
 
 
 def leader_killed(system: Any) -> Samples:

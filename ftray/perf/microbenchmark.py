@@ -35,7 +35,7 @@ OTHERS_SIZES = 2
 PROCESSES_SHOWN, FUNCTIONS_SHOWN, FEWEST_SAMPLES = 3, 6, 20
 """Limits on a printed profile."""
 
-Say = Callable[[str], None]
+Echo = Callable[[str], None]
 
 
 def main(
@@ -56,7 +56,7 @@ def main(
     """
     out, err = Console(), Console(stderr=True)
 
-    def say(text: str) -> None:
+    def echo(text: str) -> None:
         if not as_json:
             err.print(text, markup=False, highlight=False)
 
@@ -67,7 +67,7 @@ def main(
             return 0
         if update_only and (page is None or not page.is_file() or grown):
             raise ValueError("--update needs --write with an existing page, and benchmark names other than growth-*")
-        other = {} if against is None else {against: interpreter_of(against, say)}
+        other = {} if against is None else {against: interpreter_of(against, echo)}
         about = facts(other)
     except ValueError as error:
         return _fail(out, err, as_json, str(error), 2)
@@ -80,7 +80,7 @@ def main(
         ]
         growth = [measured_growth(each, other, QUICK_SIZES if quick else len(each.sizes), step) for each in grown]
         if page is not None:
-            _profile_what_fell_short(rows, step)
+            _profile_shortfalls(rows, step)
     for row in rows:
         if row.profile is not None:
             err.print(_profile_text(row.benchmark.name, row.profile), markup=False, highlight=False)
@@ -114,7 +114,7 @@ def _fail(out: Console, err: Console, as_json: bool, text: str, code: int) -> in
 
 
 @contextmanager
-def _working(err: Console, as_json: bool) -> Iterator[Say]:
+def _working(err: Console, as_json: bool) -> Iterator[Echo]:
     """Shows the current benchmark in a status line, on a terminal only."""
     if err.is_terminal and not as_json:
         with err.status("") as status:
@@ -151,7 +151,7 @@ def systems_for(benchmark: Benchmark, others: dict[str, str]) -> dict[str, str]:
 # --- measuring ------------------------------------------------------------------------------------------------------
 
 
-def measured(benchmark: Benchmark, others: dict[str, str], rounds: int, step: Say) -> Row:
+def measured(benchmark: Benchmark, others: dict[str, str], rounds: int, step: Echo) -> Row:
     """Measures a benchmark on all systems: ftray half before and half after the others."""
     row = Row(benchmark)
     systems = systems_for(benchmark, others)
@@ -171,7 +171,7 @@ def measured(benchmark: Benchmark, others: dict[str, str], rounds: int, step: Sa
     return row
 
 
-def measured_growth(growth: Growth, others: dict[str, str], sizes: int, step: Say) -> GrowthRow:
+def measured_growth(growth: Growth, others: dict[str, str], sizes: int, step: Echo) -> GrowthRow:
     """Measures ascending sizes until one fails; ftray several times, except at the largest."""
     row = GrowthRow(growth)
     for system, python in {OURS: sys.executable, **others}.items():
@@ -187,7 +187,7 @@ def measured_growth(growth: Growth, others: dict[str, str], sizes: int, step: Sa
     return row
 
 
-def _profile_what_fell_short(rows: Iterable[Row], step: Say) -> None:
+def _profile_shortfalls(rows: Iterable[Row], step: Echo) -> None:
     for row in rows:
         if OURS in row.figures and row.shortfalls():
             step(f"{row.benchmark.name}: where the time goes")

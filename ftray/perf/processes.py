@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
-LOOK_MS = 50
+POLL_MS = 50
 """The poll period for the child: not every system has a descriptor that signals its exit."""
 GRACE_S = 3.0
 """How long leftover processes may take to exit after the benchmark."""
@@ -49,7 +49,7 @@ def _wait_for(child: int) -> bool:
     poller = select.poll()
     poller.register(0, select.POLLIN | select.POLLHUP)
     while os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
-        if poller.poll(LOOK_MS):
+        if poller.poll(POLL_MS):
             return True
     return False
 

@@ -18,7 +18,7 @@ OURS = "ftray"
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
+class CpuUsage:
     """Processor time of one process during a benchmark, as a share of the time that the benchmark took."""
 
     pid: int
@@ -30,7 +30,7 @@ class Used:
 class Profile:
     """Where the time of a benchmark went."""
 
-    used: tuple[Used, ...]
+    used: tuple[CpuUsage, ...]
     """Busiest first, without nearly idle processes."""
     sampled: tuple[Sampled, ...]
 

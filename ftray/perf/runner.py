@@ -22,7 +22,7 @@ from ftray.perf.figures import Figures, figures
 from ftray.perf.growth import Cost, Growth
 from ftray.perf.isolation import private_home
 from ftray.perf.pools import PEERS
-from ftray.perf.results import OURS, Profile, Used
+from ftray.perf.results import OURS, CpuUsage, Profile
 from ftray.session import scratch
 
 OTHERS_BUDGET_S = 60.0
@@ -68,7 +68,7 @@ def profiled(benchmark: Benchmark) -> Profile:
         _, rest = child(OURS, sys.executable, benchmark.name, benchmark.rounds, benchmark.timeout_s, more)
         sampled = sampling.collected(Path(folder), TOP)
     elapsed_s = rest.get("elapsed_s") or 1.0
-    used = [Used(pid, name, used_s / elapsed_s) for pid, name, used_s in rest.get("cpu", [])]
+    used = [CpuUsage(pid, name, used_s / elapsed_s) for pid, name, used_s in rest.get("cpu", [])]
     busy = sorted((each for each in used if each.share >= 0.01), key=lambda each: -each.share)
     return Profile(tuple(busy), tuple(sampled))
 

@@ -30,7 +30,7 @@ _counts: Counter[str] = Counter()
 
 
 @dataclass(frozen=True, slots=True)
-class Hot:
+class HotSpot:
     """A function and its share of its process's samples, excluding callees."""
 
     where: str
@@ -43,7 +43,7 @@ class Sampled:
 
     pid: int
     samples: int
-    hottest: tuple[Hot, ...]
+    hottest: tuple[HotSpot, ...]
 
 
 def start_if_asked() -> None:
@@ -82,13 +82,13 @@ def collected(folder: Path, top: int) -> list[Sampled]:
     return sorted(found, key=lambda each: -each.samples)
 
 
-def hottest(lines: Iterable[tuple[str, int]], top: int) -> tuple[Hot, ...]:
+def hottest(lines: Iterable[tuple[str, int]], top: int) -> tuple[HotSpot, ...]:
     """The functions with most samples, given samples by `file:function:line`."""
     functions: Counter[str] = Counter()
     for where, count in lines:
         functions[_short(where.rpartition(":")[0])] += count
     total = functions.total()
-    return tuple(Hot(where, count / total) for where, count in functions.most_common(top))
+    return tuple(HotSpot(where, count / total) for where, count in functions.most_common(top))
 
 
 def _short(where: str) -> str:

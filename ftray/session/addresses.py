@@ -46,13 +46,13 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     sessions = find_sessions(root, state)
     if address != AUTO:
         sessions = _with_head(sessions, wanted)
-    started = [each for each in sessions if started_by_command(each)]
+    started = [each for each in sessions if started_by_cli(each)]
     if not started:
         return sessions[:1]
     return [each for each in started if each.get("cluster_id") == started[0].get("cluster_id")]
 
 
-def started_by_command(session: Mapping[str, Any]) -> bool:
+def started_by_cli(session: Mapping[str, Any]) -> bool:
     """Whether `ftray start` created the session: it listens on TCP, or has joined one that does."""
     if session.get("embedded"):
         return False

@@ -72,7 +72,7 @@ def make(root: str, name: str) -> str:
                 if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                     raise
             else:
-                _keep(path, fds)
+                _hold(path, fds)
                 return path
         raise FileExistsError(errno.EEXIST, f"{name} exists a hundred times over", root)
     except BaseException:
@@ -89,7 +89,7 @@ def _lock(folder: str) -> list[int]:
     fd = os.open(os.path.join(folder, HOLDER), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         said = {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid()), "processes": processes()}
-        local = _try(fd, fcntl.LOCK_EX) is True and is_local(folder)
+        local = _try_lock(fd, fcntl.LOCK_EX) is True and is_local(folder)
         os.write(fd, json.dumps({**said, "local": local}).encode())
         return [fd, *_spared(folder)]
     except BaseException:
@@ -99,7 +99,7 @@ def _lock(folder: str) -> list[int]:
 
 def spare(folder: str) -> None:
     """Protects the folder from temporary-file cleaners while this process lives."""
-    _keep(folder, _spared(folder))
+    _hold(folder, _spared(folder))
 
 
 def _spared(folder: str) -> list[int]:
@@ -107,19 +107,19 @@ def _spared(folder: str) -> list[int]:
         fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError:
         return []
-    _try(fd, fcntl.LOCK_SH)
+    _try_lock(fd, fcntl.LOCK_SH)
     return [fd]
 
 
-def _keep(folder: str, fds: list[int]) -> None:
+def _hold(folder: str, fds: list[int]) -> None:
     global _forks_watched
     if not _forks_watched:
         _forks_watched = True
-        os.register_at_fork(after_in_child=_let_go)
+        os.register_at_fork(after_in_child=_unlock)
     _held.setdefault(folder, []).extend(fds)
 
 
-def _let_go() -> None:
+def _unlock() -> None:
     for folder in list(_held):
         release(folder)
 
@@ -134,7 +134,7 @@ def _close(fds: list[int]) -> None:
         os.close(fd)
 
 
-def show_life() -> None:
+def heartbeat() -> None:
     """The heartbeat: touches all held folders. Due every `SIGN_PERIOD_S`."""
     for fds in _held.values():
         for fd in fds:
@@ -159,7 +159,7 @@ def state_of(folder: str) -> State | None:
         holder = _read(fd)
         if holder.get("processes") == processes():
             return State.HERE if lives(holder) else State.OVER
-        free = _try(fd, fcntl.LOCK_SH)
+        free = _try_lock(fd, fcntl.LOCK_SH)
         if free is False:
             return State.ELSEWHERE
         if free and holder.get("local") and is_local(folder):
@@ -169,7 +169,7 @@ def state_of(folder: str) -> State | None:
         os.close(fd)
 
 
-def _try(fd: int, how: int) -> bool | None:
+def _try_lock(fd: int, how: int) -> bool | None:
     """Tries to lock without blocking; None if locks are unsupported."""
     try:
         fcntl.flock(fd, how | fcntl.LOCK_NB)

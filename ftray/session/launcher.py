@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 STOP_TIMEOUT_S = 5.0
-LAST_WORDS_BYTES = 8192
+STDERR_TAIL_BYTES = 8192
 FOLDERS = ("session_root", "gcs_dir")
 """Spec fields that are paths, and need not be valid UTF-8."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -37,15 +37,15 @@ _forks_watched = False
 
 
 class NotStartedError(Exception):
-    """A node failed to start. `said` is its reported reason, if any; otherwise `last_words` has its output."""
+    """A node failed to start. `reported` is its reported reason, if any; otherwise `stderr_tail` has its output."""
 
-    def __init__(self, how: str, node: NodeProcess, said: str = "", kind: str = "") -> None:
-        super().__init__(said or ": ".join(filter(None, (how, node.last_words))))
+    def __init__(self, how: str, node: NodeProcess, reported: str = "", kind: str = "") -> None:
+        super().__init__(reported or ": ".join(filter(None, (how, node.stderr_tail))))
         self.how = how
-        self.said = said
+        self.reported = reported
         self.kind = kind
-        """The name of the errno or exception class behind `said`."""
-        self.last_words = node.last_words
+        """The name of the errno or exception class behind `reported`."""
+        self.stderr_tail = node.stderr_tail
         self.exit_code = node.process.returncode
 
 
@@ -59,9 +59,9 @@ class NodeProcess:
         if not _forks_watched:
             _forks_watched = True
             os.register_at_fork(after_in_child=_forget)
-        self.last_words = ""
+        self.stderr_tail = ""
         """Its output up to its reply or exit."""
-        self._begun = False
+        self._spec_sent = False
         self._errors = _memory_file()
         try:
             # -P: nothing in the current directory can shadow the standard library.
@@ -87,7 +87,7 @@ class NodeProcess:
         stdin = self.process.stdin
         assert stdin is not None
         folders = {name: sendable(spec[name]) for name in FOLDERS if spec.get(name)}
-        self._begun = True
+        self._spec_sent = True
         try:
             stdin.write(json.dumps({**spec, **folders}).encode() + b"\n")
             stdin.flush()
@@ -111,13 +111,13 @@ class NodeProcess:
         try:
             answer: dict[str, Any] = json.loads(line)
             if answer["ok"]:
-                self._hear_no_more()
+                self._close_output()
                 return answer
-            said, kind = str(answer.get("error", "the node did not say why it failed")), str(answer.get("kind", ""))
+            reported, kind = str(answer.get("error", "the node did not say why it failed")), str(answer.get("kind", ""))
         except (LookupError, TypeError, ValueError):
-            said, kind = f"the node answered with what is no ready line: {line[:200]!r}", ""
+            reported, kind = f"the node answered with what is no ready line: {line[:200]!r}", ""
         self.stop()
-        raise NotStartedError("the node process could not start", self, said, kind)
+        raise NotStartedError("the node process could not start", self, reported, kind)
 
     def _read_line(self, timeout_s: float) -> bytes | None:
         """The reply line; empty if the process exited without one, None on timeout."""
@@ -143,10 +143,10 @@ class NodeProcess:
         """Stops the node by a signal or by closing its lifeline, and waits. Kills it on timeout, or if it has no spec
         yet. Idempotent."""
         process = self.process
-        if signum or not self._begun:
-            process.send_signal(signum if self._begun else signal.SIGKILL)
+        if signum or not self._spec_sent:
+            process.send_signal(signum if self._spec_sent else signal.SIGKILL)
         else:
-            self._cut_lifeline()
+            self._close_lifeline()
         self.wait(timeout_s)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
@@ -156,34 +156,34 @@ class NodeProcess:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()
-        self._let_go()
+        self._detach()
 
     def let_go(self) -> None:
         """Detaches a node that outlives this process, without Python's warning about a running child."""
-        self._let_go()
+        self._detach()
         self.process.returncode = 0
 
-    def _let_go(self) -> None:
-        self._cut_lifeline()
-        self._hear_no_more()
+    def _detach(self) -> None:
+        self._close_lifeline()
+        self._close_output()
         if self in _started:
             _started.remove(self)
 
-    def _cut_lifeline(self) -> None:
+    def _close_lifeline(self) -> None:
         assert self.process.stdin is not None
         try:
             self.process.stdin.close()
         except OSError:  # unread input is lost
             pass
 
-    def _hear_no_more(self) -> None:
+    def _close_output(self) -> None:
         """Collects and closes its output, once it has replied (and writes to its log) or exited."""
         assert self.process.stdout is not None
         self.process.stdout.close()
         if self._errors >= 0:
             size = os.fstat(self._errors).st_size
-            words = os.pread(self._errors, LAST_WORDS_BYTES, max(0, size - LAST_WORDS_BYTES))
-            self.last_words = words.decode("utf-8", "replace").strip()
+            words = os.pread(self._errors, STDERR_TAIL_BYTES, max(0, size - STDERR_TAIL_BYTES))
+            self.stderr_tail = words.decode("utf-8", "replace").strip()
             os.close(self._errors)
             self._errors = -1
 

@@ -18,7 +18,7 @@ from ftray import system
 from ftray.scheduling.control_groups import Group, cpus_allowed, groups_of, memory_of
 from ftray.scheduling.memory import Usage
 
-_OURS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
+_RESOURCE_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 """Errors caused by this process's state, not by the file."""
 
 
@@ -28,7 +28,7 @@ def read_file(path: str) -> str | None:
         with open(path, "rb") as file:
             return file.read().decode("utf-8", "surrogateescape")
     except OSError as error:
-        if error.errno in _OURS:
+        if error.errno in _RESOURCE_ERRORS:
             raise
         return None
 

@@ -63,7 +63,7 @@ class LocalStorage:
         dir_lock.spare(directory)
 
     def touch(self) -> None:
-        dir_lock.show_life()
+        dir_lock.heartbeat()
 
     def close_session(self) -> None:
         folders.clean_session(self._session_dir)

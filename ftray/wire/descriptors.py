@@ -26,8 +26,8 @@ def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
     The descriptors are close-on-exec, which `socket.recv_fds` cannot do because it ignores its flags.
     """
     fds = array("i")
-    room = socket.CMSG_LEN(count_max * fds.itemsize)
-    data, ancillary, _, _ = sock.recvmsg(count_max, room, socket.MSG_CMSG_CLOEXEC)
+    space = socket.CMSG_LEN(count_max * fds.itemsize)
+    data, ancillary, _, _ = sock.recvmsg(count_max, space, socket.MSG_CMSG_CLOEXEC)
     for level, kind, content in ancillary:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
             fds.frombytes(content[: len(content) - len(content) % fds.itemsize])

@@ -29,7 +29,7 @@ SOCKETS_MAX = 16
 BUSY = "the process takes no connections now"
 
 
-class _Way:
+class _Channel:
     """The connection to one process of this node."""
 
     __slots__ = ("sock", "waiting")
@@ -41,21 +41,22 @@ class _Way:
 
 
 class Handover:
-    """The node's side. `socket_of(process)` returns the endpoint of a local process, or ''. `comes_back(process)`
+    """The node's side. `socket_of(process)` returns the endpoint of a local process, or ''. `awaits_successor(process)`
     returns whether a successor is about to replace it.
     """
 
     def __init__(
-        self, reactor: Reactor, socket_of: Callable[[bytes], str], comes_back: Callable[[bytes], bool] = lambda x: False
-    ) -> None:
+        self, reactor: Reactor, socket_of: Callable[[bytes], str],
+        awaits_successor: Callable[[bytes], bool] = lambda x: False,
+    ) -> None:  # fmt: skip
         self._reactor = reactor
         self._socket_of = socket_of
-        self._comes_back = comes_back
-        self._ways: dict[bytes, _Way] = {}
+        self._awaits_successor = awaits_successor
+        self._channels: dict[bytes, _Channel] = {}
 
     def accept(self, link: Link) -> Handler:
         """Takes an authenticated connection for one of this node's processes."""
-        self._reactor.call_later(0, partial(self._pass_on, link))  # the reactor is still accepting it
+        self._reactor.call_later(0, partial(self._hand_over, link))  # the reactor is still accepting it
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
@@ -64,58 +65,58 @@ class Handover:
 
     def on_closed(self, link: Link, reason: str) -> None:
         """The connection to the process failed to open, or the peer left. Waiting peers redial."""
-        for process, way in list(self._ways.items()):
-            if way is link.tag:
-                del self._ways[process]
-                for waiting in way.waiting:
+        for process, channel in list(self._channels.items()):
+            if channel is link.tag:
+                del self._channels[process]
+                for waiting in channel.waiting:
                     self._reactor.drop(waiting, BUSY)
 
     def gone(self, process: bytes) -> None:
         """Refuses the waiting connections of a local process that is dead or cannot take sockets."""
-        way = self._ways.pop(process, None)
-        if way is not None:
-            if way.sock is not None:
-                way.sock.close()
-            for link in way.waiting:
+        channel = self._channels.pop(process, None)
+        if channel is not None:
+            if channel.sock is not None:
+                channel.sock.close()
+            for link in channel.waiting:
                 self._refuse(link)
 
     def close(self) -> None:
         """Called when the node shuts down."""
-        for process in list(self._ways):
+        for process in list(self._channels):
             self.gone(process)
 
-    def _pass_on(self, link: Link) -> None:
+    def _hand_over(self, link: Link) -> None:
         if link.closed:
             return
         endpoint = self._socket_of(link.process)
         if not endpoint:
             self._refuse(link)
             return
-        way = self._ways.get(link.process)
-        if way is None:
-            way = self._ways[link.process] = _Way()
+        channel = self._channels.get(link.process)
+        if channel is None:
+            channel = self._channels[link.process] = _Channel()
             try:
-                opening = self._reactor.connect(endpoint, ROLE_HANDOVER, self, on_open=self._opened)
+                opening = self._reactor.connect(endpoint, ROLE_HANDOVER, self, on_open=self._on_open)
             except OSError:  # its backlog is full, or its death is not yet detected: the peer redials
-                del self._ways[link.process]
+                del self._channels[link.process]
                 self._reactor.drop(link, BUSY)
                 return
-            opening.tag = way
-        if way.sock is None:
-            way.waiting.append(link)
+            opening.tag = channel
+        if channel.sock is None:
+            channel.waiting.append(link)
         else:
-            self._send(way.sock, link)
+            self._send(channel.sock, link)
 
-    def _opened(self, opening: Link) -> None:
-        self._reactor.call_later(0, partial(self._ready, opening))
+    def _on_open(self, opening: Link) -> None:
+        self._reactor.call_later(0, partial(self._on_ready, opening))
 
-    def _ready(self, opening: Link) -> None:
-        way = opening.tag
-        if opening.closed or not isinstance(way, _Way):
+    def _on_ready(self, opening: Link) -> None:
+        channel = opening.tag
+        if opening.closed or not isinstance(channel, _Channel):
             return
         self._reactor.detach(opening)
-        way.sock = opening.sock
-        waiting, way.waiting = way.waiting, []
+        channel.sock = opening.sock
+        waiting, channel.waiting = channel.waiting, []
         for link in waiting:
             if not link.closed:
                 self._send(opening.sock, link)
@@ -135,7 +136,7 @@ class Handover:
 
     def _refuse(self, link: Link) -> None:
         """Reports that there is no such process, unless a successor is coming. The peer then considers it dead."""
-        if self._comes_back(link.process):
+        if self._awaits_successor(link.process):
             self._reactor.drop(link, BUSY)
         elif not link.closed:
             try:
@@ -156,7 +157,7 @@ class Arrivals:
         """For `Reactor.listen`: accepts every connection to the process's own socket."""
         if link.role != ROLE_HANDOVER:
             return self._accept(link)
-        self._reactor.call_later(0, partial(self._begin, link))
+        self._reactor.call_later(0, partial(self._start_receiving, link))
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
@@ -166,12 +167,12 @@ class Arrivals:
     def on_closed(self, link: Link, reason: str) -> None:
         """There is no state to release."""
 
-    def _begin(self, link: Link) -> None:
+    def _start_receiving(self, link: Link) -> None:
         if not link.closed:
             self._reactor.detach(link)
-            self._reactor.watch_socket(link.sock, partial(self._arrived, link.sock))
+            self._reactor.watch_socket(link.sock, partial(self._on_readable, link.sock))
 
-    def _arrived(self, sock: system.Socket) -> None:
+    def _on_readable(self, sock: system.Socket) -> None:
         try:
             roles, fds = receive_fds(sock, SOCKETS_MAX)
         except BlockingIOError:

@@ -89,7 +89,7 @@ class ClientHandshake:
     """
 
     __slots__ = (
-        "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_waits_verdict", "done", "hello",
+        "_buffer", "_cluster", "_nonce", "_process", "_role", "_token", "_awaits_verdict", "done", "hello",
         "python_minor", "rest",
     )  # fmt: skip
 
@@ -98,7 +98,7 @@ class ClientHandshake:
         self._process = process
         self.hello = HELLO.pack(MAGIC, PROTOCOL_VERSION, role, bool(process), cluster, nonce)
         self._buffer = b""
-        self._waits_verdict = False
+        self._awaits_verdict = False
         self.python_minor = 0
         self.done = False
         self.rest = b""
@@ -106,7 +106,7 @@ class ClientHandshake:
     def receive(self, data: bytes) -> bytes:
         self._buffer += data
         out = b""
-        if not self._waits_verdict:
+        if not self._awaits_verdict:
             if len(self._buffer) < CHALLENGE.size:
                 # A refusal is one status byte followed by the version and zeros: the same size, so just wait.
                 return b""
@@ -128,7 +128,7 @@ class ClientHandshake:
                     "or copy the token file of its head node"
                 )
             out = _proof(self._token, b"client", self._nonce, server_nonce, self._role, self._cluster) + self._process
-            self._waits_verdict = True
+            self._awaits_verdict = True
         if self._buffer:
             if self._buffer[0] == NO_PROCESS:
                 raise NoProcessError("its node says that it is gone")

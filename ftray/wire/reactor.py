@@ -47,14 +47,14 @@ from ftray.wire.handshake import (
     ServerHandshake,
 )
 from ftray.wire.messages import Message, decode, encode
-from ftray.wire.unauthenticated import Strangers
+from ftray.wire.unauthenticated import UnauthenticatedLinks
 
 log = logging.getLogger("ftray.wire")
 
 EPOLLIN, EPOLLOUT = select.EPOLLIN, select.EPOLLOUT
 ACCEPT_PAUSE_MS = 100
 """How long accepting pauses after the process runs out of descriptors."""
-_WAITED_FOR = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
+_BACKPRESSURED_ROLES = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
 """Roles whose links are never closed for a large output backlog."""
 RECEIVE_BYTES = 65536
 """Below malloc's mmap threshold: a larger buffer costs page faults on each receive."""
@@ -173,10 +173,10 @@ class Link:
         """Disconnects a slow reader if that only costs it a reconnect. Drivers, workers and their raylet may be stopped
         indefinitely, so their senders apply backpressure instead.
         """
-        waits = len(self.out)
-        may = self.role == ROLE_HEAD or (self.incoming and self.role not in _WAITED_FOR)
-        if may and waits > self.reactor.config.output_backlog_bytes_max:
-            self.reactor.drop(self, f"the peer reads too slowly: {waits} bytes wait for it")
+        backlog = len(self.out)
+        may_drop = self.role == ROLE_HEAD or (self.incoming and self.role not in _BACKPRESSURED_ROLES)
+        if may_drop and backlog > self.reactor.config.output_backlog_bytes_max:
+            self.reactor.drop(self, f"the peer reads too slowly: {backlog} bytes wait for it")
 
     @property
     def hung_up(self) -> bool:
@@ -234,7 +234,7 @@ class Reactor:
         self.connecting: dict[Link, tuple[Connector, Timer]] = {}
         """Links that wait for their TCP connection."""
         self._stalls = tcp.StallMonitor(self.call_later)
-        self.strangers = Strangers()
+        self.unauthenticated = UnauthenticatedLinks()
         self.dirty: list[Link] = []
         self.handler_errors: list[str] = []
         self.refused = 0
@@ -246,7 +246,7 @@ class Reactor:
         self._gate = system.epoll()
         self._gate.register(self._epoll.fileno(), EPOLLIN)
         self._listeners: dict[int, tuple[system.Socket, Callable[[Link], Handler | None]]] = {}
-        self._wants = False
+        self._accept_failing = False
         """Accepting fails for lack of resources, and this has been logged."""
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._owned: dict[int, system.Socket] = {}
@@ -294,7 +294,7 @@ class Reactor:
         for fd, event in events:
             link = links.get(fd)
             if link is None:
-                self._other_event(fd)
+                self._on_other_event(fd)
                 continue
             if event & EPOLLOUT:
                 link.writing = False
@@ -305,7 +305,7 @@ class Reactor:
                 if not link.writing:
                     self.rearm(link)
                     if link.on_drained is not None and not link.out:
-                        self._tell_drained(link)
+                        self._notify_drained(link)
             if event & ~EPOLLOUT:
                 self._receive(link)
         if self._timers:
@@ -313,7 +313,7 @@ class Reactor:
         if self.dirty:
             self.flush_dirty()
 
-    def _tell_drained(self, link: Link) -> None:
+    def _notify_drained(self, link: Link) -> None:
         assert link.on_drained is not None
         try:
             link.on_drained(link)
@@ -436,7 +436,7 @@ class Reactor:
     def _on_connect_failed(self, link: Link, error: OSError) -> None:
         error.__traceback__ = None  # Its frames would keep alive the references of the task that drives the reactor.
         link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
-        self._lose(link, f"cannot connect: {error.strerror or error}")
+        self._on_connection_lost(link, f"cannot connect: {error.strerror or error}")
 
     def _configure(self, sock: system.Socket, role: int) -> None:
         if sock.family != socket.AF_UNIX:
@@ -457,14 +457,14 @@ class Reactor:
             pass  # already closed: the next poll notifies the handler
 
     def _watch_handshake(self, link: Link) -> None:
-        def late() -> None:
+        def on_timeout() -> None:
             if link.handshake is not None and not link.closed:
                 self._receive(link)  # this process may be the one that stalled
             if link.handshake is not None and not link.closed:
                 self.refused += 1
                 self.drop(link, f"no complete handshake within {self.config.handshake_timeout_ms} ms")
 
-        link.watchdog = self.call_later(self.config.handshake_timeout_ms, late)
+        link.watchdog = self.call_later(self.config.handshake_timeout_ms, on_timeout)
 
     def _accept(self, sock: system.Socket, accept_handler: Callable[[Link], Handler | None]) -> None:
         for _ in range(64):
@@ -475,13 +475,13 @@ class Reactor:
             except OSError as error:  # out of descriptors, or the peer is gone: the listener stays
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     # The connection stays in the queue and the listener readable: without a pause this would spin.
-                    self._pause(sock)
-                    if self._wants:
+                    self._pause_accepting(sock)
+                    if self._accept_failing:
                         return
-                    self._wants = True
+                    self._accept_failing = True
                 log.warning("%s: accept failed, and is tried again: %s", self.name, error)
                 return
-            self._wants = False
+            self._accept_failing = False
             conn.setblocking(False)
             if conn.family != socket.AF_UNIX:
                 conn.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -492,10 +492,10 @@ class Reactor:
             self.links[link.fd] = link
             self._epoll.register(link.fd, EPOLLIN)
             self._watch_handshake(link)
-            if (oldest := self.strangers.came(link)) is not None:
+            if (oldest := self.unauthenticated.add(link)) is not None:
                 self.drop(oldest, "too many connections wait that have not shown who they are")
 
-    def _pause(self, listener: system.Socket) -> None:
+    def _pause_accepting(self, listener: system.Socket) -> None:
         def resume() -> None:
             if listener.fileno() in self._listeners:
                 self._epoll.modify(listener.fileno(), EPOLLIN)
@@ -512,11 +512,11 @@ class Reactor:
         except BlockingIOError:
             return
         except OSError as error:
-            self._lose(link, f"read failed: {error}")
+            self._on_connection_lost(link, f"read failed: {error}")
             return
         if not data:
             cut = " in the middle of a frame" if link.decoder.pending_bytes or link.handshake is not None else ""
-            self._lose(link, "closed by the peer" + cut)
+            self._on_connection_lost(link, "closed by the peer" + cut)
             return
         self.received(link, data)
 
@@ -531,7 +531,7 @@ class Reactor:
         """Handles bytes that arrived on a link, under the lock."""
         try:
             if link.handshake is not None:
-                data = self._shake(link, data)
+                data = self._continue_handshake(link, data)
                 if not data:
                     return
             link.frames(data)
@@ -552,20 +552,20 @@ class Reactor:
             self.handler_errors.append(repr(error))
             self.drop(link, f"internal error: {error!r}")
 
-    def _shake(self, link: Link, data: bytes) -> bytes:
+    def _continue_handshake(self, link: Link, data: bytes) -> bytes:
         handshake = link.handshake
         assert handshake is not None
         try:
             answer = handshake.receive(data)
         except NoProcessError as error:
             link.refused = True
-            self._lose(link, str(error))
+            self._on_connection_lost(link, str(error))
             return b""
         if answer:
             try:
                 link.sock.send(answer)  # at most 100 bytes into an empty buffer
             except OSError as error:
-                self._lose(link, f"write failed: {error}")
+                self._on_connection_lost(link, f"write failed: {error}")
                 return b""
         if not handshake.done:
             return b""
@@ -574,7 +574,7 @@ class Reactor:
             link.watchdog.cancel()
             link.watchdog = None
         if isinstance(handshake, ServerHandshake):
-            self.strangers.known(link)
+            self.unauthenticated.on_authenticated(link)
             accept_handler, link.accept_handler = link.accept_handler, None
             link.role, link.process = handshake.role, handshake.process
             self._configure(link.sock, link.role)
@@ -591,20 +591,20 @@ class Reactor:
         link.flush()
         return handshake.rest
 
-    def _lose(self, link: Link, reason: str) -> None:
+    def _on_connection_lost(self, link: Link, reason: str) -> None:
         """Handles a lost connection: closes the link, unless it is still being dialled."""
         if link.on_failed is None:
             self.drop(link, reason)
             return
-        self._hang_up(link)
+        self._close_socket(link)
 
-        def tell() -> None:
+        def notify() -> None:
             if link.on_failed is not None and link.sock is None and not link.closed and link not in self.connecting:
                 link.on_failed(link, reason, link.refused)
 
-        self.call_later(0, tell)
+        self.call_later(0, notify)
 
-    def _hang_up(self, link: Link) -> None:
+    def _close_socket(self, link: Link) -> None:
         self._stop_connecting(link)
         sock, link.sock = link.sock, None
         if self.links.get(link.fd) is link:
@@ -631,7 +631,7 @@ class Reactor:
         if link.watchdog is not None:
             link.watchdog.cancel()
             link.watchdog = None
-        self._hang_up(link)
+        self._close_socket(link)
         link.out.clear()
         handler, link.handler = link.handler, None
         if handler is not None:
@@ -641,7 +641,7 @@ class Reactor:
             except Exception as failure:
                 log.exception("%s: on_closed failed", self.name)
                 self.handler_errors.append(repr(failure))
-        elif link.incoming and (line := self.strangers.closed(link, reason, self.now_ms())):
+        elif link.incoming and (line := self.unauthenticated.on_closed(link, reason, self.now_ms())):
             log.info("%s: incoming link closed: %s", self.name, line)
 
     def detach(self, link: Link) -> None:
@@ -694,7 +694,7 @@ class Reactor:
         if fd in self._owned:
             self._owned.pop(fd).close()
 
-    def _other_event(self, fd: int) -> None:
+    def _on_other_event(self, fd: int) -> None:
         callback = self._callbacks.get(fd)
         listener = self._listeners.get(fd)
         try:

@@ -20,23 +20,23 @@ from ftray.wire.node_messages import Numbered
 class Recent:
     """The resend buffer for one peer node."""
 
-    __slots__ = ("_told",)
+    __slots__ = ("_sent",)
 
     def __init__(self) -> None:
-        self._told: deque[tuple[float, Numbered]] = deque()
+        self._sent: deque[tuple[float, Numbered]] = deque()
 
     def __iter__(self) -> Iterator[Numbered]:
-        return (message for _, message in self._told)
+        return (message for _, message in self._sent)
 
     def add(self, message: Numbered, now_ms: float) -> None:
-        self._told.append((now_ms, message))
+        self._sent.append((now_ms, message))
 
     def again(self, now_ms: float) -> Iterator[Numbered]:
         """Returns all messages, marked as sent now on a new link."""
-        self._told = deque((now_ms, message) for message in self)
+        self._sent = deque((now_ms, message) for message in self)
         return iter(self)
 
     def forget(self, before_ms: float) -> None:
         """Drops older messages. The link must have been open since that time."""
-        while self._told and self._told[0][0] < before_ms:
-            self._told.popleft()
+        while self._sent and self._sent[0][0] < before_ms:
+            self._sent.popleft()

@@ -3,8 +3,8 @@
 Role: logic beside `reactor.py`; the caller supplies the time.
 
 Rules
-- At most `STRANGERS_MAX` are open; one more closes the oldest. A peer with the token needs a few milliseconds for the
-  handshake, so a flood displaces only itself and cannot take the descriptors that peers and clients need.
+- At most `UNAUTHENTICATED_MAX` are open; one more closes the oldest. A peer with the token needs a few milliseconds for
+  the handshake, so a flood displaces only itself and cannot take the descriptors that peers and clients need.
 - Closed connections get one log line per `LOG_PAUSE_MS`, with a count of the suppressed ones. A scanner or a broken
   client must not fill the disk.
 
@@ -16,41 +16,41 @@ from __future__ import annotations
 
 from typing import Any
 
-STRANGERS_MAX = 512
+UNAUTHENTICATED_MAX = 512
 LOG_PAUSE_MS = 5_000.0
 
 
-class Strangers:
+class UnauthenticatedLinks:
     """The unauthenticated connections of one reactor."""
 
-    __slots__ = ("_links", "_quiet_until_ms", "_unsaid")
+    __slots__ = ("_links", "_quiet_until_ms", "_suppressed")
 
     def __init__(self) -> None:
         self._links: dict[Any, None] = {}
         """Oldest first."""
         self._quiet_until_ms = float("-inf")
-        self._unsaid = 0
+        self._suppressed = 0
 
     def __len__(self) -> int:
         return len(self._links)
 
-    def came(self, link: Any) -> Any:
+    def add(self, link: Any) -> Any:
         """Records an accepted connection. Returns the one to close in exchange, or None."""
         self._links[link] = None
-        return next(iter(self._links)) if len(self._links) > STRANGERS_MAX else None
+        return next(iter(self._links)) if len(self._links) > UNAUTHENTICATED_MAX else None
 
-    def known(self, link: Any) -> None:
+    def on_authenticated(self, link: Any) -> None:
         """Records that a connection has authenticated."""
         self._links.pop(link, None)
 
-    def closed(self, link: Any, reason: str, now_ms: float) -> str:
+    def on_closed(self, link: Any, reason: str, now_ms: float) -> str:
         """Returns the log line for a closed incoming connection, authenticated or not; '' if suppressed."""
         if link not in self._links:
             return reason
         del self._links[link]
         if now_ms < self._quiet_until_ms:
-            self._unsaid += 1
+            self._suppressed += 1
             return ""
-        unsaid, self._unsaid = self._unsaid, 0
+        suppressed, self._suppressed = self._suppressed, 0
         self._quiet_until_ms = now_ms + LOG_PAUSE_MS
-        return reason + (f" ({unsaid} more since the last such line)" if unsaid else "")
+        return reason + (f" ({suppressed} more since the last such line)" if suppressed else "")

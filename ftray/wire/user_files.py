@@ -101,7 +101,7 @@ class Document:
     def read_as(self, kind: type[T]) -> T:
         """The document as a value of that type, a msgspec struct or a dataclass. Raises UserFileError."""
         try:
-            self._look(self.value, msgspec.inspect.type_info(kind), ())
+            self._find_invalid(self.value, msgspec.inspect.type_info(kind), ())
             return msgspec.convert(self.value, kind, strict=False)
         except RecursionError:
             raise self._error_at(0, _TOO_DEEP) from None
@@ -116,18 +116,18 @@ class Document:
 
     def error(self, path: Path, reason: str) -> UserFileError:
         """Builds an error for a part of the document, located at the deepest step of `path` that exists."""
-        return self._error_at(self._place(path), reason)
+        return self._error_at(self._position(path), reason)
 
     def _decoded(self) -> Any:
         try:
             return json.loads(
-                self._text, object_pairs_hook=_object, parse_int=_whole,
-                parse_constant=lambda name: _Odd(f"{name} is no number in JSON"),
+                self._text, object_pairs_hook=_object, parse_int=_integer,
+                parse_constant=lambda name: _Invalid(f"{name} is no number in JSON"),
             )  # fmt: skip
         except RecursionError:
             raise self._error_at(0, _TOO_DEEP) from None
 
-    def _look(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
+    def _find_invalid(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
         """Raises UserFileError for mistakes that a parser would accept."""
         if isinstance(value, dict):
             known: dict[str, msgspec.inspect.Type | None] | None = None
@@ -142,15 +142,15 @@ class Document:
             for name, each in value.items():
                 if known is not None and name not in known:
                     raise self.error((*path, name), f"there is no {name!r}{known_are(name, known)}")
-                self._look(each, known[name] if known is not None else inner, (*path, name))
+                self._find_invalid(each, known[name] if known is not None else inner, (*path, name))
         elif isinstance(value, list):
             inner = kind.item_type if isinstance(kind, msgspec.inspect.CollectionType) else None
             for index, each in enumerate(value):
-                self._look(each, inner, (*path, index))
-        elif isinstance(value, _Odd):
+                self._find_invalid(each, inner, (*path, index))
+        elif isinstance(value, _Invalid):
             raise self.error(path, value.reason)
 
-    def _place(self, path: Path) -> int:
+    def _position(self, path: Path) -> int:
         """The offset of a part. An object member starts at its key, the last one if duplicated."""
         text, decoder = self._text, json.JSONDecoder(parse_int=len)  # accepts any length
 
@@ -190,7 +190,7 @@ _TOO_DEEP = "lists and objects are nested too deeply here"
 QUOTES = "'\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb`"
 
 
-class _Odd:
+class _Invalid:
     """A placeholder for a value that the parser accepts but that must be a mistake."""
 
     __slots__ = ("reason",)
@@ -205,13 +205,13 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                made[name] = _Odd(f"{name!r} is there twice: delete one of the two")
+                made[name] = _Invalid(f"{name!r} is there twice: delete one of the two")
             seen.add(name)
     return made
 
 
-def _whole(digits: str) -> Any:
-    return int(digits) if len(digits) <= DIGITS_MAX else _Odd(f"a number with {len(digits):,} digits")
+def _integer(digits: str) -> Any:
+    return int(digits) if len(digits) <= DIGITS_MAX else _Invalid(f"a number with {len(digits):,} digits")
 
 
 def _newlines(text: str) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 
 from ftray.wire.user_files import QUOTES, Document, Path, text_of
 
-_PLACE = re.compile(r" \(at line (\d+), column (\d+)\)$")
+_POSITION = re.compile(r" \(at line (\d+), column (\d+)\)$")
 _NOT_KEYS = re.compile(
     r'"""(?:[^\\]|\\.)*?"""|\'\'\'.*?\'\'\'|"(?:[^"\\\n]|\\.)*"(?=\s*(?:$|[,\]}#]))|\'[^\'\n]*\'(?=\s*(?:$|[,\]}#]))|#[^\n]*',
     re.DOTALL | re.MULTILINE,
@@ -37,7 +37,7 @@ class TomlDocument(Document):
             self.value = tomllib.loads(self._text)
         except tomllib.TOMLDecodeError as error:
             reason = str(error)
-            found = _PLACE.search(reason)
+            found = _POSITION.search(reason)
             at = len(self._text.rstrip())
             if found:
                 lines = self._text.split("\n")
@@ -47,7 +47,7 @@ class TomlDocument(Document):
         except RecursionError:
             raise self._error_at(0, "lists and tables are nested too deeply here") from None
 
-    def _place(self, path: Path) -> int:
+    def _position(self, path: Path) -> int:
         """The offset of a part: its key, or the heading of its table."""
         text = _NOT_KEYS.sub(lambda match: re.sub(r"[^\n]", " ", match[0]), self._text)
         table: Path = ()

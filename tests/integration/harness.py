@@ -121,10 +121,10 @@ def is_running(pid: int) -> bool:
 
 def freeze(pid: int) -> None:
     """Returns when the process stands still, which is some time after SIGSTOP."""
-    from ftray.chaos.signals import stands_still
+    from ftray.chaos.signals import is_stopped
 
     os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: stands_still(pid), what=f"process {pid} stands still")
+    wait_until(lambda: is_stopped(pid), what=f"process {pid} stands still")
 
 
 def marked(mark: str, but: Iterable[int] = ()) -> dict[int, str]:

@@ -224,10 +224,10 @@ print(flush=True)
             os.sched_setscheduler(process.pid, os.SCHED_BATCH, os.sched_param(0))  # woken, it waits its turn
             process.stdout.readline()
             for _ in range(20):
-                assert not signals.stands_still(process.pid)
+                assert not signals.is_stopped(process.pid)
                 assert signals.stop(process.pid, str(tmp_path))
-                assert signals.stands_still(process.pid)
-                signals.go_on(process.pid)
+                assert signals.is_stopped(process.pid)
+                signals.resume(process.pid)
         finally:
             process.kill()
 

@@ -12,7 +12,7 @@ import pytest
 from ftray.chaos import machines
 from ftray.chaos.conditions import Condition
 from ftray.chaos.control import Client, NoAnswerError
-from ftray.chaos.layered import CuttingBoard, LayeredCluster
+from ftray.chaos.layered import LayeredCluster, NamespaceBoard
 from ftray.gcs.state.commands import KvPut
 
 LIMIT_S = 20.0
@@ -41,7 +41,7 @@ def test_icmp_errors_and_packet_loss_are_real_between_machines(tmp_path: Path) -
     if why_not := machines.why_no_firewall():
         pytest.skip(why_not)
     with closing(machines.Machines()) as made:
-        board = CuttingBoard(str(tmp_path), made)
+        board = NamespaceBoard(str(tmp_path), made)
         with made.inside("node 0"):
             server = socket.create_server((made.address("node 0"), 0))
 

@@ -36,7 +36,7 @@ from ftray.chaos.node_leaks import waited
 from ftray.chaos.workloads import base, fragile
 
 before = members()
-workload = fragile.make(base.Place("/tmp/trace", "/tmp", random.Random(0)))
+workload = fragile.make(base.WorkloadContext("/tmp/trace", "/tmp", random.Random(0)))
 workload.round(0)
 print("running")
 rounds = itertools.count(1)

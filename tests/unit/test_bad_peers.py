@@ -22,7 +22,7 @@ from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, Memory
 from ftray.wire import unauthenticated
-from ftray.wire.unauthenticated import Strangers
+from ftray.wire.unauthenticated import UnauthenticatedLinks
 
 
 def made(heads: int = 3) -> World:
@@ -253,10 +253,10 @@ def heads(tmp_path: Path, clock: Clock) -> Iterator[HeadsWorld]:
 
 
 @pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\nHost: head\r\n\r\n", os.urandom(2000), b"F"])
-def test_strangers_at_a_heads_port_change_nothing(
+def test_unauthenticated_peers_at_a_heads_port_change_nothing(
     heads: HeadsWorld, said: bytes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unauthenticated, "STRANGERS_MAX", 20)
+    monkeypatch.setattr(unauthenticated, "UNAUTHENTICATED_MAX", 20)
     leader = heads.leader()
     assert leader.reactor is not None and leader.host is not None
     term = leader.host.replica.status()["term"]
@@ -269,7 +269,7 @@ def test_strangers_at_a_heads_port_change_nothing(
                 if said:
                     peers[-1].send(said)
             heads.settle(5)
-            assert len(leader.reactor.strangers) <= 20
+            assert len(leader.reactor.unauthenticated) <= 20
             assert heads.run(client, put(b"k")).ok
     assert len([record for record in caplog.records if "incoming link closed" in record.getMessage()]) <= 1
     assert sum(not peer.is_cut_off() for peer in peers) <= 20
@@ -278,25 +278,25 @@ def test_strangers_at_a_heads_port_change_nothing(
         peer.close()
 
 
-def test_what_was_not_written_of_strangers_is_counted() -> None:
-    known = Strangers()
+def test_suppressed_log_lines_are_counted() -> None:
+    links = UnauthenticatedLinks()
     for number in range(10):
-        known.came(number)
-    assert known.closed(0, "no token", 1.0) == "no token"
-    assert [known.closed(number, "no token", 2.0) for number in range(1, 5)] == [""] * 4
+        links.add(number)
+    assert links.on_closed(0, "no token", 1.0) == "no token"
+    assert [links.on_closed(number, "no token", 2.0) for number in range(1, 5)] == [""] * 4
     later_ms = 1.0 + unauthenticated.LOG_PAUSE_MS
-    assert known.closed(5, "no token", later_ms) == "no token (4 more since the last such line)"
-    known.known(6)
-    assert known.closed(6, "the program has ended", later_ms) == "the program has ended"  # no stranger: always written
-    assert len(known) == 3
+    assert links.on_closed(5, "no token", later_ms) == "no token (4 more since the last such line)"
+    links.on_authenticated(6)
+    assert links.on_closed(6, "the program has ended", later_ms) == "the program has ended"  # authenticated
+    assert len(links) == 3
 
 
-def test_the_oldest_stranger_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unauthenticated, "STRANGERS_MAX", 3)
-    known = Strangers()
-    assert [known.came(each) for each in "abc"] == [None] * 3
-    known.known("a")
-    assert known.came("d") is None and known.came("e") == "b"
+def test_the_oldest_unauthenticated_link_is_closed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unauthenticated, "UNAUTHENTICATED_MAX", 3)
+    links = UnauthenticatedLinks()
+    assert [links.add(each) for each in "abc"] == [None] * 3
+    links.on_authenticated("a")
+    assert links.add("d") is None and links.add("e") == "b"
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -312,6 +312,6 @@ def test_a_greeting_that_is_cut_short_is_waited_for_and_then_given_up(heads: Hea
         heads.settle(1000)
     assert not slow.is_cut_off()
     heads.settle(leader.reactor.config.handshake_timeout_ms)
-    assert slow.is_cut_off() and len(leader.reactor.strangers) == 0
+    assert slow.is_cut_off() and len(leader.reactor.unauthenticated) == 0
     slow.close()
     reactor.close()

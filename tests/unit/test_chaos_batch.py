@@ -15,7 +15,7 @@ from ftray.chaos.suites import names, read_named
 
 
 @pytest.fixture
-def begun(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
+def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The commands, each in place of which a process runs that ends with 1 if the suite is `heads`."""
     commands: list[list[str]] = []
     real = subprocess.Popen
@@ -29,16 +29,16 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     return commands
 
 
-def test_all_suites_run_but_the_long_ones_and_the_worst_counts(begun: list[list[str]], tmp_path: Path) -> None:
+def test_all_suites_run_but_the_long_ones_and_the_worst_counts(started: list[list[str]], tmp_path: Path) -> None:
     result = CliRunner().invoke(batch.main, ["--seed", "7", "--jobs", "4", "--reports", str(tmp_path / "new")])
-    ran = [command[command.index("run") + 1] for command in begun]
+    ran = [command[command.index("run") + 1] for command in started]
     assert sorted(ran) == [name for name in names() if not read_named(name).long]
-    assert all(command[-4:-1] == ["--seed", "7", "--report"] for command in begun) and (tmp_path / "new").is_dir()
+    assert all(command[-4:-1] == ["--seed", "7", "--report"] for command in started) and (tmp_path / "new").is_dir()
     assert result.exit_code == 1 and result.output.count("what went wrong") == 1
 
 
-def test_named_ones_run_alone_and_unknown_ones_are_refused(begun: list[list[str]]) -> None:
+def test_named_ones_run_alone_and_unknown_ones_are_refused(started: list[list[str]]) -> None:
     assert CliRunner().invoke(batch.main, ["workers", "sort-2gb"]).exit_code == 0
-    assert len(begun) == 2
+    assert len(started) == 2
     refused = CliRunner().invoke(batch.main, ["wrokers"])
-    assert refused.exit_code == 2 and "did you mean 'workers'?" in refused.output and len(begun) == 2
+    assert refused.exit_code == 2 and "did you mean 'workers'?" in refused.output and len(started) == 2

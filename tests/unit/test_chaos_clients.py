@@ -8,11 +8,11 @@ import pytest
 
 from ftray.chaos.checkers.models import ExactlyOnceCounter
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE
-from ftray.chaos.workloads.base import Place, WrongError
+from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 from ftray.chaos.workloads.clients import Clients
 
 
-def counted(place: Place, *totals: int) -> Clients:
+def counted(place: WorkloadContext, *totals: int) -> Clients:
     clients = Clients(place, "counter")
     for sequence, total in enumerate(totals, 1):
         clients.do("a", lambda *_, total=total: total, "increment", "a", sequence, 1)
@@ -20,12 +20,12 @@ def counted(place: Place, *totals: int) -> Clients:
 
 
 def test_right_histories_are_counted_and_wrong_ones_name_their_check() -> None:
-    place = Place("", "", Random(1))
+    place = WorkloadContext("", "", Random(1))
     counted(place, 1, 2).check_counted_once(2)
     counted(place, 1, 2, 3).check_linearizable(ExactlyOnceCounter())
-    with pytest.raises(WrongError) as twice:
+    with pytest.raises(WrongResultError) as twice:
         counted(place, 1, 3).check_counted_once(3)
-    with pytest.raises(WrongError) as backwards:
+    with pytest.raises(WrongResultError) as backwards:
         counted(place, 2, 1).check_linearizable(ExactlyOnceCounter())
     assert (twice.value.check, backwards.value.check) == (EXACTLY_ONCE, LINEARIZABLE)
     assert place.judged == {EXACTLY_ONCE: 2, LINEARIZABLE: 3}
@@ -33,4 +33,4 @@ def test_right_histories_are_counted_and_wrong_ones_name_their_check() -> None:
 
 def test_what_a_client_raises_ends_the_round() -> None:
     with pytest.raises(KeyError, match="client-1"):
-        Clients(Place("", "", Random(1)), "table").run(2, lambda who, rng: {"client-0": None}[who])
+        Clients(WorkloadContext("", "", Random(1)), "table").run(2, lambda who, rng: {"client-0": None}[who])

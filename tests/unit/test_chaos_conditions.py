@@ -25,21 +25,21 @@ ONE, TWO, THREE, NOBODY = "node 1", "node 2", "head 0", ""
 def test_who_is_cut_off_from_whom(condition: Condition, cut: set[tuple[str, str]]) -> None:
     members = (ONE, TWO, THREE, NOBODY)
     conditions = Conditions([condition])
-    found = {(a, b) for a in members for b in members if conditions.way(a, b).cut}
+    found = {(a, b) for a in members for b in members if conditions.path(a, b).cut}
     assert found == cut
 
 
 def test_delays_add_up() -> None:
     conditions = Conditions([Condition("late", ONE, amount=20), Condition("late", TWO, amount=5)])
-    assert conditions.way(ONE, TWO).late_ms == 25
-    assert conditions.way(ONE, ONE) is CLEAR is conditions.way(THREE, NOBODY)
+    assert conditions.path(ONE, TWO).delay_ms == 25
+    assert conditions.path(ONE, ONE) is CLEAR is conditions.path(THREE, NOBODY)
 
 
 def test_what_is_wrong_with_a_member_itself() -> None:
     conditions = Conditions([Condition("full-disk", ONE)])
     assert conditions.holds("full-disk", ONE)
     assert not conditions.holds("full-disk", TWO) and not conditions.holds("short-memory", ONE)
-    assert conditions.way(ONE, TWO) is CLEAR
+    assert conditions.path(ONE, TWO) is CLEAR
 
 
 def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
@@ -47,9 +47,9 @@ def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
     assert not reader.conditions()
     board.hold("a", [Condition("cut", ONE)])
     board.hold("b", [Condition("full-disk", TWO)])
-    assert reader.conditions().way(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
+    assert reader.conditions().path(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
     board.hold("a", [])
-    assert not reader.conditions().way(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
+    assert not reader.conditions().path(ONE, TWO).cut and reader.conditions().holds("full-disk", TWO)
     board.clear()
     assert not reader.conditions()
 
@@ -59,8 +59,8 @@ def test_the_newest_owner_of_an_address_counts(tmp_path: Path) -> None:
     reader, other = Reader(str(tmp_path)), Reader(str(tmp_path))
     first, second = ("10.0.0.1", 5), ("10.0.0.2", 5)
     assert reader.member_at(first) == ""
-    other.enter(first, ONE)
-    other.enter(second, THREE)
+    other.register(first, ONE)
+    other.register(second, THREE)
     assert (reader.member_at(first), reader.member_at(second), reader.member_at(("10.0.0.1", 6))) == (ONE, THREE, "")
-    other.enter(first, TWO)
+    other.register(first, TWO)
     assert reader.member_at(first) == TWO

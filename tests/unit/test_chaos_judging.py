@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.chaos import judging
-from ftray.chaos.control import ended_in_order, how_it_died
+from ftray.chaos.control import death_cause, exited_gracefully
 from ftray.chaos.record import OVER, Check, Death, Event, Fault, Outcome, Phase, Run, Sample, decode, encode, verdict_of
 from ftray.chaos.suite import read
 from ftray.chaos.terminal import Lines, line_of, state
@@ -166,7 +166,7 @@ def test_workers_that_were_asked_to_end_are_no_deaths() -> None:
         DeathCauseRecord(signal=15),
         DeathCauseRecord(exit_code=3, reason="a reason", stderr_tail=["one", "two"]),
     ]
-    assert [how_it_died(cause) for cause in heard if not ended_in_order(cause)] == [
+    assert [death_cause(cause) for cause in heard if not exited_gracefully(cause)] == [
         "killed by SIGTERM", "exit code 3: a reason: two",
     ]  # fmt: skip
 

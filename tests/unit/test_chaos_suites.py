@@ -7,7 +7,7 @@ import random
 import pytest
 
 from ftray.chaos import suites
-from ftray.chaos.kinds import HITS
+from ftray.chaos.kinds import FAULT_TYPES
 from ftray.chaos.nemeses import NEMESES
 from ftray.chaos.suite import plan, read, stretched
 from ftray.chaos.workloads import WORKLOADS
@@ -33,11 +33,11 @@ def test_all_suites_of_the_package_are_right() -> None:
         suite = suites.read_named(name)
         assert suite.about.endswith(".") and suite.fault, name
         hit |= {(fault.kind, fault.target) for fault in suite.fault}
-    assert hit == set(HITS), "each fault has a suite"
+    assert hit == set(FAULT_TYPES), "each fault has a suite"
 
 
 def test_all_faults_can_be_made_and_all_workloads_are_there() -> None:
-    assert NEMESES.keys() == HITS.keys()
+    assert NEMESES.keys() == FAULT_TYPES.keys()
     for offered in WORKLOADS.values():
         assert __import__(offered.module, fromlist=["make"]).make
 

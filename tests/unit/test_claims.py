@@ -128,7 +128,7 @@ def test_on_a_share_signs_of_life_count(
 def test_a_holder_gives_signs_of_life(tmp_path: Path) -> None:
     folder = dir_lock.make(str(tmp_path), "mine")
     age(folder, 1000)
-    dir_lock.show_life()
+    dir_lock.heartbeat()
     assert time.time() - os.stat(os.path.join(folder, dir_lock.HOLDER)).st_mtime < 900
     dir_lock.release(folder)
 

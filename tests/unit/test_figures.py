@@ -24,9 +24,9 @@ from ftray.perf.microbenchmark import measured, measured_growth, select, systems
 from ftray.perf.page import page, update, write
 from ftray.perf.plot import Series, log_log
 from ftray.perf.pools import PEERS
-from ftray.perf.results import GrowthRow, Profile, Row, Used, as_object
+from ftray.perf.results import CpuUsage, GrowthRow, Profile, Row, as_object
 from ftray.perf.runner import BenchmarkError
-from ftray.perf.sampling import Hot, Sampled, hottest
+from ftray.perf.sampling import HotSpot, Sampled, hottest
 
 ABOUT = {"date": "2026-01-01 10:00 UTC", "processor": "a processor", "python": "CPython 3.11.0", "ftray": "0.1.0"}
 
@@ -109,9 +109,9 @@ def test_samples_are_summed_by_function_and_named_within_their_package() -> None
         "/usr/lib/python3.11/socket.py:send:5": 1,
     }
     assert hottest(lines.items(), 3) == (
-        Hot("ftray/worker/submission/task_submitter.py Submitter.submit", 0.75),
-        Hot("trio/_core.py run", 0.125),
-        Hot("socket.py send", 0.125),
+        HotSpot("ftray/worker/submission/task_submitter.py Submitter.submit", 0.75),
+        HotSpot("trio/_core.py run", 0.125),
+        HotSpot("socket.py send", 0.125),
     )
 
 
@@ -342,7 +342,7 @@ def test_profiles_go_to_stderr_and_not_to_the_page(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ) -> None:
-    profile = Profile((Used(7, "ftray:worker", 0.91),), (Sampled(7, 500, (Hot("ftray/worker/a.py f", 0.4),)),))
+    profile = Profile((CpuUsage(7, "ftray:worker", 0.91),), (Sampled(7, 500, (HotSpot("ftray/worker/a.py f", 0.4),)),))
     monkeypatch.setattr(microbenchmark, "profiled", lambda benchmark: profile)
     monkeypatch.setattr(microbenchmark, "BENCHMARKS", (fake("slow", limit_value=1.0),))
     assert microbenchmark.main(("slow",), as_json=True, page=tmp_path / "page.md") == 0

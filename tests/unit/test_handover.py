@@ -12,13 +12,13 @@ from ftray.wire.handshake import ROLE_PEER
 from ftray.wire.reactor import Link
 
 
-@pytest.mark.parametrize("comes_back", [False, True])
+@pytest.mark.parametrize("awaits_successor", [False, True])
 def test_who_asks_for_a_process_whose_heir_is_coming_is_not_told_that_it_is_gone(
-    comes_back: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    awaits_successor: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install_clock(monkeypatch)
     node, client = make_reactor(), make_reactor()
-    handover = Handover(node, lambda process: "", lambda process: comes_back)
+    handover = Handover(node, lambda process: "", lambda process: awaits_successor)
     endpoint = node.listen(f"unix:{tmp_path}/s", handover.accept)
     failed: list[bool] = []
 
@@ -28,6 +28,6 @@ def test_who_asks_for_a_process_whose_heir_is_coming_is_not_told_that_it_is_gone
 
     client.dial(endpoint, ROLE_PEER, Recorder(), told, process=bytes(16))
     settle(node, client)
-    assert failed == [not comes_back]
+    assert failed == [not awaits_successor]
     for each in (node, client):
         each.close()

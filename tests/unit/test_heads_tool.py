@@ -186,7 +186,7 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(heads, "ask", answer)
     assert heads.ask_leader("add", endpoint="tcp:d:1") == {} and said == []
-    monkeypatch.setattr(heads_cli, "GUEST_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(heads_cli, "CANDIDATE_TIMEOUT_S", 0.0)
     said += [ToolError("no head at tcp:d:1 waits to be added: start it there first")]
     with pytest.raises(Failure, match="waits to be added"):
         heads.ask_leader("add", endpoint="tcp:d:1")

@@ -68,9 +68,9 @@ def test_a_task_begun_again_elsewhere_counts_as_repeated_and_as_the_recovery() -
     history = history_of(("begin", "a", 7, 1.0), ("begin", "b", 8, 2.0), ("begin", "a", 8, 12.0), ("end", "a", 8, 13.0))
     assert (history.attempts(), history.repeated(), history.repeated("b")) == (3, 1, 0)
     assert history.interrupted(7) == "a"
-    assert history.began_again("a", after_ms=5.0, killed_pid=7) == 12.0
-    assert history.began_again("a", after_ms=5.0, killed_pid=8) is None
-    assert history.began_again("a", after_ms=12.0, killed_pid=7) is None
+    assert history.retried_at("a", after_ms=5.0, killed_pid=7) == 12.0
+    assert history.retried_at("a", after_ms=5.0, killed_pid=8) is None
+    assert history.retried_at("a", after_ms=12.0, killed_pid=7) is None
 
 
 def test_a_task_that_had_ended_is_still_the_last_one_of_its_process() -> None:

@@ -109,8 +109,8 @@ def test_what_is_right_is_kept_and_copied() -> None:
     assert env.setup_timeout_s == float("inf")
     assert set(env) == set(FIELDS)
     assert RuntimeEnv(working_dir=None, env_vars={}) == {"env_vars": {}}
-    assert RuntimeEnv(worker_process_setup_hook=functools.partial(needs, 1)).says_something
-    assert RuntimeEnv(worker_process_setup_hook=print).says_something  # written in C
+    assert RuntimeEnv(worker_process_setup_hook=functools.partial(needs, 1)).has_settings
+    assert RuntimeEnv(worker_process_setup_hook=print).has_settings  # written in C
     assert RuntimeEnv().setup_timeout_s == 600
 
 
@@ -153,7 +153,7 @@ environments = st.builds(
 
 @given(environments, environments, environments)
 def test_packed_environments_travel_whole_and_nest(one: RuntimeEnv, two: RuntimeEnv, three: RuntimeEnv) -> None:
-    if one.says_something:
+    if one.has_settings:
         again = decode(encode(one))
         assert encode(again) == encode(one) and key_of(again) == key_of(one)
         assert {k: v for k, v in again.items() if k != "config"} == {k: v for k, v in one.items() if k != "config"}

@@ -11,7 +11,7 @@ from ftray.session.launcher import NodeProcess, NotStartedError
 
 
 @pytest.mark.parametrize(
-    ("program", "said", "last_words", "exit_code"),
+    ("program", "said", "stderr_tail", "exit_code"),
     [
         ("import sys; sys.exit('no disk')", "", "no disk", 1),
         ("import os; os._exit(3)", "", "", 3),
@@ -23,7 +23,7 @@ from ftray.session.launcher import NodeProcess, NotStartedError
     ],
 )
 def test_why_there_is_no_node(
-    program: str, said: str, last_words: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
+    program: str, said: str, stderr_tail: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launcher, "_CODE", program)
     node = NodeProcess()
@@ -31,9 +31,9 @@ def test_why_there_is_no_node(
     with pytest.raises(NotStartedError) as raised:
         node.ready(30.0)
     error = raised.value
-    assert said in error.said and bool(said) == bool(error.said)
-    assert (error.last_words, error.exit_code) == (last_words, exit_code)
-    assert (said or last_words or "ended before it was ready") in str(error)
+    assert said in error.reported and bool(said) == bool(error.reported)
+    assert (error.stderr_tail, error.exit_code) == (stderr_tail, exit_code)
+    assert (said or stderr_tail or "ended before it was ready") in str(error)
 
 
 @pytest.mark.parametrize("lifeline", [True, False])

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from ftray.chaos import node_leaks
-from ftray.chaos.control import Beat
+from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver_leaks import held
 from ftray.chaos.nemeses import DRAIN_S, DRAINED_S
 from ftray.chaos.programs.probe import Probe
@@ -24,7 +24,7 @@ from ftray.chaos.programs.records import FaultSummary
 from ftray.chaos.programs.steps import Program, Shape
 from ftray.chaos.programs.verdict import judge
 from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
-from ftray.chaos.target import Scene
+from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess
 
@@ -69,8 +69,8 @@ class Trials:
             cluster.shutdown()
             raise
         trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        beat = Beat(cluster.endpoints, cluster.token)
-        self._scene = Scene(cluster, trace, beat, [], random.Random(0), home, traced=False)
+        gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
+        self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(0), home, traced=False)
         self._suspicions = Suspicions(home.session_dir)
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
@@ -79,8 +79,8 @@ class Trials:
         self._count = 0
 
     def close(self) -> None:
-        self._scene.let_all_go_on()
-        self._scene.beat.close()
+        self._context.resume_all()
+        self._context.gcs_probe.close()
         self._cluster.shutdown()
 
     def run(self, program: Program, faults: Sequence[Fault], hang_s: float = HANG_S) -> tuple[FaultSummary, list[str]]:
@@ -97,7 +97,7 @@ class Trials:
                 elif fault.pause == pause:
                     self._make(fault)
 
-        probe = Probe(on_pause, path=os.path.join(self._scene.folder, f"runs-{self._count}"))
+        probe = Probe(on_pause, path=os.path.join(self._context.folder, f"runs-{self._count}"))
         finished = finishes(program, probe, hang_s)
         for timer in timers:
             timer.cancel()
@@ -105,7 +105,7 @@ class Trials:
         while self._threads:
             self._threads.pop().join()
         if finished:
-            problems = node_leaks.waited(lambda: held() or node_leaks.in_nodes(self._scene), LEFT_S)
+            problems = node_leaks.waited(lambda: held() or node_leaks.in_nodes(self._context), LEFT_S)
             problems = [f"left at the end: {line}" for line in problems]
         else:
             problems = [f"no end after {hang_s:g} s, {probe.where()}"]
@@ -118,36 +118,36 @@ class Trials:
             dead_nodes=tuple(self._dead),
         )
         violations = judge(program, probe.outcomes, probe.runs, summary) if finished else []
-        return summary, [*map(str, violations), *problems, *self._scene.failed, *self._scene.logs.exceptions()]
+        return summary, [*map(str, violations), *problems, *self._context.failed, *self._context.logs.exceptions()]
 
     def _start(self, slot: int) -> NodeProcess:
         return self._cluster.add_node(self._shape.cpus, wait=False, resources=self._shape.resources_of(slot))
 
     def _make(self, fault: Fault) -> None:
         """Makes the fault if there is somebody to hit, and has a thread see to its end."""
-        scene = self._scene
+        context = self._context
         with self._lock:
             if fault.kind == "kill worker":
-                said = [scene.ask(node) for node in (scene.home, *self._nodes.values())]
+                said = [context.ask(node) for node in (context.home, *self._nodes.values())]
                 rows = [row for each in said if each is not None for row in each["workers"] if row["pid"]]
                 pids = sorted(row["pid"] for row in rows if row["actor_id"] or row["lease_id"])
                 pids = pids or sorted(row["pid"] for row in rows)  # idle ones may own objects
-                self._made[fault.kind] += bool(pids) and scene.kill(pids[fault.victim % len(pids)])
+                self._made[fault.kind] += bool(pids) and context.kill(pids[fault.victim % len(pids)])
             elif self._nodes:
                 slot = sorted(self._nodes)[fault.victim % len(self._nodes)]
                 node = self._nodes.pop(slot)
                 self._made[fault.kind] += 1
                 if fault.kind == "kill node":
                     self._dead.append(node.node_id)
-                    scene.kill(node.pid)
+                    context.kill(node.pid)
                 elif fault.kind == "freeze node":
-                    scene.stop(node.pid)
-                self._threads.append(scene.again(lambda: self._restore(fault.kind, slot, node)))
+                    context.stop(node.pid)
+                self._threads.append(context.again(lambda: self._restore(fault.kind, slot, node)))
 
     def _restore(self, kind: FaultKind, slot: int, node: NodeProcess) -> None:
         if kind == "freeze node":
             time.sleep(FREEZE_S)
-            self._scene.go_on(node.pid)
+            self._context.resume(node.pid)
         else:
             node = self._replace(kind, slot, node)
         with self._lock:
@@ -157,7 +157,7 @@ class Trials:
         with self._lock:
             successor = self._start(slot)
         if kind == "drain node":
-            self._scene.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
+            self._context.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
             node.wait(DRAINED_S)
             if node.process.returncode:
                 raise ClusterError(f"drained node {node.node_id[:6]} did not end gracefully within {DRAINED_S:g} s")

@@ -69,9 +69,9 @@ def render(run: Run, data_name: str) -> str:
     )  # fmt: skip
     body = tag(
         "body",
-        *_opening(run),
+        *_header(run),
         *_checks(run.checks),
-        *_course(run),
+        *_timeline(run),
         *_recoveries(run.faults),
         *_deaths(sorted((*run.deaths, *run.lost), key=lambda death: death.at_ms)),
         *_notes(run),
@@ -83,7 +83,7 @@ def render(run: Run, data_name: str) -> str:
 # --- outcome ----------------------------------------------------------------------------------------------------------
 
 
-def _opening(run: Run) -> Iterable[Markup]:
+def _header(run: Run) -> Iterable[Markup]:
     kind, words, more = OUTCOMES[run.outcome or "broken"]
     words = f"✓ {run.undecided}" if run.undecided else words
     yield tag("h1", f"Chaos: {run.suite}")
@@ -133,7 +133,7 @@ def _checks(checks: Sequence[Check]) -> Iterable[Markup]:
 # --- timeline ---------------------------------------------------------------------------------------------------------
 
 
-def _course(run: Run) -> Iterable[Markup]:
+def _timeline(run: Run) -> Iterable[Markup]:
     """Phases, faults and throughput on a shared time axis."""
     if not run.phases:
         return
@@ -171,8 +171,8 @@ def _lanes(faults: Sequence[Fault], length: float) -> Iterable[Markup]:
     """A line for each kind of fault and target."""
     for (kind, target), alike in _by_kind(faults):
         made = [fault for fault in alike if fault.at_ms is not None]
-        marks = _drawn(made, length, "gone", _back_at)
-        marks += _drawn(made, length, "felt", _felt_until)
+        marks = _drawn(made, length, "gone", _restored_at)
+        marks += _drawn(made, length, "felt", _recovered_at)
         marks += _drawn(made, length, "fault", lambda fault: None)
         count = tag("span", f"{len(made)} of {len(alike)}", class_="quiet")
         yield tag("div", f"{kind} {target} ", count, class_="lane")
@@ -182,13 +182,13 @@ def _lanes(faults: Sequence[Fault], length: float) -> Iterable[Markup]:
         yield tag("div", *marks, class_="track", role="img", aria_label=label)
 
 
-def _back_at(fault: Fault) -> float | None:
+def _restored_at(fault: Fault) -> float | None:
     """When the victim was restored. None for single killed processes, which have no replacement of their own."""
     alone = fault.kind == "kill" and fault.target in ("worker", "actor", "process", "driver")
     return None if alone else fault.until_ms
 
 
-def _felt_until(fault: Fault) -> float | None:
+def _recovered_at(fault: Fault) -> float | None:
     return None if fault.recovery_ms is None or fault.at_ms is None else fault.at_ms + fault.recovery_ms
 
 
@@ -201,12 +201,12 @@ def _drawn(faults: Sequence[Fault], length: float, kind: str, end: Callable[[Fau
         if place in found or (kind != "fault" and ((until or at) - at) * PLACES < length):
             continue  # it would lie under a mark
         width = "" if until is None else f";width:{_percent(max(0.0, until - at), length)}"
-        title = _told(fault) if kind == "fault" else None
+        title = _describe(fault) if kind == "fault" else None
         found[place] = tag("i", class_=kind, title=title, style=f"left:{_percent(at, length)}{width}")
     return list(found.values())
 
 
-def _told(fault: Fault) -> str:
+def _describe(fault: Fault) -> str:
     text = f"{(fault.at_ms or 0) / 1000:.2f} s: {fault.kind} {fault.target}, {fault.victim}"
     return f"{text}; {fault.recovery} after {_time(fault.recovery_ms)}" if fault.recovery_ms is not None else text
 
@@ -273,7 +273,7 @@ def _fault_table(faults: Sequence[Fault]) -> Markup:
         if fault.at_ms is None:
             went_on = f"not injected: {fault.why_not or 'there was no time left'}"
         at = "" if fault.at_ms is None else f"{fault.at_ms / 1000:.2f} s"
-        until = _back_at(fault)
+        until = _restored_at(fault)
         back = "" if until is None or fault.at_ms is None else _time(until - fault.at_ms)
         rows.append([at, f"{fault.kind} {fault.target}", fault.victim, went_on, back])
     heads = ["at", "fault", "victim", "recovery", "restored after"]

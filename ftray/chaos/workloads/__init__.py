@@ -13,7 +13,7 @@ from ftray.chaos import SHIPPED
 __path__.append(str(SHIPPED / "workloads"))
 
 
-class Offered(NamedTuple):
+class WorkloadInfo(NamedTuple):
     """A shipped workload."""
 
     module: str
@@ -35,41 +35,41 @@ class Offered(NamedTuple):
 SCRIPT = "script"
 """The workload name of a user's script."""
 
-WORKLOADS: dict[str, Offered] = {
-    "tree": Offered("ftray.chaos.workloads.tree", "tasks that call tasks, with a known sum"),
-    "words": Offered(
+WORKLOADS: dict[str, WorkloadInfo] = {
+    "tree": WorkloadInfo("ftray.chaos.workloads.tree", "tasks that call tasks, with a known sum"),
+    "words": WorkloadInfo(
         "ftray.chaos.workloads.words", "map, shuffle and reduce over the source of the standard library", actors=True
     ),
-    "shuffle": Offered("ftray.chaos.workloads.shuffle", "an all-to-all shuffle of large objects"),
-    "sort": Offered("ftray.chaos.workloads.sort", "a sort of more data than one node holds", sized=True),
-    "counter": Offered(
+    "shuffle": WorkloadInfo("ftray.chaos.workloads.shuffle", "an all-to-all shuffle of large objects"),
+    "sort": WorkloadInfo("ftray.chaos.workloads.sort", "a sort of more data than one node holds", sized=True),
+    "counter": WorkloadInfo(
         "ftray.chaos.workloads.counter", "clients that increment a counter actor; each call counts once", actors=True,
         tasks=False,
     ),
-    "queue": Offered(
+    "queue": WorkloadInfo(
         "ftray.chaos.workloads.queue", "clients that put values into a queue, and take them out", actors=True,
         tasks=False,
     ),
-    "names": Offered(
+    "names": WorkloadInfo(
         "ftray.chaos.workloads.names", "clients that find an actor by its name, and use it as a table", actors=True,
         tasks=False,
     ),
-    "stream": Offered("ftray.chaos.workloads.stream", "streaming generators, read while they run"),
-    "training": Offered(
+    "stream": WorkloadInfo("ftray.chaos.workloads.stream", "streaming generators, read while they run"),
+    "training": WorkloadInfo(
         "ftray.chaos.workloads.training", "a parameter server, and workers that compute gradients", actors=True
     ),
-    "owners": Offered("ftray.chaos.workloads.owners", "objects that an actor owns and others read", actors=True),
-    "registry": Offered(
+    "owners": WorkloadInfo("ftray.chaos.workloads.owners", "objects that an actor owns and others read", actors=True),
+    "registry": WorkloadInfo(
         "ftray.chaos.workloads.registry", "clients that read and write keys of the control service; linearizable",
         tasks=False,
     ),
-    "groups": Offered("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
-    "mixed": Offered("ftray.chaos.workloads.mixed", "all of the above, one after the other", actors=True, sized=True),
-    "random": Offered(
+    "groups": WorkloadInfo("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
+    "mixed": WorkloadInfo("ftray.chaos.workloads.mixed", "all of the above, in turn", actors=True, sized=True),
+    "random": WorkloadInfo(
         "ftray.chaos.workloads.random_programs", "random programs, judged by the faults that hit each", actors=True,
         traced=False, kinds=("kill", "freeze", "drain", "restart", "power"),
     ),
-    "fragile": Offered(
+    "fragile": WorkloadInfo(
         "ftray.chaos.workloads.fragile", "actors, tasks and objects that cannot be recovered; any loss fails it",
         actors=True, recovers=False,
     ),

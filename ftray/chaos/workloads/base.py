@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from random import Random
 
 
-class WrongError(Exception):
+class WrongResultError(Exception):
     """The workload saw an incorrect result, such as a wrong sum or an impossible history. `details` are lines; `check`
     is the check that fails."""
 
@@ -32,7 +32,7 @@ class WrongError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class WorkloadContext:
     """The context of a workload."""
 
     trace: str
@@ -55,7 +55,7 @@ class Place:
 
 
 class Workload(Protocol):
-    """Returned by `make(place)` in each workload module."""
+    """Returned by `make(context)` in each workload module."""
 
     def round(self, number: int) -> None:
         """Runs one round. Raises WrongError, or any error of the work itself."""

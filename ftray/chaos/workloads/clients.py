@@ -16,14 +16,14 @@ from ftray.chaos.checkers.linearizability import check
 from ftray.chaos.checkers.models import Model
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE
 from ftray.chaos.trace import clock_ms
-from ftray.chaos.workloads.base import Place, WrongError
+from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 
 
 class Clients:
     """The clients of one round. `name` names the object."""
 
-    def __init__(self, place: Place, name: str) -> None:
-        self._place = place
+    def __init__(self, context: WorkloadContext, name: str) -> None:
+        self._context = context
         self._name = name
         self._recorder = Recorder()
         self._lock = threading.Lock()
@@ -33,7 +33,7 @@ class Clients:
         """Runs `count` clients, each with a name and a random generator. Re-raises the first client's error."""
         names = [f"client-{index}" for index in range(count)]
         with ThreadPoolExecutor(count) as threads:
-            list(threads.map(client, names, [Random(self._place.rng.random()) for _ in names]))
+            list(threads.map(client, names, [Random(self._context.rng.random()) for _ in names]))
 
     def do(self, who: str, call: Callable[..., Value], action: str, *arguments: Value) -> None:
         """Calls `call(action, *arguments)` and records its start, end and result."""
@@ -49,12 +49,14 @@ class Clients:
         report = check(self._recorder.history(), model)
         if not report.ok:
             text = f"the history of {self._name} is not linearizable"
-            raise WrongError(text, *str(report).splitlines(), check=LINEARIZABLE)
-        self._place.judged[LINEARIZABLE] += self._operations
+            raise WrongResultError(text, *str(report).splitlines(), check=LINEARIZABLE)
+        self._context.judged[LINEARIZABLE] += self._operations
 
     def check_counted_once(self, total: int) -> None:
         """Raises WrongError if a counter that has this total has missed an increment, or counted one twice."""
         report = check_counter(self._recorder.history(), final=total)
         if not report.ok:
-            raise WrongError(f"{self._name} did not count exactly once", *str(report).splitlines(), check=EXACTLY_ONCE)
-        self._place.judged[EXACTLY_ONCE] += self._operations
+            raise WrongResultError(
+                f"{self._name} did not count exactly once", *str(report).splitlines(), check=EXACTLY_ONCE
+            )
+        self._context.judged[EXACTLY_ONCE] += self._operations

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from ftray.chaos import signals
 from ftray.chaos.trace import traced
-from ftray.chaos.workloads.base import Place, Workload, WrongError
+from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.session.spec import run_hooks
 
 LINES = 15
@@ -29,14 +29,16 @@ Hooks = Sequence[tuple[str, str]]
 class Script:
     """Runs the script and its check in subprocesses."""
 
-    def __init__(self, place: Place, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> None:
-        self._place = place
+    def __init__(
+        self, context: WorkloadContext, script: str, check: str, arguments: Sequence[str], hooks: Hooks
+    ) -> None:
+        self._context = context
         self._command = [script, *arguments]
         self._launcher = ["-c", LAUNCHER, json.dumps(hooks)] if hooks else []
         self._check = [check] if check else []
 
     def round(self, number: int) -> None:
-        with traced(self._place.trace, f"script/{self._place.driver}/{number}"):
+        with traced(self._context.trace, f"script/{self._context.driver}/{number}"):
             printed = self._run(self._command, b"", self._launcher)
             if self._check:
                 self._run(self._check, printed)
@@ -51,7 +53,7 @@ class Script:
             if done.returncode < 0:
                 how = signal.Signals(-done.returncode).name
             words = (done.stderr.strip() or done.stdout.strip()).decode("utf-8", "replace").splitlines()
-            raise WrongError(f"{os.path.basename(command[0])} ended with {how}", *words[-LINES:])
+            raise WrongResultError(f"{os.path.basename(command[0])} ended with {how}", *words[-LINES:])
         return done.stdout
 
 
@@ -66,5 +68,5 @@ def launch() -> None:
     exec(code, names)
 
 
-def make(place: Place, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> Workload:
-    return Script(place, script, check, arguments, hooks)
+def make(context: WorkloadContext, script: str, check: str, arguments: Sequence[str], hooks: Hooks) -> Workload:
+    return Script(context, script, check, arguments, hooks)
