@@ -552,7 +552,7 @@ def test_what_cannot_be_cancelled() -> None:
         with pytest.raises(TypeError, match="takes an ObjectRef"):
             ftray.cancel(wrong)  # type: ignore[arg-type]
     slow = ftray.remote(Plain).options(resources={"nowhere": 1}).remote().note.remote(1)
-    with pytest.raises(ValueError, match=r"force=True is not for calls of actors \(Plain\.note\)"):
+    with pytest.raises(ValueError, match=r"force=True is not supported for actor calls \(Plain\.note\)"):
         ftray.cancel(slow, force=True)
     assert ftray.wait([slow], timeout=0)[0] == []  # nothing has happened to it
     for name in ("force", "recursive"):

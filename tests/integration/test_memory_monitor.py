@@ -50,9 +50,9 @@ class TestMonitor:
     def test_its_own_counter_ends_and_the_error_explains(self, tmp_path: Path) -> None:
         with pytest.raises(OutOfMemoryError, match="memory monitor") as caught:
             ftray.get(hog.remote(str(tmp_path), LIMIT_MB + 40, 99), timeout=30)
-        assert counted(str(tmp_path)) == 3  # once, and two repetitions
+        assert counted(str(tmp_path)) == 3  # once, and two retries
         text = str(caught.value)
-        assert "hog was ended 3 times" in text and "400 MiB" in text and "threshold of 95 %" in text
+        assert "hog was killed 3 times" in text and "400 MiB" in text and "threshold of 95 %" in text
 
     def test_what_may_not_be_repeated_is_not(self, tmp_path: Path) -> None:
         with pytest.raises(OutOfMemoryError):

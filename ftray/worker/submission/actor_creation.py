@@ -30,9 +30,9 @@ from ftray.worker.objects.borrowing import value_of
 from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
+from ftray.worker.submission.streams import NONE_PICKLED as NONE_PICKLED
 
 INDEX0 = RETURN_INDEX[0]
-NONE_PICKLED = b"\x80\x05N."
 
 Deps = tuple[tuple[int | str, bytes], ...]
 
@@ -50,18 +50,18 @@ class ActorRegistry(Protocol):
 class CreationWaiter:
     """Counts down a constructor's reference arguments. A failed one ends the wait."""
 
-    __slots__ = ("fn", "left")
+    __slots__ = ("left", "on_ready")
 
-    def __init__(self, left: int, fn: Callable[[], None]) -> None:
+    def __init__(self, left: int, on_ready: Callable[[], None]) -> None:
         self.left = left
-        self.fn = fn
+        self.on_ready = on_ready
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
         if entry.state is FAILED:
             self.left = min(self.left, 1)
         self.left -= 1
         if self.left == 0:
-            self.fn()
+            self.on_ready()
 
 
 class ActorCreator:
@@ -137,11 +137,11 @@ class ActorCreator:
 
         def on_registered(result: Any) -> None:
             if result is None:
-                self._actors.mark_dead(actor_id, GcsUnavailableError(f"actor {name} was not created: no GCS answers"))
+                why = f"actor {name} was not created: the GCS is unreachable"
+                self._actors.mark_dead(actor_id, GcsUnavailableError(why))
             elif result.code and not wait:
-                self._actors.mark_dead(
-                    actor_id, ActorDiedError(f"it was not created: {result.message}", class_name=name)
-                )
+                why = f"it was not created: {result.message}"
+                self._actors.mark_dead(actor_id, ActorDiedError(why, class_name=name))
             else:
                 self.settle_handle(actor_id)
             answer.give(result)
@@ -209,7 +209,7 @@ class ActorCreator:
             self.release_arguments(actor_id)
             self._delete_handle_metadata(actor_id)
             if calls.state != DEAD:
-                self._gcs.command(ActorOutOfScope(actor_id, self._runtime.worker_id), _ignored)
+                self._gcs.command(ActorOutOfScope(actor_id, self._runtime.worker_id), lambda result: None)
             return True
         if actor_id in self.holds and calls.state != DEAD:
             return False  # detached, and it may restart
@@ -220,8 +220,4 @@ class ActorCreator:
         calls = self._actors.calls.get(actor_id)
         if calls is not None and calls.name_kept:
             calls.name_kept = False
-            self._gcs.command(KvDelete(HANDLES, actor_id), _ignored)
-
-
-def _ignored(result: Any) -> None:
-    """Discards a reply that needs no action."""
+            self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)

@@ -1,4 +1,4 @@
-"""Actors called by this process: one channel each, restarts and deaths. For creation, see `actor_creation.py`.
+"""Submits actor calls, and follows the actors' restarts and deaths. For creation, see `actor_creation.py`.
 
 Role: shell around `ownership/calls.py`. The GCS manages actor lifecycles. This process watches the actors it has
 handles to, connects to them, and pushes calls. Handles count as references to the actor's handle object (return 0 of
@@ -72,7 +72,7 @@ class ActorClient:
 
     def __init__(
         self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectPlane, peers: Peers,
-        streams: Streams, outcomes: Outcomes, resolver: DependencyResolver,
+        streams: Streams, tasks: Outcomes, resolver: DependencyResolver,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._gcs = gcs
@@ -80,7 +80,7 @@ class ActorClient:
         self._objects = objects
         self._peers = peers
         self._streams = streams
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._resolver = resolver
         self.calls: dict[bytes, ActorCalls] = {}
         self.unanswered: dict[bytes, list[TaskRecord]] = {}
@@ -141,7 +141,7 @@ class ActorClient:
             self._runtime.flush()
         self._gcs.wait(answer, "ftray.kill")
         if answer.message is None:
-            raise GcsUnavailableError("the actor could not be killed: no GCS answers")
+            raise GcsUnavailableError("the actor could not be killed: the GCS is unreachable")
         self._runtime.check_open()
         # The record update arrives before the reply, unless this process reads too slowly for the watch.
         with self._runtime.lock:
@@ -183,7 +183,7 @@ class ActorClient:
             if calls.pending_max >= 0 and calls.full:
                 raise PendingCallsLimitExceeded(
                     f"{calls.unfinished} calls of this process to actor {calls.name} are unfinished, and "
-                    f"max_pending_calls is {calls.pending_max}: get some of their results before calling on"
+                    f"max_pending_calls is {calls.pending_max}: get some of their results before making more calls"
                 )
             if task.num_returns == 1:
                 runtime.entries[task_id + INDEX0] = Entry(None, "", 1)
@@ -197,7 +197,7 @@ class ActorClient:
             if self._objects.sites is not None:
                 note_site(self._objects.sites, task_id + INDEX0)
             if calls.state == DEAD:
-                self._outcomes.fail(task, death_error(calls))
+                self._tasks.fail(task, death_error(calls))
                 return
             link = calls.link
             if task.deps:
@@ -224,7 +224,7 @@ class ActorClient:
         """Resubmits a finished call whose results are lost."""
         calls: ActorCalls = task.actor
         if calls.state == DEAD:
-            self._outcomes.fail(task, death_error(calls))
+            self._tasks.fail(task, death_error(calls))
         elif not task.deps or self._resolver.wait(task, self._on_resolved):
             calls.resubmit(task)
             self.pump(calls)
@@ -237,7 +237,7 @@ class ActorClient:
             calls.take_out(task)
         self.pump(calls)
         if failed is not None:
-            self._outcomes.fail(task, failed.value)
+            self._tasks.fail(task, failed.value)
 
     def pump(self, calls: ActorCalls) -> None:
         """Sends the calls that are ready."""
@@ -257,7 +257,7 @@ class ActorClient:
                 failed = next((e for _, x in task.deps if (e := entries[x]).state is FAILED), None)
                 if failed is not None:
                     calls.done(task.task_id)
-                    self._outcomes.fail(task, failed.value)
+                    self._tasks.fail(task, failed.value)
                     continue
                 if resolver.has_lost_argument(task):  # an argument was lost and is being reconstructed
                     calls.done(task.task_id)
@@ -288,7 +288,7 @@ class ActorClient:
         kind = type(message)
         if kind is TaskYield:
             yielded_by = calls.inflight.get(message.task_id)  # type: ignore[attr-defined]
-            self._outcomes.yielded(yielded_by, message, payload, calls.worker_id, calls.endpoint)  # type: ignore[arg-type]
+            self._tasks.yielded(yielded_by, message, payload, calls.worker_id, calls.endpoint)  # type: ignore[arg-type]
             return
         task_id: bytes = message.task_id  # type: ignore[attr-defined]
         task = calls.inflight.pop(task_id, None)
@@ -302,11 +302,11 @@ class ActorClient:
             return
         if kind is TaskDone:
             if task.cancelled:
-                self._outcomes.discard_cancelled(task)
+                self._tasks.discard_cancelled(task)
                 return
-            self._outcomes.done(task, payload)
+            self._tasks.done(task, payload)
         elif isinstance(message, TaskReturns):
-            self._outcomes.finish(task, message, payload, calls.worker_id, calls.endpoint)
+            self._tasks.finish(task, message, payload, calls.worker_id, calls.endpoint)
         elif isinstance(message, TaskFailed):
             self._on_raised(calls, task, message, payload)
         else:
@@ -321,20 +321,20 @@ class ActorClient:
             calls.again(task)
             self.pump(calls)
         else:
-            self._outcomes.fail(task, bytes(payload))
+            self._tasks.fail(task, bytes(payload))
 
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""
         link = calls.link
         for task in calls.returned(message.begun):
             error = ActorUnavailableError(
-                f"its node was drained while it ran {calls.name}.{task.method}, which took too long and may not be "
-                "repeated (max_task_retries); it begins again on another node",
+                f"its node was drained while it ran {calls.name}.{task.method}, which took too long and cannot be "
+                "retried (max_task_retries); it restarts on another node",
                 actor_id=calls.actor_id.hex(), class_name=calls.name,
             )  # fmt: skip
-            self._outcomes.fail(task, error)
+            self._tasks.fail(task, error)
         link.tag = None
-        link.close("the actor begins again on another node")
+        link.close("the actor restarts on another node")
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -369,7 +369,7 @@ class ActorClient:
         if calls.state == DEAD:
             if record.detached and record.name:
                 # It has no owner to do this. All watchers send it; the command is idempotent.
-                self._gcs.command(KvDelete(HANDLES, actor_id), _ignored)
+                self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)
             self._on_dead(calls)
         elif record.state == ActorState.ALIVE and 0 <= record.max_restarts <= record.restarts:
             self.creation.release_arguments(actor_id)
@@ -386,10 +386,10 @@ class ActorClient:
         if entry.owner is None and entry.state is PENDING:
             return  # it is being created here
 
-        def settled(object_id: bytes, entry: Entry) -> None:
-            self._gcs.actor(calls.actor_id, lambda record: read(record, entry))
+        def on_settled(object_id: bytes, entry: Entry) -> None:
+            self._gcs.actor(calls.actor_id, lambda record: on_read(record, entry))
 
-        def read(record: ActorRecord | None, entry: Entry) -> None:
+        def on_read(record: ActorRecord | None, entry: Entry) -> None:
             if self.calls.get(calls.actor_id) is not calls or calls.incarnation >= 0:
                 return
             if record is not None:
@@ -399,9 +399,9 @@ class ActorClient:
             self._runtime.flush()
 
         if entry.state is PENDING:
-            self._objects.hang(handle_id, entry, waiting.Callback(settled))
+            self._objects.hang(handle_id, entry, waiting.Callback(on_settled))
         else:
-            settled(handle_id, entry)
+            on_settled(handle_id, entry)
 
     def _connect(self, calls: ActorCalls, again: bool = False) -> None:
         """Connects to the actor's current process. Calls wait for the connection or the next incarnation."""
@@ -461,18 +461,15 @@ class ActorClient:
     def _fail_unanswered(self, calls: ActorCalls, survived: bool = False) -> None:
         for task in self.unanswered.pop(calls.actor_id, ()):
             if calls.state == DEAD:
-                self._outcomes.fail(task, death_error(calls, task))
+                self._tasks.fail(task, death_error(calls, task))
             else:
                 cause = cause_of(self._last_deaths.get(calls.actor_id))
                 how = f". Its {cause.describe()}".rstrip(".\n") if cause is not None else ""
                 what = f"its process died while it ran {calls.name}.{task.method}; it is being restarted{how}"
                 if survived:
-                    what = f"the connection to it broke while it ran {calls.name}.{task.method}, which it may have done"
-                error = ActorUnavailableError(
-                    what,
-                    actor_id=calls.actor_id.hex(), class_name=calls.name,
-                )  # fmt: skip
-                self._outcomes.fail(task, error)
+                    what = f"the connection to it broke during {calls.name}.{task.method}, which may have completed"
+                error = ActorUnavailableError(what, actor_id=calls.actor_id.hex(), class_name=calls.name)
+                self._tasks.fail(task, error)
 
     def _on_dead(self, calls: ActorCalls) -> None:
         if calls.link is not None:
@@ -482,7 +479,7 @@ class ActorClient:
             link.close("the actor is dead")
         self._fail_unanswered(calls)
         for task in calls.take_all():
-            self._outcomes.fail(task, death_error(calls))
+            self._tasks.fail(task, death_error(calls))
         self.creation.release_arguments(calls.actor_id)
         self._runtime.run_effects()
 
@@ -510,7 +507,3 @@ class ActorClient:
                 if task.task_id == task_id:
                     return f"{calls.name}.{task.method}, which waits for the actor ({self.describe_state(calls)})"
         return ""
-
-
-def _ignored(result: Any) -> None:
-    """Discards a reply that needs no action."""

@@ -52,7 +52,7 @@ class Submission:
         actors_type: type[ActorClient] = ActorClient, canceller_type: type[Canceller] = Canceller,
     ) -> None:  # fmt: skip
         def dispatch() -> None:
-            self.submitter.after()
+            self.submitter.dispatch()
 
         def ownership_transfer() -> OwnershipTransfer:
             from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
@@ -71,27 +71,27 @@ class Submission:
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
         self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter)
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
-        self.outcomes = outcomes = Outcomes(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
-        resolver = DependencyResolver(runtime, objects, streams, outcomes, logic, recovery)
+        self.outcomes = tasks = Outcomes(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
+        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery)
         self.groups = groups = Groups(
-            runtime, gcs, dispatcher, outcomes, lambda cls: self.leases.on_group_created(cls), dispatch
+            runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
         )
-        self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, outcomes, logic, groups, dispatch)
+        self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, tasks, logic, groups, dispatch)
         attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
         self.submitter: Submitter = submitter_type(
-            runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, outcomes, logic, recovery,
+            runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, tasks, logic, recovery,
             resolver, leases, attempts,
         )  # fmt: skip
         submitter = self.submitter
-        oom = OomRetries(runtime, raylet, outcomes, submitter)
+        oom = OomRetries(runtime, raylet, tasks, submitter)
         self.failures = failures = WorkerFailures(
-            runtime, raylet, dispatcher, retries, outcomes, logic, recovery, groups, attempts, submitter, oom
+            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
         )
-        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, outcomes, resolver)
-        self.canceller = canceller_type(runtime, peers, outcomes, attempts, submitter, actors)
+        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
+        self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
-        resubmitter.connect(streams, outcomes, submitter, failures, actors, self.canceller)
+        resubmitter.connect(streams, tasks, submitter, failures, actors, self.canceller)
         submitter.on_lease_lost = failures.on_lease_lost
         objects.recovery, objects.reconstruction = recovery, logic
         objects.describe = partial(describe, runtime, submitter, actors)

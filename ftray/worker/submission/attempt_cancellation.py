@@ -16,10 +16,7 @@ from __future__ import annotations
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import (
-    CancelTask,
-    KillWorker,
-)
+from ftray.wire.messages import CancelTask, KillWorker
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

@@ -18,10 +18,7 @@ from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.ownership.task_index import QueueIndex
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import (
-    CancelObject,
-    CancelTask,
-)
+from ftray.wire.messages import CancelObject, CancelTask
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorClient
@@ -37,12 +34,12 @@ class Canceller:
     """Finds a submitted task and cancels it."""
 
     def __init__(
-        self, runtime: Runtime, peers: Peers, outcomes: Outcomes, attempts: AttemptCanceller, submitter: Submitter,
+        self, runtime: Runtime, peers: Peers, tasks: Outcomes, attempts: AttemptCanceller, submitter: Submitter,
         actors: ActorClient,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._peers = peers
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._attempts = attempts
         self._submitter = submitter
         self._actors = actors
@@ -57,9 +54,9 @@ class Canceller:
         Raises TypeError for an actor's handle object, ValueError for a `put` and for force on an actor call owned here.
         """
         if object_id[16:] == PUT_INDEX:
-            raise ValueError("the object was made by ftray.put: there is no task that could be cancelled")
+            raise ValueError("the object was created by ftray.put: there is no task to cancel")
         if object_id[16:] == RETURN_INDEX[0] and object_id[:16] in self._actors.calls:
-            raise TypeError("the creation of an actor cannot be cancelled: end the actor with ftray.kill")
+            raise TypeError("the creation of an actor cannot be cancelled: use ftray.kill")
         entry = self._runtime.entries.get(object_id)
         if entry is None or not self._may_be_running(object_id, entry):
             return
@@ -72,7 +69,7 @@ class Canceller:
 
     def _may_be_running(self, object_id: bytes, entry: Entry) -> bool:
         """Whether an object's task may still run: a generator may already have yielded the object."""
-        return entry.state is PENDING or object_id[:16] in self._outcomes.partial
+        return entry.state is PENDING or object_id[:16] in self._tasks.partial
 
     def cancel_task(self, task_id: bytes, force: bool, recursive: bool) -> None:
         """Cancels a task submitted here, if it has not ended. Raises ValueError for force on an actor call."""
@@ -82,11 +79,11 @@ class Canceller:
         task, lease = found
         if force and task.actor is not None:
             raise ValueError(
-                f"force=True is not for calls of actors ({task.function.name}): it would end the actor with all its "
-                "state; use ftray.kill for that, or force=False"
+                f"force=True is not supported for actor calls ({task.function.name}): it would kill the actor. "
+                "Use force=False, or ftray.kill"
             )
         self._cancel(task, lease, force, recursive)
-        self._submitter.after()
+        self._submitter.dispatch()
 
     def on_cancel_object(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
@@ -98,7 +95,7 @@ class Canceller:
             task, lease = found
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, lease, message.force and task.actor is None, message.recursive)
-            self._submitter.after()
+            self._submitter.dispatch()
             self._runtime.flush()
 
     def cancel_children(self, parent_id: bytes, attempt: int, force: bool) -> None:
@@ -114,7 +111,7 @@ class Canceller:
         for task, lease in found:
             self._cancel(task, lease, force and task.actor is None, True)
         if found:
-            self._submitter.after()
+            self._submitter.dispatch()
 
     def _find_under(self, prefixes: tuple[bytes, ...]) -> list[tuple[TaskRecord, Lease | None]]:
         """Unfinished tasks with one of these id prefixes, and the leases they were pushed to."""
@@ -159,7 +156,7 @@ class Canceller:
                 self._attempts.send(calls.worker_id, calls.endpoint, message)
             return
         submitter.unfinished.pop(task.task_id, None)
-        parked = self._outcomes.unpark(task)
+        parked = self._tasks.unpark(task)
         if calls is not None:
             task.cancelled = True
             if any(task is each for each in self._actors.unanswered.get(calls.actor_id, ())):
@@ -168,7 +165,7 @@ class Canceller:
         elif not task.deps_left and not parked:
             submitter.dispatcher.cancel_queued(task)
         task.cancelled = True
-        self._outcomes.fail(task, None)
+        self._tasks.fail(task, None)
         if calls is not None:
             self._actors.pump(calls)
 

@@ -15,14 +15,7 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
-from ftray.wire.messages import (
-    Dependency,
-    PushActorTask,
-    PushTask,
-    Value,
-    decode,
-    encode,
-)
+from ftray.wire.messages import Dependency, PushActorTask, PushTask, Value, decode, encode
 from ftray.worker.objects.access import ObjectPlane
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.state import Runtime
@@ -67,17 +60,17 @@ class DependencyResolver:
     """Resolves a task's top-level references, and inlines the small values."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectPlane, streams: Streams, outcomes: Outcomes,
+        self, runtime: Runtime, objects: ObjectPlane, streams: Streams, tasks: Outcomes,
         reconstruction: Reconstruction, recovery: Recovery,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
         self._streams = streams
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
         self.entries = runtime.entries
-        self.unfinished = outcomes.unfinished
+        self.unfinished = tasks.unfinished
 
     def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
         """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
@@ -89,7 +82,7 @@ class DependencyResolver:
         if task.deps_left:
             self.unfinished[task.task_id] = task
         elif failed is not None:
-            self._outcomes.fail(task, failed.value)
+            self._tasks.fail(task, failed.value)
         return failed is None
 
     def has_lost_argument(self, task: TaskRecord) -> bool:

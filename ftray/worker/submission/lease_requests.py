@@ -14,12 +14,7 @@ from ftray.ids import group_of_resource
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.reconstruction import Reconstruction
-from ftray.wire.messages import (
-    LeaseDemand,
-    LeaseEnvironmentFailed,
-    LeaseInfeasible,
-    ReturnLeases,
-)
+from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
 from ftray.wire.store_messages import Whereabouts
 from ftray.worker.objects.access import ObjectPlane
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -48,13 +43,13 @@ class LeaseRequests:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, objects: ObjectPlane, dispatcher: TaskDispatcher,
-        outcomes: Outcomes, reconstruction: Reconstruction, groups: Groups, dispatch: Callable[[], None],
+        tasks: Outcomes, reconstruction: Reconstruction, groups: Groups, dispatch: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
         self._objects = objects
         self._dispatcher = dispatcher
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._reconstruction = reconstruction
         self._groups = groups
         self._dispatch = dispatch
@@ -112,7 +107,7 @@ class LeaseRequests:
             return
         if cls.speculative:
             for backup in self._dispatcher.withdraw(cls.class_id):
-                self._outcomes.backups.lose(backup)
+                self._tasks.backups.lose(backup)
             self._dispatch()
             return
         if not message.missing:
@@ -149,7 +144,7 @@ class LeaseRequests:
             why = never_fitted(missing, after_ms) if after_ms and not cls.group else missing
             for task in self._dispatcher.withdraw(cls.class_id):
                 error = TaskUnschedulableError(f"{task.function.name} cannot be scheduled: {why}")
-                self._outcomes.fail(task, error)
+                self._tasks.fail(task, error)
             self._dispatch()
 
         self._runtime.reactor.call_later(after_ms, fail)
@@ -159,7 +154,7 @@ class LeaseRequests:
         if _needs_only_group_resources(cls):
             self.infeasible_classes.pop(cls.class_id, None)
         elif cls.class_id in self.infeasible_classes:
-            self.infeasible_classes[cls.class_id] = "no bundle of its placement group has what it needs"
+            self.infeasible_classes[cls.class_id] = "no bundle of its placement group has the required resources"
             self.fail_if_still_infeasible(cls, self._runtime.config.infeasible_timeout_ms)
 
     def on_environment_failed(self, message: LeaseEnvironmentFailed) -> None:
@@ -172,5 +167,5 @@ class LeaseRequests:
             log.warning("the runtime environment of %s could not be set up: %s", cls.name, message.error)
         for task in tasks:
             text = f"the runtime environment of {task.function.name} could not be set up: {message.error}"
-            self._outcomes.fail(task, RuntimeEnvSetupError(text))
+            self._tasks.fail(task, RuntimeEnvSetupError(text))
         self._dispatch()

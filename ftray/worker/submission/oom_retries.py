@@ -30,10 +30,10 @@ class Drained(str):
 class OomRetries:
     """Counts OOM kills per task, and schedules the retries."""
 
-    def __init__(self, runtime: Runtime, raylet: RayletClient, outcomes: Outcomes, submitter: Submitter) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: Outcomes, submitter: Submitter) -> None:
         self._runtime = runtime
         self._raylet = raylet
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._submitter = submitter
 
     def on_kill_announced(self, message: WorkerDoomed) -> None:
@@ -50,21 +50,21 @@ class OomRetries:
             self._retry_after_drain(lease, task)
             return
         config = self._runtime.config
-        kills = self._outcomes.oom_kills.get(task.task_id, 0)
+        kills = self._tasks.oom_kills.get(task.task_id, 0)
         allowed = config.task_oom_retries
         if task.cancelled or task.retries_left == 0 or 0 <= allowed <= kills:
-            self._outcomes.oom_kills.pop(task.task_id, None)
+            self._tasks.oom_kills.pop(task.task_id, None)
             times = f" {kills + 1} times" if kills else ""
-            self._outcomes.fail(task, OutOfMemoryError(f"{task.function.name} was ended{times}: {lease.doomed}"))
+            self._tasks.fail(task, OutOfMemoryError(f"{task.function.name} was killed{times}: {lease.doomed}"))
             return
         pause_ms = min(config.task_oom_pause_ms * 2**kills, PAUSE_MAX_MS)
         log.warning(
-            "%s was ended for want of memory, and runs again in %.1f s (repetition %d of %s): %s",
-            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "any number", lease.doomed,
+            "%s was killed for lack of memory, and is retried in %.1f s (retry %d of %s): %s",
+            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "unlimited", lease.doomed,
         )  # fmt: skip
-        self._outcomes.oom_kills[task.task_id] = kills + 1
+        self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
-        self._outcomes.parked[task.task_id] = task, "rests after its worker was ended for want of memory"
+        self._tasks.parked[task.task_id] = task, "waits to be retried after an out-of-memory kill"
         self._runtime.reactor.call_later(pause_ms, lambda: self._requeue(task))
 
     def _retry_after_drain(self, lease: Lease, task: TaskRecord) -> None:
@@ -72,12 +72,12 @@ class OomRetries:
             task.next_attempt()
             self._submitter.dispatcher.requeue([task])
             return
-        why = f"{task.function.name} was ended, and may not run again (max_retries=0): {lease.doomed}"
-        self._outcomes.fail(task, WorkerCrashedError(why))
+        why = f"{task.function.name} was killed, and cannot be retried (max_retries=0): {lease.doomed}"
+        self._tasks.fail(task, WorkerCrashedError(why))
 
     def _requeue(self, task: TaskRecord) -> None:
-        if not self._outcomes.unpark(task) or self._runtime.closed:
+        if not self._tasks.unpark(task) or self._runtime.closed:
             return
         self._submitter.dispatcher.requeue([task])
-        self._submitter.after()
+        self._submitter.dispatch()
         self._runtime.flush()

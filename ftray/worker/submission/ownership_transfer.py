@@ -197,6 +197,6 @@ class OwnershipTransfer:
             endpoint = endpoint or received.lines.get(worker_id, ("",))[0]
             if endpoint:
                 self._peers.link_to(worker_id, endpoint)  # a holder that considers this process dead reports that
-            self._liveness.lost(worker_id, endpoint, "its connection to the former process has ended", node_id)
+            self._liveness.lost(worker_id, endpoint, "its connection to the previous owner process has closed", node_id)
         self._raylet.send(Inherited())
         self._runtime.flush()

@@ -47,13 +47,13 @@ class Groups:
     class of a group that has all its bundles; `dispatch` carries out the dispatcher's decisions."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, outcomes: Outcomes,
+        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, tasks: Outcomes,
         on_created: Callable[[ClassQueue], None], dispatch: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._gcs = gcs
         self._dispatcher = dispatcher
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._on_created = on_created
         self._dispatch = dispatch
         self._watched: dict[bytes, _WatchedGroup] = {}
@@ -141,7 +141,7 @@ class Groups:
         for lease in list(cls.leases.values()):
             self._dispatcher.close(lease)
         for task in self._dispatcher.withdraw(cls.class_id):
-            self._outcomes.fail(task, self.error(task))
+            self._tasks.fail(task, self.error(task))
 
     def fail_removed(self) -> None:
         """`fail_queued` for each class that requests leases: tasks may since have become ready, or be retrying."""
@@ -155,13 +155,13 @@ class Groups:
         `otherwise`."""
         cls: ClassQueue = tasks[0].cls
 
-        def read(record: GroupRecord | None) -> None:
+        def on_read(record: GroupRecord | None) -> None:
             self._if_removed(cls.group, record)
             if self.is_removed(cls):
                 for task in tasks:
-                    self._outcomes.fail(task, self.error(task))
+                    self._tasks.fail(task, self.error(task))
             else:
                 otherwise(tasks)
             self._runtime.flush()
 
-        self._gcs.group(cls.group, read)
+        self._gcs.group(cls.group, on_read)

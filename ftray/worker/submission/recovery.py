@@ -44,13 +44,14 @@ class Recovery:
     """Each `on_` method is the event of that name in `Reconstruction`."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, store: StoreClient, logic: Reconstruction, tasks: TaskResubmitter
-    ) -> None:
+        self, runtime: Runtime, raylet: RayletClient, store: StoreClient, logic: Reconstruction,
+        resubmitter: TaskResubmitter,
+    ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
         self._store = store
         self._logic = logic
-        self._tasks = tasks
+        self._resubmitter = resubmitter
         self._busy = False
         self.lineage = logic.lineage
 
@@ -141,12 +142,12 @@ class Recovery:
             self._copy_here(effect.object_ids)
         elif isinstance(effect, Resubmit):
             if self._logic.on_submitting(effect.task):
-                log.debug("%s runs again, because its result is lost", effect.task.function.name)
-                self._tasks.resubmit(effect.task)
+                log.debug("%s is resubmitted to reconstruct its result", effect.task.function.name)
+                self._resubmitter.resubmit(effect.task)
         elif isinstance(effect, RestartGenerator):
-            self._tasks.restart_generator(effect.task, effect.attempt)
+            self._resubmitter.restart_generator(effect.task, effect.attempt)
         elif isinstance(effect, Abandon):
-            self._tasks.abandon(effect.task)
+            self._resubmitter.abandon(effect.task)
         else:
             assert_never(effect)
 

@@ -18,12 +18,12 @@ class Resubmitter:
     """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
 
     def connect(
-        self, streams: Streams, outcomes: Outcomes, submitter: Submitter, failures: WorkerFailures, actors: ActorClient,
+        self, streams: Streams, tasks: Outcomes, submitter: Submitter, failures: WorkerFailures, actors: ActorClient,
         canceller: Canceller,
     ) -> None:  # fmt: skip
         """Completes the construction: these components depend on the recovery logic, which needs this object."""
         self._streams = streams
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._submitter = submitter
         self._failures = failures
         self._actors = actors
@@ -34,7 +34,7 @@ class Resubmitter:
         return found[0] if found is not None else self._streams.unfinished(task_id)
 
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
-        return self._outcomes.is_to_come(task, object_id)
+        return self._tasks.will_yield(task, object_id)
 
     def resubmit(self, task: TaskRecord) -> None:
         submitter = self._submitter
@@ -42,7 +42,7 @@ class Resubmitter:
             self._actors.resubmit(task)
         elif not (task.deps and submitter.waits(task)):
             submitter.dispatcher.enqueue(task)
-            submitter.after()
+            submitter.dispatch()
 
     def restart_generator(self, task: TaskRecord, attempt: int) -> None:
         running, lease = self._canceller.find(task.task_id) or (None, None)
@@ -56,9 +56,9 @@ class Resubmitter:
     def abandon(self, task: TaskRecord) -> None:
         if self.find(task.task_id) is not task:
             return
-        self._outcomes.partial.pop(task.task_id, None)
+        self._tasks.partial.pop(task.task_id, None)
         if task.actor is None:
-            self._outcomes.abandon(task)
+            self._tasks.abandon(task)
         else:
             task.cancelled = True
             task.actor.take_out(task)

@@ -170,9 +170,7 @@ class Streams:
             else:
                 self._new_head(record)
             if value.refs:
-                inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
-                token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-                self._runtime.table.receive_contained(head_id, inner, token)
+                self.hold_contained(head_id, message, worker_id, endpoint, extend=False)
                 self._runtime.run_effects()
             if value.kind == kinds.INLINE:
                 self._runtime.states.resolve(head_id, head, payload)
@@ -197,15 +195,21 @@ class Streams:
         if entry is None or entry.state is not PENDING or entry is record.head:
             return False
         if message.value.refs:
-            inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
-            self._runtime.table.receive_contained(
-                object_id, inner, (worker_id, endpoint, message.task_id, message.attempt, message.index), extend=True
-            )
+            self.hold_contained(object_id, message, worker_id, endpoint)
             self._runtime.run_effects()
         self._objects.take_value(object_id, message.value, payload)
         return True
 
-    def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
+    def hold_contained(
+        self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str, extend: bool = True
+    ) -> None:
+        """Takes over the references inside an item."""
+        if message.value.refs:
+            inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
+            token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
+            self._runtime.table.receive_contained(object_id, inner, token, extend=extend)
+
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether the current attempt has yet to reach this item, which an earlier attempt yielded."""
         record = self.records.get(task.task_id)
         if record is None or record.task is None:
@@ -243,7 +247,7 @@ class Streams:
         task.forbid_retries()
         self.failed(task, FtrayError(f"{task.function.name} failed: {why}"))
 
-    def read_all(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
+    def ack_unread(self, message: TaskYield, worker_id: bytes, endpoint: str, close: bool) -> None:
         """Acknowledges an item of an attempt that has no reader, so its generator continues or closes. A cancelled one
         must be closed, since the cancellation may have reached the worker before the task did."""
         link = self._peers.link_to(worker_id, endpoint)
@@ -462,7 +466,7 @@ class Streams:
     # --- no reader left ----------------------------------------------------------------------------------------------
 
     def let_go(self, object_id: bytes, record: StreamRecord) -> None:
-        """The handle has been freed, or the completion while it was pending. From `ObjectPlane.freed`."""
+        """The handle has been freed, or the completion while it was pending."""
         state = record.state
         if object_id[16:] == HANDLE_INDEX.to_bytes(4, "little"):
             unread = state.leave()

@@ -1,7 +1,7 @@
 """Handles the outcomes of tasks and actor calls: results, failures and yielded items.
 
-Role: shell, in the owner, under the core's lock. Replies to tasks and actor calls arrive here.
-Results go into the reference table, and the task's lineage is kept (`recovery.py`).
+Role: shell, in the owner, under the core's lock. Replies to tasks and actor calls arrive here. Results go
+into the reference table, and the task's lineage is kept (`recovery.py`).
 """
 
 from __future__ import annotations
@@ -98,23 +98,17 @@ class Outcomes:
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
         if current and self._reconstruction.wants_item(task, message.index):
-            self._hold_contained(object_id, message, worker_id, endpoint)
+            self._streams.hold_contained(object_id, message, worker_id, endpoint)
         else:
             self._reject_item(object_id, message, worker_id, endpoint)
         item = Location(value.node_id, value.size) if value.kind == kinds.IN_STORE else payload
         continues = current and self._recovery.on_replayed(task, message.index, item)
-        self._streams.read_all(message, worker_id, endpoint, close=not continues)
+        self._streams.ack_unread(message, worker_id, endpoint, close=not continues)
         self._runtime.run_effects()
 
     def _accept_item(self, object_id: bytes, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str) -> None:
-        self._hold_contained(object_id, message, worker_id, endpoint)
+        self._streams.hold_contained(object_id, message, worker_id, endpoint)
         self._objects.take_value(object_id, message.value, payload)
-
-    def _hold_contained(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
-        if message.value.refs:
-            inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in message.value.refs]
-            token = (worker_id, endpoint, message.task_id, message.attempt, message.index)
-            self._runtime.table.receive_contained(object_id, inner, token, extend=True)
 
     def _reject_item(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         if message.value.refs:
@@ -130,7 +124,7 @@ class Outcomes:
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
             self._reconstruction.on_made_again(attempt, message.index)
-        self._streams.read_all(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
+        self._streams.ack_unread(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
         entry = self._runtime.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
             self._accept_item(object_id, message, payload, lease.worker_id, lease.endpoint)
@@ -171,11 +165,11 @@ class Outcomes:
         if unused:
             self._objects.free_run(unused, node_id, attempt)
 
-    def is_to_come(self, task: TaskRecord, object_id: bytes) -> bool:
+    def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether one of our generator tasks is about to yield this object again, because it died with its items and is
         being retried."""
         if task.num_returns < 0:
-            return self._streams.is_to_come(task, object_id)
+            return self._streams.will_yield(task, object_id)
         attempt, newest = self.partial.get(task.task_id, (-1, -1))
         return attempt >= 0 and (attempt < task.attempt or newest < int.from_bytes(object_id[16:], "little"))
 

@@ -66,7 +66,7 @@ class Submitter:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, objects: ObjectPlane, peers: Peers,
-        dispatcher: TaskDispatcher, retries: Retries, streams: Streams, outcomes: Outcomes,
+        dispatcher: TaskDispatcher, retries: Retries, streams: Streams, tasks: Outcomes,
         reconstruction: Reconstruction, recovery: Recovery, resolver: DependencyResolver, leases: LeaseRequests,
         attempts: AttemptCanceller,
     ) -> None:  # fmt: skip
@@ -78,7 +78,7 @@ class Submitter:
         self.dispatcher = dispatcher
         self._retries = retries
         self._streams = streams
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
         self._resolver = resolver
@@ -86,7 +86,7 @@ class Submitter:
         self.attempts = attempts
         self.channels: dict[bytes, Link] = {}
         """Worker -> open task channel, reused across leases."""
-        self.unfinished, self.parked, self.backups = outcomes.unfinished, outcomes.parked, outcomes.backups
+        self.unfinished, self.parked, self.backups = tasks.unfinished, tasks.parked, tasks.backups
         self.infeasible_classes = leases.infeasible_classes
         self._linger_ticks = max(1, runtime.config.lease_linger_ms // runtime.config.recall_after_ms)
         self._watched = retries.nodes.watched
@@ -150,7 +150,7 @@ class Submitter:
 
     def _on_resolved(self, task: TaskRecord, failed: Entry | None) -> None:
         if failed is not None:
-            self._outcomes.fail(task, failed.value)
+            self._tasks.fail(task, failed.value)
             return
         if self._reconstruction.enabled:
             if self._resolver.has_lost_argument(task) and self.waits(task):
@@ -243,21 +243,21 @@ class Submitter:
         self.infeasible_classes.pop(message.class_id, None)
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
         dispatcher.grant(message.class_id, lease, message.once)
-        self.after()
+        self.dispatch()
         self._runtime.tick_soon()
 
     def on_reclaim(self, message: LeaseReclaim) -> None:
         self.dispatcher.reclaim(message.lease_id)
-        self.after()
+        self.dispatch()
 
-    def after(self) -> None:
+    def dispatch(self) -> None:
         """Carries out everything that the dispatcher has decided."""
         dispatcher = self.dispatcher
         if dispatcher.ended:
             ended, dispatcher.ended = dispatcher.ended, []
             for task in ended:
                 if task.original is None:
-                    self._outcomes.fail(task, cancelled_error(task))
+                    self._tasks.fail(task, cancelled_error(task))
                 elif (original := self.backups.lose(task)) is not None:
                     self._retries.requeue_unstarted([original])
         self.push()
@@ -277,7 +277,7 @@ class Submitter:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
         if self._watched:
             busy |= self._tick_node_failures()
-        self.after()
+        self.dispatch()
         if self.dispatcher.lagging:
             self._leases.send()
         return busy or bool(self.unfinished)
@@ -313,7 +313,7 @@ class Submitter:
             if need < cls.want:
                 cls.want = need
                 dispatcher.demands[cls.class_id] = cls
-        self.after()
+        self.dispatch()
 
     def prepare_environment(self, environment: str) -> None:
         """Asks the node to prefetch a runtime environment before a task needs it. Not under the lock."""
@@ -337,21 +337,21 @@ class Submitter:
                 task = self._on_returned(lease, task)
             if task is not None:
                 if task.cancelled:
-                    self._outcomes.discard_cancelled(task)
-                    self.after()
+                    self._tasks.discard_cancelled(task)
+                    self.dispatch()
                     return
-                self._outcomes.done(task, payload)
+                self._tasks.done(task, payload)
             if dispatcher.pushes or dispatcher.returns or self.backups.cancels:
-                self.after()
+                self.dispatch()
         elif isinstance(message, TaskYield):
             task = lease.inflight.get(message.task_id)
             if task is not None and task.original is not None:
                 replay = task.rerun and task.num_returns < 0  # wins with its first item, since none counts yet
                 if task.cancelled or (not replay and message.index < self._streams.kept(task)):
-                    self._outcomes.replayed(lease, task, message, payload)
+                    self._tasks.replayed(lease, task, message, payload)
                     return
                 task = self.backups.win(task)  # the next tick cancels the others
-            self._outcomes.yielded(task, message, payload, lease.worker_id, lease.endpoint)
+            self._tasks.yielded(task, message, payload, lease.worker_id, lease.endpoint)
         elif isinstance(message, TaskReturns):
             if message.exits:
                 self.channels.pop(lease.worker_id, None)
@@ -361,8 +361,8 @@ class Submitter:
             if task is not None and (task.original is not None or self._watched):
                 task = self._on_returned(lease, task, message)
             if task is not None:
-                self._outcomes.finish(task, message, payload, lease.worker_id, lease.endpoint)
-            self.after()
+                self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
+            self.dispatch()
         elif isinstance(message, TaskFailed):
             if message.exits:
                 self.channels.pop(lease.worker_id, None)
@@ -376,7 +376,7 @@ class Submitter:
                 self.attempts.on_not_running(lease, message.task_id)
             if task is not None:
                 self._on_raised(lease, task, message, payload)
-            self.after()
+            self.dispatch()
         elif isinstance(message, TasksReturned):
             if message.owns:
                 self.dispatcher.owns(lease)
@@ -385,7 +385,7 @@ class Submitter:
                 if entry is not None and entry.owner is not None and entry.state is IN_STORE:
                     self._objects.report_unreadable(object_id, entry, "a worker could not read it")
             self.dispatcher.handed_back(lease, message.task_ids, message.blocked)
-            self.after()
+            self.dispatch()
         else:
             self._runtime.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")
 
@@ -393,17 +393,17 @@ class Submitter:
         """Returns the task if this attempt's result counts."""
         task = attempt if attempt.original is None else self.backups.win(attempt)
         if task is None:
-            self._outcomes.discard(lease, attempt, message)
+            self._tasks.discard(lease, attempt, message)
         else:
             self._retries.nodes.on_success(task, lease.node_id)
         return task
 
     def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        task = self._outcomes.on_attempt_ended(lease, attempt, final=not is_retriable(attempt, message))
+        task = self._tasks.on_attempt_ended(lease, attempt, final=not is_retriable(attempt, message))
         if task is not None:
             task.cancelled = task.cancelled or message.cancelled
             if not self._retries.on_exception(lease, task, message, self._runtime.reactor.now_ms()):
-                self._outcomes.fail(task, bytes(payload))
+                self._tasks.fail(task, bytes(payload))
 
     def on_closed(self, link: Link, reason: str) -> None:
         lease = link.tag

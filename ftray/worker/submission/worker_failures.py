@@ -15,10 +15,7 @@ from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import (
-    AskDeathCause,
-    KillWorker,
-)
+from ftray.wire.messages import AskDeathCause, KillWorker
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
@@ -33,7 +30,7 @@ class WorkerFailures:
     """Gives up the leases of dead or unreachable workers, and decides the fate of their tasks."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, outcomes: Outcomes,
+        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: Outcomes,
         reconstruction: Reconstruction, recovery: Recovery, groups: Groups, attempts: AttemptCanceller,
         submitter: Submitter, oom: OomRetries,
     ) -> None:  # fmt: skip
@@ -41,7 +38,7 @@ class WorkerFailures:
         self._raylet = raylet
         self._dispatcher = dispatcher
         self._retries = retries
-        self._outcomes = outcomes
+        self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
         self._groups = groups
@@ -66,10 +63,10 @@ class WorkerFailures:
         """The cluster has other nodes, and these are suspect."""
         self._retries.has_peers = True
         self._recovery.enable()
-        self._outcomes.backups.on_suspects(suspects)
+        self._tasks.backups.on_suspects(suspects)
         if self._recovery.on_suspects(suspects):
             self._submitter.wait_for_lost_arguments()
-        self._submitter.after()
+        self._submitter.dispatch()
         self._runtime.flush()
 
     def on_node_dead(self, node_id: bytes, why: str) -> None:
@@ -83,10 +80,10 @@ class WorkerFailures:
         for link in list(self._submitter.channels.values()):
             if isinstance(link.tag, Lease) and link.tag.node_id == node_id:
                 reactor.drop(link, why)
-        self._outcomes.backups.on_suspects(self._reconstruction.suspects)
+        self._tasks.backups.on_suspects(self._reconstruction.suspects)
         if self._reconstruction.enabled:
             self._submitter.wait_for_lost_arguments()
-        self._submitter.after()
+        self._submitter.dispatch()
 
     def on_lease_lost(self, lease: Lease, reason: str) -> None:
         """The worker died: its tasks are retried elsewhere, or fail with the cause of death."""
@@ -100,11 +97,11 @@ class WorkerFailures:
         tasks: list[TaskRecord] = []
         running: TaskRecord | None = None
         for index, attempt in enumerate(attempts):
-            task = self._outcomes.on_attempt_ended(lease, attempt)
+            task = self._tasks.on_attempt_ended(lease, attempt)
             if task is None:
                 self.interrupted[lease.node_id] += lease.node_lost
             elif task.cancelled:
-                self._outcomes.fail(task, None)
+                self._tasks.fail(task, None)
             elif index == 0 and lease.doomed:
                 self._oom.on_killed(lease, task)
             else:
@@ -117,7 +114,7 @@ class WorkerFailures:
 
         # A dying node closes worker connections before it is known to be dead: ask whether worker or node died.
         def on_cause(message: Any, payload: Any) -> None:
-            left = [task for task in tasks if self._outcomes.unpark(task)]
+            left = [task for task in tasks if self._tasks.unpark(task)]
             if message is not None:
                 lease.node_lost = message.node_lost
                 self._retry(lease, left, running if running in left else None, reason)
@@ -127,9 +124,9 @@ class WorkerFailures:
             self._raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
             self._retry(lease, tasks, running, reason)
             return
-        self._outcomes.parked.update((task.task_id, (task, "waits to learn why its worker died")) for task in tasks)
+        self._tasks.parked.update((task.task_id, (task, "waits for its worker's exit status")) for task in tasks)
         self._raylet.request(ask, on_cause)
-        self._submitter.after()
+        self._submitter.dispatch()
         self._runtime.flush()
 
     def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
@@ -147,12 +144,12 @@ class WorkerFailures:
             self._groups.fail_queued(lease.cls)
         for task in [task for task in failing if self._reconstruction.is_provisional(task)]:
             failing.remove(task)  # at once: it could not be abandoned while it waits for the cause of death
-            self._outcomes.fail(task, WorkerCrashedError(reason))
+            self._tasks.fail(task, WorkerCrashedError(reason))
         if failing and lease.cls.group:
             self._groups.on_worker_died(failing, lambda left: self._fail_with_cause(left, lease.worker_id, reason))
         elif failing:
             self._fail_with_cause(failing, lease.worker_id, reason)
-        self._submitter.after()
+        self._submitter.dispatch()
         self._runtime.flush()
 
     def _fail_with_cause(self, tasks: list[TaskRecord], worker_id: bytes, reason: str) -> None:
@@ -166,7 +163,7 @@ class WorkerFailures:
                 text = cause
                 if isinstance(cause, DeathCause):
                     text = dataclasses.replace(cause, what=task.function.name)
-                self._outcomes.fail(task, WorkerCrashedError(text))
+                self._tasks.fail(task, WorkerCrashedError(text))
             self._runtime.flush()
 
         self._raylet.request(lambda request: AskDeathCause(request, worker_id), on_cause)
