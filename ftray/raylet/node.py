@@ -169,14 +169,12 @@ class Node:
             arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=self._gpus,
             address=address,
         )  # fmt: skip
-        store = StoreService(self.reactor, arena, node_id, os.path.join(session_dir, "spill"))
-        self._parts.append(store.close)
-        transfers = Transfers(arena, node_id, token, config)
+        store = StoreService(self.reactor, self.services, arena, node_id, os.path.join(session_dir, "spill"))
+        transfers = Transfers(self.reactor, self.services, arena, node_id)
+        self._parts.append(transfers.close)
         self.raylet = Raylet(
             self.reactor, self.services, self.info, self.gcs, store, transfers, template, template_spec
         )
-        self._parts.append(self.raylet.environments.close)
-        self._parts.append(self.raylet.pulls.close)
         self._parts.append(self.raylet.handover.close)
         self._parts.append(self.raylet.processes.forker.close)
         self.reactor.listen(self.info.raylet_endpoint, self._accept)

@@ -108,11 +108,11 @@ class Raylet:
         self.leases = Leases(self, scheduler, pool)
         self.actors = Actors(self)
         self.groups = PlacementGroups(self)
-        self.environments = Environments(self)
+        self.environments = Environments(reactor, services, gcs, info.session_dir)
         self.setups = Setups(self)
         self.processes = Processes(
-            reactor, template, template_spec, self.logs, self._worker_start, self._process_exited, self.fork_failed,
-            self.leases.settle_soon, self,
+            reactor, services, template, template_spec, self.logs, self._worker_start, self._process_exited,
+            self.fork_failed, self.leases.settle_soon, self,
         )  # fmt: skip
         self._registered_payload = msgspec.msgpack.encode(config)
         self.handlers: dict[type[Message], Callable[[Client, Any], None]] = {
@@ -154,8 +154,11 @@ class Raylet:
         self.copies = RemoteCopies(reactor, info.node_id, self.clients, self.peers, store)
         self.cluster: Cluster = Cluster(self)
         self.visitors = Visitors(self)
-        self.pulls = Pulls(self, transfers, store.arena.size_bytes)
-        self.prefetches = Prefetches(self)
+        self.pulls = Pulls(
+            reactor, info.node_id, self.status, self.traces, self.peers, store, self.copies, transfers,
+            lambda client, message: self.leases.demand(client, message),
+        )  # fmt: skip
+        self.prefetches = Prefetches(info.node_id, self.clients, self.peers, self.pulls.ahead)
         self.jobs = Jobs(self)
         self.quarantine = Quarantine(reactor, self._on_quarantine)
         store.on_full = self.quarantine.begin

@@ -18,7 +18,6 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
-from ftray.raylet.workers.fork_client import WORKER_ENTRY, WORKER_START
 from ftray.scheduling.resources import parse_resources
 from ftray.session.gpus import NO_GPUS, Gpus, find_gpus
 from ftray.session.machine import mapping_limit, memory_limit, usable_cpus
@@ -75,8 +74,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     config: dict[str, Any] = {}
     fsync: bool | None = None
     """Whether GCS writes survive a power cut; by default, if others can join."""
-    worker_entry: str = WORKER_ENTRY
-    worker_start: str = WORKER_START
+    worker_entry: str = "ftray.worker.main:worker_main"
+    worker_start: str = "ftray.worker.runtime.start:WorkerStart"
     """A forked worker's entry function and argument struct; tests substitute their own."""
     hooks: list[tuple[str, str]] = []
     """Pairs of `module:name` and a text argument, called before the node is built. The chaos harness uses them to

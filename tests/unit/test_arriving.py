@@ -11,8 +11,7 @@ from trio.testing import wait_all_tasks_blocked
 from xxhash import xxh3_64_intdigest
 
 from ftray.raylet.objects.chunk_protocol import PIECE
-from ftray.raylet.objects.partial_object import Arriving
-from ftray.raylet.objects.transfers import Fetch
+from ftray.raylet.objects.partial_object import Arriving, Fetch
 from ftray.store.arena import Arena
 
 PIECES = [bytes([number]) * 4096 for number in range(1, 21)]
@@ -55,7 +54,7 @@ def arena() -> Iterator[Arena]:
 
 
 def arriving_at(arena: Arena) -> Arriving:
-    return Arriving(Fetch(1, "tcp:there:1", b"o" * 20, SIZE, 4096, node_id=b"t" * 16), arena)
+    return Arriving(Fetch(1, "tcp:there:1", b"o" * 20, SIZE, 4096, node_id=b"t" * 16), arena, None)
 
 
 def test_each_piece_is_sent_on_before_many_more_are_taken(arena: Arena) -> None:
@@ -91,9 +90,9 @@ def test_who_waits_is_let_go_when_it_does_not_come(arena: Arena, start: int) -> 
         arriving.end(whole=False)
         events.clear()
         assert not arriving.may_feed(0, b"t" * 16, 2)
-        with pytest.raises(OSError, match="does not come here"):
+        with pytest.raises(OSError, match="has failed"):
             await arriving.digest(SIZE)
-        with pytest.raises(OSError, match="does not come here"):
+        with pytest.raises(OSError, match="has failed"):
             await arriving.feed(sink, start)
 
     trio.run(main)

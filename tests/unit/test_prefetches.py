@@ -19,13 +19,11 @@ class Node:
         self.passed: list[PrefetchObjects] = []
         self.fetched: list[PrefetchObjects] = []
         self.client: Any = SimpleNamespace(worker_id=b"w", link=SimpleNamespace(send=self.told.append))
-        cluster = SimpleNamespace(
-            dead={}, others={THERE: "other"}, pass_on=lambda other, client, message: self.passed.append(message)
+        self.peers: Any = SimpleNamespace(
+            dead={}, alive={THERE: "other"}, forward=lambda peer, client, message: self.passed.append(message)
         )
-        pulls = SimpleNamespace(ahead=lambda client, message: self.fetched.append(message))
-        clients = SimpleNamespace(by_id={b"w": self.client})
-        self.raylet: Any = SimpleNamespace(node_id=HERE, cluster=cluster, pulls=pulls, clients=clients)
-        self.prefetches = Prefetches(self.raylet)
+        clients: Any = SimpleNamespace(by_id={b"w": self.client})
+        self.prefetches = Prefetches(HERE, clients, self.peers, lambda client, message: self.fetched.append(message))
 
 
 def test_what_was_not_answered_is_asked_again_and_answered_once() -> None:
@@ -46,18 +44,18 @@ def test_a_dead_node_is_answered_for() -> None:
     node = Node()
     node.prefetches.wanted(node.client, PrefetchObjects(1, {}, THERE))
     node.prefetches.node_died(THERE, "no power")
-    node.raylet.cluster.dead[THERE] = "no power"
+    node.peers.dead[THERE] = "no power"
     node.prefetches.wanted(node.client, PrefetchObjects(2, {}, THERE))
     assert node.told == [ObjectsPrefetched(1, gone="no power"), ObjectsPrefetched(2, gone="no power")]
 
 
 def test_a_node_that_is_not_known_yet_is_asked_when_it_is() -> None:
     node = Node()
-    other = node.raylet.cluster.others.pop(THERE)
+    other = node.peers.alive.pop(THERE)
     asked = PrefetchObjects(1, {}, THERE)
     node.prefetches.wanted(node.client, asked)
     assert not node.passed and not node.told
-    node.raylet.cluster.others[THERE] = other
+    node.peers.alive[THERE] = other
     node.prefetches.linked(THERE)
     assert node.passed == [asked]
 

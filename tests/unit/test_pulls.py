@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-import os
+import functools
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 
 from ftray.config import Config
 from ftray.raylet.base.clients import Client
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.services import Services
+from ftray.raylet.base.traces import Traces
 from ftray.raylet.objects.copy_search import Copy
+from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.pull_manager import Pulls
 from ftray.raylet.objects.store_service import StoreService
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source
 from ftray.store.arena import Arena
 from ftray.store.broadcast import SPREAD_BYTES
 from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject
@@ -31,15 +36,10 @@ class Moved:
     """Transfers whose news a test writes."""
 
     def __init__(self) -> None:
-        self.bell = os.eventfd(0, os.EFD_NONBLOCK)
         self.fetches: list[Fetch] = []
         self.cancelled: list[int] = []
         self.sent: list[Any] = []
-        self.news: list[Any] = []
         self.sent_bytes_total = 0
-
-    def fileno(self) -> int:
-        return self.bell
 
     def fetch(self, fetch: Fetch) -> None:
         self.fetches.append(fetch)
@@ -53,88 +53,90 @@ class Moved:
     def send(self, number: int, source: Any) -> None:
         self.sent.append(source)
 
-    def take_done(self) -> list[Any]:
-        os.eventfd_read(self.bell)
-        news, self.news = self.news, []
-        return news
-
-    def close(self) -> None:
-        os.close(self.bell)
-
 
 class Node:
-    """A store and its pulls, on a reactor that only the test drives."""
+    """A store and its pulls."""
 
     def __init__(self, spill: str) -> None:
         self.reactor = Reactor(Config(), b"token" * 8, b"c" * 16)
         self.arena = Arena.create(16 << 20)
-        store = StoreService(self.reactor, self.arena, HERE, spill)
+        self.services = Services(self.reactor)
+        store = StoreService(self.reactor, self.services, self.arena, HERE, spill)
         self.store, self.moved = store, Moved()
         others = {x: SimpleNamespace(node_id=x, address=f"tcp:{x[:1].decode()}:1", link=None) for x in (THERE, THIRD)}
         self.searches: list[Any] = []
-        self.cluster = SimpleNamespace(
-            others=others, dead={}, reachable=others.get,
-            find=lambda ids, done: self.searches.append(lambda found: done(found, ())),
-        )  # fmt: skip
-        traces, info = SimpleNamespace(jobs={}), SimpleNamespace(cluster_id=b"")
-        raylet: Any = SimpleNamespace(
-            reactor=self.reactor, store=store, cluster=self.cluster, traces=traces, info=info, node_id=HERE
-        )
-        self.pulls = Pulls(raylet, self.moved, self.arena.size_bytes)  # type: ignore[arg-type]
+        self.peers = SimpleNamespace(alive=others, dead={}, reachable=others.get)
+        copies = SimpleNamespace(find=lambda ids, done: self.searches.append(lambda found: done(found, ())))
+        self.pulls = Pulls(self.reactor, HERE, NodeStatus(), Traces(HERE), self.peers, store, copies, self.moved, print)
 
-    def turn(self) -> None:
-        with self.reactor.reader:
-            self.reactor.poll(0)
+    async def turn(self) -> None:
+        """Waits until the timers that are due have run."""
+        ran = trio.Event()
+        self.reactor.call_later(0, ran.set)
+        await ran.wait()
 
     def client(self, name: bytes) -> tuple[Client, list[Any]]:
         told: list[Any] = []
         return Client(SimpleNamespace(send=told.append), RegisterClient(name, 1, "unix:/x", False)), told  # type: ignore[arg-type]
 
-    def want(self, client: Client) -> None:
+    async def want(self, client: Client) -> None:
         place = Whereabouts(THERE, SIZE, b"owner", THERE)
         self.pulls.pin(client, PinObjects(1, (OBJECT,), {0: place}))
-        self.turn()
+        await self.turn()
 
-    def hear(self, *news: Any) -> None:
-        self.moved.news += news
-        os.eventfd_write(self.moved.bell, 1)
-        self.turn()
-
-    def close(self) -> None:
-        self.pulls.close()
-        self.store.close()
-        self.reactor.close()
-        self.arena.close()
+    def hear(self, *events: Any) -> None:
+        for event in events:
+            with self.services.locked():
+                self.moved.on_event(event)
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
     made = Node(str(tmp_path))
     yield made
-    made.close()
+    made.reactor.close()
+    made.arena.close()
+    assert not made.reactor.handler_errors
 
 
-def test_who_wants_what_was_just_given_up_gets_it(node: Node) -> None:
+def in_node(test: Any) -> Any:
+    """Runs an async test as a task of its `node`."""
+
+    @functools.wraps(test)
+    def run(node: Node, **arguments: Any) -> None:
+        async def main() -> None:
+            with trio.fail_after(20):
+                async with node.services.running():
+                    await test(node, **arguments)
+
+        trio.run(main)
+
+    return run
+
+
+@in_node
+async def test_who_wants_what_was_just_given_up_gets_it(node: Node) -> None:
     first, _ = node.client(b"first")
     second, told = node.client(b"second")
-    node.want(first)
+    await node.want(first)
     (begun,) = node.moved.fetches
     node.pulls.client_gone(first)
     assert node.moved.cancelled == [begun.number]
-    node.want(second)  # while the thread still ends the fetch
-    node.hear(Fetched(begun.number, error="nobody wants it any more", cancelled=True))
+    await node.want(second)  # while the task still ends the fetch
+    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
     assert told == [] and len(node.moved.fetches) == 2
     node.hear(Fetched(node.moved.fetches[1].number))
     (answer,) = told
     assert isinstance(answer, ObjectsPinned) and answer.places[0][1] == SIZE and not answer.lost
 
 
-def test_a_dead_node_is_the_reason_that_is_given(node: Node) -> None:
+@in_node
+async def test_a_dead_node_is_the_reason_that_is_given(node: Node) -> None:
     client, told = node.client(b"client")
-    node.want(client)
+    await node.want(client)
     (begun,) = node.moved.fetches
-    del node.cluster.others[THERE]
-    node.cluster.dead[THERE] = "its node is dead: no power"
+    del node.peers.alive[THERE]
+    node.peers.dead[THERE] = "its node is dead: no power"
     node.hear(Fetched(begun.number, error="its node is dead"))
     (answer,) = told
     assert answer.lost == {0: "its node is dead: no power"}
@@ -147,7 +149,8 @@ def asked(number: int, node_id: bytes, origin: bytes = b"", near: bool = False) 
     return Asked(number, OBJECT, node_id, near, origin)
 
 
-def test_one_machine_is_sent_to_and_the_next_to_the_one_before_it(node: Node) -> None:
+@in_node
+async def test_one_machine_is_sent_to_and_the_next_to_the_one_before_it(node: Node) -> None:
     client, _ = node.client(b"client")
     node.store.create(client, CreateObject(1, OBJECT, SPREAD_BYTES, b"owner"))
     node.store.seal(client, SealObject(OBJECT))
@@ -160,10 +163,11 @@ def test_one_machine_is_sent_to_and_the_next_to_the_one_before_it(node: Node) ->
     assert isinstance(node.moved.sent[3], Source), "nobody else is served"
 
 
-def test_what_is_on_its_way_is_sent_on_and_stays_until_that_is_done(node: Node) -> None:
+@in_node
+async def test_what_is_on_its_way_is_sent_on_and_stays_until_that_is_done(node: Node) -> None:
     client, _ = node.client(b"client")
     node.hear(asked(1, THIRD, origin=THERE))
-    node.want(client)
+    await node.want(client)
     (begun,) = node.moved.fetches
     node.hear(asked(2, THIRD, origin=THERE), asked(3, THIRD, origin=THERE), Sent(3))
     assert node.moved.sent == [None, Incoming(begun.number), Incoming(begun.number)]
@@ -175,9 +179,10 @@ def test_what_is_on_its_way_is_sent_on_and_stays_until_that_is_done(node: Node) 
     assert not node.pulls._holds and not node.pulls._arriving
 
 
-def test_what_has_come_is_kept_when_another_node_has_the_rest(node: Node) -> None:
+@in_node
+async def test_what_has_come_is_kept_when_another_node_has_the_rest(node: Node) -> None:
     client, told = node.client(b"client")
-    node.want(client)
+    await node.want(client)
     (begun,) = node.moved.fetches
     lost = Fetched(begun.number, error="the connection was closed", kept=True)
     node.hear(lost)
@@ -186,29 +191,28 @@ def test_what_has_come_is_kept_when_another_node_has_the_rest(node: Node) -> Non
     node.hear(lost)
     node.searches.pop()({})
     assert node.moved.cancelled == [begun.number] and not told
-    node.hear(Fetched(begun.number, error="nobody wants it any more", cancelled=True))
+    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
     assert node.moved.fetches[2].number != begun.number, "it begins anew"
 
 
-def test_a_search_for_what_nobody_wants_any_more_ends_in_nothing(node: Node) -> None:
+@in_node
+async def test_a_search_for_what_nobody_wants_any_more_ends_in_nothing(node: Node) -> None:
     client, _ = node.client(b"client")
-    node.want(client)
+    await node.want(client)
     (begun,) = node.moved.fetches
     node.hear(Fetched(begun.number, error="the connection was closed", kept=True))
     node.pulls.client_gone(client)
-    node.hear(Fetched(begun.number, error="nobody wants it any more", cancelled=True))
+    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
     node.searches.pop()({OBJECT: Copy(THIRD, None)})
     assert node.moved.fetches == [begun] and not node.pulls._fetching
 
 
-def fetch_all(node, client, sizes):
+async def fetch_all(node, client, sizes):
     """Pins objects of these sizes from another node, and completes each fetch that this starts."""
     places = {position: Whereabouts(THERE, size, b"owner", THERE) for position, size in enumerate(sizes.values())}
     node.pulls.pin(client, PinObjects(1, tuple(sizes), places))
-    node.turn()
-    deadline_ms = node.reactor.now_ms() + 10_000
+    await node.turn()
     while node.pulls.usage()["fetching"]:
-        assert node.reactor.now_ms() < deadline_ms
         if node.moved.fetches:
             fetch = node.moved.fetches.pop(0)
             if fetch.path:
@@ -216,35 +220,38 @@ def fetch_all(node, client, sizes):
                 Path(fetch.path).touch()
             node.hear(Fetched(fetch.number))
         else:
-            node.reactor.poll(0.02)
+            await node.services.wait_until(lambda: node.moved.fetches)
 
 
 @pytest.mark.parametrize("megabytes", [(6, 6, 6, 6), (40,), (40, 6, 40)])
-def test_objects_that_exceed_the_store_are_all_readable(node, megabytes):
+@in_node
+async def test_objects_that_exceed_the_store_are_all_readable(node, megabytes):
     client, told = node.client(b"reader")
-    fetch_all(node, client, {bytes([number]) * 20: size << 20 for number, size in enumerate(megabytes)})
+    await fetch_all(node, client, {bytes([number]) * 20: size << 20 for number, size in enumerate(megabytes)})
     assert [size >> 20 for _, size in told[-1].places] == list(megabytes)
 
 
-def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node):
+@in_node
+async def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node):
     first, _ = node.client(b"first")
-    fetch_all(node, first, {OBJECT: 10 << 20})
+    await fetch_all(node, first, {OBJECT: 10 << 20})
     node.store.client_gone(first)
     second, told = node.client(b"second")
-    fetch_all(node, second, {OBJECT: 10 << 20, b"p" * 20: 10 << 20})
+    await fetch_all(node, second, {OBJECT: 10 << 20, b"p" * 20: 10 << 20})
     assert [size >> 20 for _, size in told[-1].places] == [10, 10]
     node.store.client_gone(second)
     assert not any(row["pins"] for row in node.store.rows())
 
 
-def test_a_copy_in_a_file_is_not_deleted_while_its_reader_waits_for_free_space(node):
+@in_node
+async def test_a_copy_in_a_file_is_not_deleted_while_its_reader_waits_for_free_space(node):
     holder, _ = node.client(b"holder")
-    fetch_all(node, holder, {OBJECT: 10 << 20})
+    await fetch_all(node, holder, {OBJECT: 10 << 20})
     reader, told = node.client(b"reader")
     place = Whereabouts(THERE, 10 << 20, b"owner", THERE)
     node.pulls.pin(reader, PinObjects(1, (b"p" * 20,), {0: place}))
     while not node.moved.fetches:  # no space is freed, so it is fetched into a file
-        node.reactor.poll(0.02)
+        await node.services.wait_until(lambda: node.moved.fetches)
     node.store.client_gone(holder)
     node.store.create(holder, CreateObject(2, b"q" * 20, 10 << 20, b"holder"))
     node.store.seal(holder, SealObject(b"q" * 20))

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import errno
 import os
+import queue
 import resource
-import select
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
+from service_thread import ServiceThread
+from wire_hosts import make_reactor
 
 from ftray import system
+from ftray.raylet.base import services
 from ftray.raylet.objects import spill_files
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.session import folders
@@ -145,16 +149,17 @@ def arena() -> Iterator[Arena]:
 
 @pytest.fixture
 def files(tmp_path: Path, arena: Arena) -> Iterator[SpillFiles]:
-    made = SpillFiles(str(tmp_path / "spill"), arena)
+    loop, results = ServiceThread(make_reactor()), queue.SimpleQueue()
+    made = loop.proxy(SpillFiles(loop.services, str(tmp_path / "spill"), arena, results.put))
+    made.results = results
     yield made
-    made.close()
+    loop.close()
 
 
-def done(files: SpillFiles, count: int = 1) -> list[Done]:
+def done(files: Any, count: int = 1) -> list[Done]:
     found: list[Done] = []
     while len(found) < count:
-        assert select.select([files.fileno()], [], [], LIMIT_S)[0], "nothing comes"
-        found += files.take_done()
+        found += files.results.get(timeout=LIMIT_S)
     return found
 
 
@@ -220,7 +225,7 @@ def test_a_write_that_hangs_delays_neither_reads_nor_removals(
 def test_without_a_thread_it_is_said_and_tried_again(
     files: SpillFiles, arena: Arena, data: memoryview, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def no_thread(thread: threading.Thread) -> None:
+    def no_thread(*args: Any) -> None:
         raise RuntimeError("can't start new thread")
 
     arena.write_view(0, SIZE)[:] = data
@@ -228,15 +233,16 @@ def test_without_a_thread_it_is_said_and_tried_again(
     kept = write_file(files.path(1), [data], never)
     write_file(files.path(2), [data], never)
     read = Job(4, 0, SIZE, 1, kept)
+    removed = threading.Event()
+    monkeypatch.setattr(spill_files, "unlink_file", lambda path: (unlink_file(path), removed.set()))
+    monkeypatch.setattr(services, "THREAD_RETRY_S", 0.001)
     with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", no_thread)
+        patch.setattr(trio._threads, "start_thread_soon", no_thread)
+        files.unlink((2,))
         for job in (Job(3, 0, SIZE), read):
             files.submit(job)
             (failed,) = done(files)
             assert failed.job == job and "pids.max" in failed.error and not failed.damaged and not failed.disk_full
-        files.unlink((2,))
-    removed = threading.Event()
-    monkeypatch.setattr(spill_files, "unlink_file", lambda path: (unlink_file(path), removed.set()))
     files.submit(Job(3, 0, SIZE))
     files.submit(read)
     assert {(each.job.number, each.error) for each in done(files, 2)} == {(3, ""), (4, "")}
@@ -244,8 +250,7 @@ def test_without_a_thread_it_is_said_and_tried_again(
     assert sorted(os.listdir(os.path.dirname(files.path(0)))) == ["1", "3"]
 
 
-def test_the_end_comes_in_the_middle_of_a_write(tmp_path: Path, arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
-    files = SpillFiles(str(tmp_path / "spill"), arena)
+def test_the_end_comes_in_the_middle_of_a_write(files: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writing, real = threading.Event(), write_file
 
     def write(path: str, view: memoryview, is_stopped: Any) -> int:
@@ -261,9 +266,8 @@ def test_the_end_comes_in_the_middle_of_a_write(tmp_path: Path, arena: Arena, mo
     files.submit(Job(1, 0, SIZE))
     files.submit(Job(2, 0, SIZE))
     assert writing.wait(LIMIT_S)
-    files.close()
+    files.thread.close()
     assert not os.listdir(tmp_path / "spill")
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("ftray-spill")]
 
 
 # --- where they lie ---------------------------------------------------------------------------------------------------

@@ -6,26 +6,28 @@ import contextlib
 import errno
 import os
 import queue
-import select
 import socket
 import threading
 import zlib
-from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
+from service_thread import ServiceThread
 from xxhash import xxh3_64_intdigest
 
 from ftray import system
 from ftray.config import Config
 from ftray.raylet.objects import transfers
 from ftray.raylet.objects.chunk_protocol import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
+from ftray.raylet.objects.partial_object import Fetch
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, Place
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
+from ftray.wire.reactor import Reactor
 
 TOKEN = b"token" * 8
 SIZE = 3_500_000
@@ -40,13 +42,14 @@ class Node:
         """The `host` that others connect from has another address: they take each other for different machines."""
         self.arena = Arena.create(STORE)
         self.node_id = os.urandom(16)
-        self.transfers = Transfers(self.arena, self.node_id, TOKEN, Config())
-        self.transfers.cluster_id = cluster_id_of(TOKEN)
-        self.talk = talk or self.transfers.serve
+        self.loop = ServiceThread(Reactor(Config(), TOKEN, cluster_id_of(TOKEN)))
+        self.transfers = self.loop.proxy(Transfers(self.loop.reactor, self.loop.services, self.arena, self.node_id))
+        self.events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self.transfers.component.on_event = self.events.put
+        self.talk = talk
         self.listener = socket.create_server((host, 0))
         self.address = f"tcp:{host}:{self.listener.getsockname()[1]}"
         self.numbers = 0
-        self.heard: deque[Any] = deque()
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
@@ -61,16 +64,11 @@ class Node:
             if not handshake.done:
                 sock.close()
                 continue
-            if self.talk == self.transfers.serve:
-                sock.setblocking(False)
-            self.talk(sock)
+            sock.setblocking(self.talk is not None)
+            (self.talk or self.transfers.serve)(sock)
 
     def next(self) -> Any:
-        """The next news; several may come together."""
-        while not self.heard:
-            assert select.select([self.transfers.fileno()], [], [], 20)[0], "nothing happens"
-            self.heard.extend(self.transfers.take_done())
-        return self.heard.popleft()
+        return self.events.get(timeout=20)
 
     def fetch(self, other: Node, offset: int = 0, size: int = SIZE, path: str = "") -> None:
         self.numbers += 1
@@ -80,7 +78,8 @@ class Node:
         with contextlib.suppress(OSError):
             self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
-        self.transfers.close()
+        self.loop.close()
+        self.transfers.component.close()
         self.arena.close()
 
 
@@ -242,7 +241,7 @@ def test_a_fetch_that_nobody_wants_ends(here: Node, there: Node) -> None:
     here.fetch(there)
     asked = there.next()
     here.transfers.cancel(1)
-    assert "nobody wants it" in here.next().error
+    assert "cancelled" in here.next().error
     there.transfers.send(asked.number, Source(SIZE))
     assert there.next() == Sent(asked.number)
 
@@ -252,16 +251,15 @@ def test_connections_to_a_dead_node_are_closed(here: Node, there: Node) -> None:
     there.transfers.send(there.next().number, None)
     assert "no copy" in here.next().error
     (kept,) = here.transfers._idle[there.address]
-    looked = threading.Event()
     here.transfers.node_died(there.address)
-    here.transfers._soon(looked.set)
-    assert looked.wait(20) and kept.sock.fileno() == -1 and there.address not in here.transfers._idle
+    assert kept.sock.fileno() == -1 and there.address not in here.transfers._idle
 
 
 def test_a_fetch_that_is_given_up_before_it_has_begun_ends_once(here: Node, there: Node) -> None:
-    """Both are said before there is a thread, which then hears of them in one go."""
-    here.fetch(there)
-    here.transfers.cancel(1)
+    real, here.numbers = here.transfers.component, 1
+    here.loop.call(
+        lambda: (real.fetch(Fetch(1, there.address, OBJECT, SIZE, 0, node_id=there.node_id)), real.cancel(1))
+    )
     here.fetch(there)
     assert here.next().number == 1
     there.transfers.send(there.next().number, None)
@@ -281,10 +279,10 @@ def piece(data: bytes, length: int | None = None, checksum: int | None = None) -
         (b"", "closed"),
         (ANSWER.pack(PRESENT, 99, 0), "99 bytes instead of 10"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"12345")[:-1], "closed"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"1234567890a"), "a piece of 11 bytes where 10 are missing"),
+        (ANSWER.pack(PRESENT, 10, 0) + piece(b"1234567890a"), "a chunk of 11 bytes where 10 are missing"),
         (ANSWER.pack(ELSEWHERE, 10, 1) + bytes(16), "it was sent on to where it had been"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"", 0), "a piece of 0 bytes"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, 1 << 31), "a piece of 2,147,483,648 bytes where 10"),
+        (ANSWER.pack(PRESENT, 10, 0) + piece(b"", 0), "a chunk of 0 bytes"),
+        (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, 1 << 31), "a chunk of 2,147,483,648 bytes where 10"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, checksum=5), "damaged"),
     ],
 )
@@ -407,7 +405,7 @@ def test_what_is_on_its_way_is_sent_on(here: Node, there: Node, teller: Teller, 
     sock, _ = teller.answer()
     sock.sendall(piece(teller.value[:HALF]))
     origin = Node()
-    here.transfers.address_of = {there.node_id: there.address}.get
+    here.transfers.component.address_of = {there.node_id: there.address}.get
     here.fetch(origin)
     origin.transfers.send(origin.next().number, Elsewhere(SIZE, there.node_id, 2))
     asked = there.next()
@@ -444,69 +442,10 @@ def test_nobody_there(here: Node, there: Node) -> None:
     assert "refused" in here.next().error.lower()
 
 
-# --- the thread -------------------------------------------------------------------------------------------------------
-
-
-class Later:
-    """What is to be done in a moment, when the test says so."""
-
-    def __init__(self) -> None:
-        self.due: list[Callable[[], None]] = []
-
-    def __call__(self, fn: Callable[[], None]) -> None:
-        self.due.append(fn)
-
-    def comes(self) -> None:
-        (fn,) = self.due
-        self.due.clear()
-        fn()
-
-
-def test_without_a_thread_fetches_wait_until_there_is_one(
-    here: Node, there: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    here.transfers.later = later = Later()
-    with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", no_thread)
-        here.transfers.prepare()
-        here.fetch(there)
-        here.fetch(there)
-        later.comes()
-    assert here.transfers._thread is None
-    later.comes()
-    for _ in range(2):
-        there.transfers.send(there.next().number, None)
-    news = sorted(here.next() for _ in range(2))
-    assert [(each.number, each.error) for each in news] == [(1, "it has no copy"), (2, "it has no copy")]
-
-
-def no_thread(thread: threading.Thread) -> None:
-    raise RuntimeError("can't start new thread")
-
-
-def test_a_thread_that_has_ended_is_started_anew(here: Node, there: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may have found no descriptors for its run, say."""
-    import trio
-
-    here.transfers.later = later = Later()
-    with monkeypatch.context() as patch:
-        patch.setattr(trio, "run", lambda main: 1 / 0)
-        here.fetch(there)
-        select.select([here.transfers.fileno()], [], [], 20)
-        assert here.transfers.take_done() == []
-    here.fetch(there)
-    later.comes()
-    for _ in range(2):
-        there.transfers.send(there.next().number, None)
-        assert here.next().error == "it has no copy"
-
-
 def test_a_file_is_sent_without_a_thread_to_read_it(
     here: Node, there: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    import trio
-
-    def no_thread(*args: Any) -> None:
+    def no_thread(*args: Any, **kwargs: Any) -> None:
         raise RuntimeError("can't start new thread")
 
     path = tmp_path / "1"
@@ -524,7 +463,7 @@ def test_a_mistake_of_ours_costs_one_object(here: Node, there: Node, monkeypatch
         raise ValueError("odd")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.transfers, "_connect", fails)
+        patch.setattr(here.transfers.component, "_connect", fails)
         here.fetch(there)
         assert here.next().error == "ValueError('odd')"
     here.fetch(there)

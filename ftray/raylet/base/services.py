@@ -26,6 +26,7 @@ log = logging.getLogger("ftray.raylet")
 
 T = TypeVar("T")
 
+THREAD_RETRY_S = 0.5
 THREADS_STOP_S = 2.0
 """How long a stopping node waits for its threads: a hung disk must not block its exit."""
 
@@ -133,7 +134,8 @@ class Services:
             return function(*args)
 
         await trio.lowlevel.checkpoint_if_cancelled()
-        with trio.CancelScope(shield=True) as scope, self.urgent():
+        deadline = trio.current_time() + THREADS_STOP_S if self.stopping else math.inf
+        with trio.CancelScope(deadline=deadline, shield=True) as scope, self.urgent():
             self._threads.add(scope)
             try:
                 return await trio.to_thread.run_sync(call, abandon_on_cancel=True, thread_name="ftray-blocking")
@@ -144,7 +146,17 @@ class Services:
             finally:
                 self._threads.remove(scope)
         log.warning("the node stops without waiting for a blocked thread: its disk may not respond")
-        await trio.sleep_forever()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        raise TimeoutError("the node is stopping")
+
+    async def in_thread_when_possible(self, function: Callable[..., T], *args: object) -> T:
+        """As `in_thread`, but retries until a thread can be started."""
+        while True:
+            try:
+                return await self.in_thread(function, *args)
+            except NoThreadError as error:
+                log.warning("disk work is delayed: %s", error)
+            await trio.sleep(THREAD_RETRY_S)
 
     async def _run_task(self, scope: trio.CancelScope, task: Callable[..., Awaitable[object]], args: Any) -> None:
         with self._recording_errors(), scope:

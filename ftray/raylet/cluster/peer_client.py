@@ -156,7 +156,6 @@ class Cluster:
         self.dividing.view.report(record.node_id, record.resources, {})
         self.dividing.lost(record.node_id, dead=False)  # until its link is open
         self.dividing.report_own()
-        self.raylet.pulls.transfers.prepare()
 
     def _on_death(self, other: Peer) -> None:
         raylet, node_id, why = self.raylet, other.node_id, self.dead[other.node_id]

@@ -22,17 +22,23 @@ at the end, after the data was forwarded).
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 from zlib import crc32
+
+import trio
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ftray import system
 from ftray.ids import NODE_ID_BYTES, OBJECT_ID_BYTES
-from ftray.raylet.objects.socket_stream import Stream
+from ftray.raylet.base.services import Services
+from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream
 from ftray.store.arena import Arena
+from ftray.wire.threads import NoThreadError
+
+T = TypeVar("T")
 
 QUESTION = Struct(f"<{OBJECT_ID_BYTES}sQQ{NODE_ID_BYTES}sQB")
 ANSWER = Struct("<BQQ")
@@ -42,19 +48,19 @@ RECEIVED = b"\1"
 PIECE_BYTES = 512 << 10
 PIECE_BYTES_MAX = 1 << 20
 """Longer chunks are rejected."""
-HASHED_BYTES = 4 << 20
-"""Bytes hashed before yielding to other tasks."""
 
 
 class DiskError(OSError):
     """An object's file on this node cannot be read or written; the network is not at fault."""
 
 
-@contextlib.contextmanager
-def disk_errors() -> Iterator[None]:
-    """Raises each OSError as a DiskError."""
+async def on_disk(services: Services, function: Callable[..., T], *args: object) -> T:
+    """Does file I/O in a thread, or in the node's own if none can be started. Raises each OSError as a DiskError."""
     try:
-        yield
+        try:
+            return await services.in_thread(function, *args)
+        except NoThreadError:
+            return function(*args)
     except OSError as error:
         failure = DiskError(str(error))
         failure.errno = error.errno
@@ -89,20 +95,15 @@ async def asked(stream: Stream) -> Question:
 
 async def digest_of(view: memoryview) -> int:
     """The XXH3 of some memory."""
-    import trio
-    from xxhash import xxh3_64
-
     found = xxh3_64()
-    for start in range(0, view.nbytes, HASHED_BYTES):
-        found.update(view[start : start + HASHED_BYTES])
+    for start in range(0, view.nbytes, YIELD_BYTES):
+        found.update(view[start : start + YIELD_BYTES])
         await trio.lowlevel.checkpoint()
     return found.intdigest()
 
 
 async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end: int) -> None:
     """Sends part of the object stored at `offset` in the arena. Raises OSError."""
-    from xxhash import xxh3_64_intdigest
-
     view = arena.write_view(offset, end, fresh=True)
     for at in range(start, end, PIECE_BYTES):
         piece = view[at : min(at + PIECE_BYTES, end)]
@@ -118,51 +119,38 @@ async def send_piece(stream: Stream, arena: Arena, offset: int, length: int, che
 class SpilledObject:
     """Reads a spilled object sequentially. Raises OSError."""
 
-    def __init__(self, path: str, size: int) -> None:
-        from xxhash import xxh3_64
-
-        with disk_errors():
-            self._fd = system.open_fd(path, os.O_RDONLY | os.O_CLOEXEC)
-        self._size = size
+    def __init__(self, services: Services, path: str, size: int) -> None:
+        self._services, self._path, self._size = services, path, size
+        self._fd = -1
         self._at = 0
-        self._hash = xxh3_64()
         self.checksum = 0
         """The file checksum of the bytes read so far."""
 
+    async def open(self) -> None:
+        self._fd = await on_disk(self._services, system.open_fd, self._path, os.O_RDONLY | os.O_CLOEXEC)
+
     async def digest(self, start: int) -> int:
         """The XXH3 of its first `start` bytes."""
-
-        async def hashed(piece: bytes) -> None:
-            self._hash.update(piece)
-
-        await self._read(start, hashed)
-        return int(self._hash.intdigest())
+        digest = xxh3_64()
+        while self._at < start:
+            digest.update(await on_disk(self._services, self._read, start))
+        return digest.intdigest()
 
     async def send(self, stream: Stream) -> None:
         """Sends the rest of it."""
-        from xxhash import xxh3_64_intdigest
-
-        async def sent(piece: bytes) -> None:
+        while self._at < self._size:
+            piece = await on_disk(self._services, self._read, self._size)
             await stream.give(PIECE.pack(len(piece), xxh3_64_intdigest(piece)))
             await stream.give(piece)
 
-        await self._read(self._size, sent)
-
-    async def _read(self, end: int, use: Callable[[bytes], Awaitable[None]]) -> None:
-        import trio
-
-        while self._at < end:
-            count = min(PIECE_BYTES_MAX, end - self._at)
-            with disk_errors():
-                try:
-                    piece = await trio.to_thread.run_sync(system.pread, self._fd, count, self._at)
-                except RuntimeError:  # no thread is available: other transfers wait for the disk too
-                    piece = system.pread(self._fd, count, self._at)
-            if len(piece) < count:
-                raise DiskError("the file has ended")
-            self.checksum = crc32(piece, self.checksum)
-            self._at += count
-            await use(piece)
+    def _read(self, end: int) -> bytes:
+        count = min(PIECE_BYTES_MAX, end - self._at)
+        piece = system.pread(self._fd, count, self._at)
+        if len(piece) < count:
+            raise OSError("the file is truncated")
+        self.checksum = crc32(piece, self.checksum)
+        self._at += count
+        return piece
 
     def close(self) -> None:
         system.close(self._fd)

@@ -1,6 +1,6 @@
 """An object being received: its destination, its progress, and the nodes that wait for more of it.
 
-Role: shell, in the thread of `transfers.py`; `store/broadcast.py` decides. Data goes to shared memory or a new file.
+Role: shell, in the tasks of `transfers.py`; `store/broadcast.py` decides. Data goes to shared memory or a new file.
 Chunks in memory can be forwarded (`feed`) with their original checksums before the rest arrives.
 
 Rules: a chunk counts once its checksum matches. A forwarded transfer completes only when the object is verified here,
@@ -12,32 +12,45 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING, Any
+from typing import NamedTuple
 from zlib import crc32
 
+import trio
+from xxhash import xxh3_64, xxh3_64_intdigest
+
 from ftray import system
-from ftray.raylet.objects.chunk_protocol import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, disk_errors, send_piece
+from ftray.raylet.base.services import Services
+from ftray.raylet.objects.chunk_protocol import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, on_disk, send_piece
 from ftray.raylet.objects.socket_stream import Stream
-from ftray.store.arena import Arena
+from ftray.store.arena import POPULATE_BYTES, Arena
 from ftray.store.broadcast import Arrival
 
-if TYPE_CHECKING:
-    from ftray.raylet.objects.transfers import Fetch
+
+class Fetch(NamedTuple):
+    """A request to fetch an object into memory or, with a `path`, into a new file. Reusing the number of a fetch whose
+    source was lost resumes it."""
+
+    number: int
+    address: str
+    """The address of the node with a complete copy."""
+    object_id: bytes
+    size: int
+    offset: int
+    path: str = ""
+    node_id: bytes = b""
 
 
 class Arriving:
     """Receives one object and forwards its chunks."""
 
-    def __init__(self, fetch: Fetch, arena: Arena) -> None:
-        import trio
-
+    def __init__(self, fetch: Fetch, arena: Arena, services: Services) -> None:
         self.fetch = fetch
         self.plan = Arrival(fetch.size, fetch.node_id)
-        self.asked: tuple[str, Any] = "", None
-        """The current source's address, and the handle that cancels the request."""
+        self.asked: tuple[str, trio.CancelScope] = "", trio.CancelScope()
+        """The current source's address, and the scope that cancels the request."""
         self.whole: bool | None = None
         """Whether the transfer succeeded; None until it ends."""
-        self._arena = arena
+        self._arena, self._services = arena, services
         self._file: _NewFile | None = None
         self._checksums: dict[int, tuple[int, int]] = {}
         """Chunk offset -> length and checksum."""
@@ -66,36 +79,31 @@ class Arriving:
 
     async def receive(self, stream: Stream) -> None:
         """Receives all missing chunks. Raises OSError for a misplaced or damaged chunk."""
-        import trio
-        from xxhash import xxh3_64_intdigest
-
         plan, fetch = self.plan, self.fetch
         if fetch.path and self._file is None:
-            with disk_errors():
-                self._file = _NewFile(fetch.path)
-        memory = None if fetch.path else self._arena.write_view(fetch.offset, fetch.size)
+            self._file = await on_disk(self._services, _NewFile, fetch.path)
         while not plan.whole:
             length, checksum = PIECE.unpack(await stream.take(PIECE.size))
             missing = plan.size - plan.have
             if not 0 < length <= min(missing, PIECE_BYTES_MAX):
-                raise OSError(f"a piece of {length:,} bytes where {missing:,} are missing")
-            piece = memory[plan.have : plan.have + length] if memory is not None else memoryview(bytearray(length))
+                raise OSError(f"a chunk of {length:,} bytes where {missing:,} are missing")
+            piece = memoryview(bytearray(length)) if fetch.path else self.next_view(length)
             await stream.fill(piece)
             if xxh3_64_intdigest(piece) != checksum:
-                raise OSError("a piece was damaged on its way")
+                raise OSError("a chunk was damaged in transit")
             if self._file is not None:
-                with disk_errors():
-                    self._file.write(piece, plan.have)
+                await on_disk(self._services, self._file.write, piece, plan.have)
             else:
                 self._checksums[plan.have] = length, checksum
             self.grew(length)
             if self._fed:  # forward it now, even if more is ready to read
                 await trio.lowlevel.checkpoint()
 
-    def missing(self) -> memoryview:
-        """The memory for the part not yet received."""
-        fetch, have = self.fetch, self.plan.have
-        return self._arena.write_view(fetch.offset + have, fetch.size - have)
+    def next_view(self, count: int) -> memoryview:
+        """The memory for the next `count` bytes. Mapping all of a large object at once would stall the node."""
+        plan = self.plan
+        ahead = min(max(count, POPULATE_BYTES), plan.size - plan.have)
+        return self._arena.write_view(self.fetch.offset + plan.have, ahead)[:count]
 
     def grew(self, count: int) -> None:
         """Records `count` more stored bytes."""
@@ -106,8 +114,12 @@ class Arriving:
         """Ends the transfer in success or failure."""
         self.whole = whole
         self._changed.unpark_all()
+
+    async def close_file(self, keep: bool) -> None:
+        """Closes the file, if there is one, even in a cancelled task."""
         if self._file is not None:
-            self._file.close(keep=whole)
+            with trio.CancelScope(shield=True), contextlib.suppress(OSError):
+                await on_disk(self._services, self._file.close, keep)
 
     # --- forwarding --------------------------------------------------------------------------------------------------
 
@@ -125,9 +137,6 @@ class Arriving:
         self._check()
 
     async def _feed(self, stream: Stream, at: int) -> None:
-        import trio
-        from xxhash import xxh3_64_intdigest
-
         plan, offset = self.plan, self.fetch.offset
         while at < plan.have or self.whole is None:
             if at == plan.have:
@@ -144,15 +153,13 @@ class Arriving:
 
     def _check(self) -> None:
         if self.whole is False:
-            raise OSError("it does not come here after all")
+            raise OSError("the transfer to this node has failed")
 
 
 class _NewFile:
     """The file for an object that does not fit in memory."""
 
     def __init__(self, path: str) -> None:
-        from xxhash import xxh3_64
-
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         self._fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         self._path = path
@@ -169,5 +176,4 @@ class _NewFile:
     def close(self, keep: bool) -> None:
         system.close(self._fd)
         if not keep:
-            with contextlib.suppress(FileNotFoundError):
-                system.unlink(self._path)
+            system.unlink(self._path)

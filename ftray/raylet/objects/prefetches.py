@@ -13,41 +13,41 @@ Rejected: replying directly to the client (a connection per pair, for rare messa
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from ftray.raylet.base.clients import Client
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
 
 
 class Prefetches:
-    """The pending prefetch requests to other nodes."""
+    """The pending prefetch requests to other nodes. `prefetch` handles a request for this node."""
 
-    def __init__(self, raylet: Raylet) -> None:
-        self._raylet = raylet
+    def __init__(
+        self, node_id: bytes, clients: Clients, peers: PeerNodes, prefetch: Callable[[Client, PrefetchObjects], None]
+    ) -> None:
+        self._node_id, self._clients, self._peers, self._prefetch = node_id, clients, peers, prefetch
         self._open: dict[bytes, dict[tuple[bytes, int], PrefetchObjects]] = {}
         """Unanswered requests, by node, then by local client and request number."""
 
     def wanted(self, client: Client, message: PrefetchObjects) -> None:
         """Handles a local client's prefetch request."""
-        node_id, cluster = message.node_id, self._raylet.cluster
-        if node_id == self._raylet.node_id:
-            self._raylet.pulls.ahead(client, message)
-        elif node_id in cluster.dead:
-            client.link.send(ObjectsPrefetched(message.request, gone=cluster.dead[node_id]))
+        node_id, peers = message.node_id, self._peers
+        if node_id == self._node_id:
+            self._prefetch(client, message)
+        elif node_id in peers.dead:
+            client.link.send(ObjectsPrefetched(message.request, gone=peers.dead[node_id]))
         else:
             self._open.setdefault(node_id, {})[client.worker_id, message.request] = message
-            other = cluster.others.get(node_id)
+            other = peers.alive.get(node_id)
             if other is not None:
-                cluster.pass_on(other, client, message)
+                peers.forward(other, client, message)
 
     def linked(self, node_id: bytes) -> None:
         """Resends pending requests on a new connection to a node."""
-        other = self._raylet.cluster.others[node_id]
+        other = self._peers.alive[node_id]
         for (worker_id, _), message in self._open.get(node_id, {}).items():
-            self._raylet.cluster.pass_on(other, self._raylet.clients.by_id[worker_id], message)
+            self._peers.forward(other, self._clients.by_id[worker_id], message)
 
     def answered(self, node_id: bytes, client: Client, message: ObjectsPrefetched) -> None:
         """Passes a node's success or failure on to the client."""
@@ -57,7 +57,7 @@ class Prefetches:
     def node_died(self, node_id: bytes, why: str) -> None:
         """Fails the dead node's pending requests."""
         for worker_id, request in self._open.pop(node_id, {}):
-            self._raylet.clients.by_id[worker_id].link.send(ObjectsPrefetched(request, gone=why))
+            self._clients.by_id[worker_id].link.send(ObjectsPrefetched(request, gone=why))
 
     def client_gone(self, client: Client) -> None:
         """Drops a dead client's requests. Other nodes drop theirs when they learn of the death."""

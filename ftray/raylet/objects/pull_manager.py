@@ -1,6 +1,6 @@
 """The pull manager: fetches remote objects for local clients, and serves local objects to other nodes.
 
-Role: shell between the store (`store_service.py`), the pull order (`store/pull_queue.py`) and the transfer thread
+Role: shell between the store (`store_service.py`), the pull order (`store/pull_queue.py`) and the transfer tasks
 (`transfers.py`). Under the reactor's lock. Fetching and sending are ordinary store clients with their own pins.
 
     PinObjects ──► missing here ──► queued ──► space in the store ──► transfer ──► sealed ──► pinned for the client
@@ -24,16 +24,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from ftray import system
 from ftray.ids import short, short_object
 from ftray.raylet.base.clients import Client
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.traces import Traces
+from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.copy_search import Copy
-from ftray.raylet.objects.store_service import PullFailure
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetch, Fetched, Incoming, Sent, Source, Transfers
+from ftray.raylet.objects.partial_object import Fetch
+from ftray.raylet.objects.remote_copies import RemoteCopies
+from ftray.raylet.objects.store_service import PullFailure, StoreService
+from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source, Transfers
 from ftray.store.broadcast import SPREAD_BYTES, Takers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
@@ -53,7 +58,7 @@ from ftray.wire.messages import (
     StorePressure,
 )
 from ftray.wire.node_messages import CopiesFreed, KeepCopies
-from ftray.wire.reactor import Handler, Link
+from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import (
     EVERYWHERE,
     EXISTS,
@@ -66,19 +71,12 @@ from ftray.wire.store_messages import (
     Whereabouts,
 )
 
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
-
 log = logging.getLogger("ftray.raylet")
 
 STORE_SHARE = 4
 """Pulls in progress may take the store size divided by this."""
 SENT_MAX = 10_000
 """At this many sent objects on record, those no longer in the store are pruned."""
-
-
-AGAIN_MS = 500.0
-"""Between two attempts to start the transfer thread."""
 
 
 class _Own:
@@ -134,12 +132,15 @@ class _Sending:
 
 
 class Pulls:
-    """This node's incoming and outgoing object transfers."""
+    """This node's incoming and outgoing object transfers. `demand` gets a lease demand whose arguments are here."""
 
-    def __init__(self, raylet: Raylet, transfers: Transfers, store_bytes: int) -> None:
-        self.raylet = raylet
-        self.store = raylet.store
-        self._queue = PullQueue(store_bytes // STORE_SHARE)
+    def __init__(
+        self, reactor: Reactor, node_id: bytes, status: NodeStatus, traces: Traces, peers: PeerNodes,
+        store: StoreService, copies: RemoteCopies, transfers: Transfers, demand: Callable[[Client, LeaseDemand], None],
+    ) -> None:  # fmt: skip
+        self._reactor, self._node_id, self._status, self._traces = reactor, node_id, status, traces
+        self._peers, self._store, self._copies, self._demand = peers, store, copies, demand
+        self._queue = PullQueue(store.arena.size_bytes // STORE_SHARE)
         self._places: dict[bytes, Whereabouts] = {}
         self._requests: dict[bytes, list[_Request]] = {}
         """By client."""
@@ -164,13 +165,7 @@ class Pulls:
         self._arriving: dict[bytes, _Arriving] = {}
         self.transfers = transfers
         transfers.address_of = self._address_of
-        transfers.later = partial(raylet.reactor.call_later, AGAIN_MS)
-        raylet.reactor.watch(self.transfers.fileno(), self._news)
-
-    def close(self) -> None:
-        """Stops all transfers, at node shutdown."""
-        self.raylet.reactor.unwatch(self.transfers.fileno())
-        self.transfers.close()
+        transfers.on_event = self._on_event
 
     def usage(self) -> dict[str, int]:
         """For the CLI: the numbers of outgoing and incoming objects, and the bytes sent."""
@@ -185,12 +180,12 @@ class Pulls:
     def pin(self, client: Client, message: PinObjects) -> None:
         """Pins objects for a client, fetching remote ones first."""
         if not message.elsewhere:
-            self.store.pin(client, message)
+            self._store.pin(client, message)
             return
         wanted = {message.object_ids[position]: place for position, place in message.elsewhere.items()}
-        request = _Request(client, lambda lost: self.store.pin(client, message, lost))
+        request = _Request(client, lambda lost: self._store.pin(client, message, lost))
         if not self._wait(request, wanted, ARGUMENT if message.arguments else GET):
-            self.store.pin(client, message)
+            self._store.pin(client, message)
 
     def bring(self, client: Client, message: LeaseDemand) -> bool:
         """Fetches a lease demand's arguments, and defers the demand until they arrive. False if there is no wait. A
@@ -199,11 +194,11 @@ class Pulls:
         former = self.bringing.pop(key, None)
         waits = False
         # Arguments that exceed the store would not stay until the task starts: its worker fetches them.
-        if message.want and sum(place.size for place in message.arguments.values()) <= self.store.arena.size_bytes:
+        if message.want and sum(place.size for place in message.arguments.values()) <= self._store.arena.size_bytes:
 
             def done(lost: dict[bytes, PullFailure]) -> None:
                 del self.bringing[key]
-                self.raylet.leases.demand(client, replace(message, arguments={}))
+                self._demand(client, replace(message, arguments={}))
 
             request = _Request(client, done)
             waits = self._wait(request, message.arguments, ARGUMENT)
@@ -226,13 +221,13 @@ class Pulls:
 
     def spare(self, client: Client, message: SpareCopies) -> None:
         """Fetches spare copies for a local owner, unless that would cause spilling."""
-        share = self.raylet.config.spill_threshold_percent / 100 - self.store.used_share
-        if sum(place.size for place in message.objects.values()) <= share * self.store.arena.size_bytes:
+        share = self._reactor.config.spill_threshold_percent / 100 - self._store.used_share
+        if sum(place.size for place in message.objects.values()) <= share * self._store.arena.size_bytes:
             self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
         """Starts pulls for the missing objects. False if none is missing."""
-        request.missing = {object_id: None for object_id in wanted if not self.store.has(object_id)}
+        request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
             return False
         self._requests.setdefault(request.client.worker_id, []).append(request)
@@ -240,15 +235,15 @@ class Pulls:
         for object_id in tuple(request.missing):
             place = self._places.setdefault(object_id, wanted[object_id])
             self._queue.want(object_id, place.size, urgency, request)
-        self.raylet.reactor.call_later(0, self._begin)  # not before the caller knows that it waits
+        self._reactor.call_later(0, self._begin)  # not before the caller knows that it waits
         return True
 
     def take_over(self, objects: Mapping[bytes, Whereabouts], done: Callable[[bytes, str], None]) -> None:
         """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
-            why = lost[object_id].why if lost else "that node is drained too" if self.raylet.draining.on else ""
-            done(object_id, why if why or self.store.promote(object_id) else "it was freed")
+            why = lost[object_id].why if lost else "that node is drained too" if self._status.draining else ""
+            done(object_id, why if why or self._store.promote(object_id) else "it was freed")
 
         for object_id, place in objects.items():
             request = _Request(self._fetcher, partial(taken, object_id))
@@ -289,35 +284,35 @@ class Pulls:
             self._free_run(client.worker_id, message)
             return
         self._note_freed(message.object_ids)
-        self.store.free(client.worker_id, message.object_ids)
+        self._store.free(client.worker_id, message.object_ids)
         by_node: dict[bytes, list[bytes]] = {}
-        others = self.raylet.cluster.others
+        others = self._peers.alive
         for position, node_id in message.nodes.items():
             for each in others if node_id == EVERYWHERE else (node_id,):
                 by_node.setdefault(each, []).append(message.object_ids[position])
-        self.raylet.cluster.drop_copies([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
+        self._copies.drop([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
         self._tell_freed(client.worker_id, by_node, message.object_ids)
 
     def _free_run(self, owner: bytes, message: FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
             if position not in message.nodes:
-                self.store.free(owner, (object_id,), message.attempt)
+                self._store.free(owner, (object_id,), message.attempt)
             else:
-                self.raylet.cluster.tell(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
+                self._peers.send(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
     def freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
         """Frees objects of a remote owner, as reported by a peer."""
         if attempt >= 0:
-            self.store.free(owner, object_ids, attempt)
+            self._store.free(owner, object_ids, attempt)
             return
         self._note_freed(object_ids)
-        self.store.free(owner, object_ids)
+        self._store.free(owner, object_ids)
         self._tell_freed(owner, {}, object_ids)
 
     def _note_freed(self, object_ids: Iterable[bytes]) -> None:
-        if self.raylet.traces.jobs:
+        if self._traces.jobs:
             for object_id in object_ids:
-                self.raylet.traces.freed(object_id)
+                self._traces.freed(object_id)
 
     def _tell_freed(self, owner: bytes, by_node: dict[bytes, list[bytes]], object_ids: Iterable[bytes]) -> None:
         if self._takers:
@@ -326,13 +321,13 @@ class Pulls:
                 for node_id in sorted(takers.everybody()) if takers is not None else ():
                     by_node.setdefault(node_id, []).append(object_id)
         for node_id, ids in by_node.items():
-            self.raylet.cluster.tell(node_id, CopiesFreed(owner, tuple(ids)))
+            self._peers.send(node_id, CopiesFreed(owner, tuple(ids)))
 
     def find(self, client: Client, message: FindCopies) -> None:
         """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
-        own = self.raylet.node_id
-        found = {position: own for position, x in enumerate(message.object_ids) if self.store.promote(x)}
-        sizes = {position: self.store.table.size_of(message.object_ids[position]) for position in found}
+        own = self._node_id
+        found = {position: own for position, x in enumerate(message.object_ids) if self._store.promote(x)}
+        sizes = {position: self._store.table.size_of(message.object_ids[position]) for position in found}
         left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
 
         def searched(where: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
@@ -343,11 +338,11 @@ class Pulls:
                     sizes[left[object_id]] = size
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
-                self.raylet.cluster.tell(node_id, KeepCopies(tuple(ids)))
+                self._peers.send(node_id, KeepCopies(tuple(ids)))
             client.link.send(CopiesFound(message.request, found, unanswered, sizes))
 
         if left:
-            self.raylet.cluster.find(tuple(left), searched, message.origins)
+            self._copies.find(tuple(left), searched, message.origins)
         else:
             searched({}, ())
 
@@ -370,10 +365,10 @@ class Pulls:
         self._number += 1
         self._fetching[self._number] = object_id
         self._numbers[object_id] = self._number
-        if self.raylet.cluster.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
-            self._end(self._number, None if self.store.has(object_id) else self._unreachable(place.node_id))
+        if self._peers.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
+            self._end(self._number, None if self._store.has(object_id) else self._unreachable(place.node_id))
             return
-        self.store.create(
+        self._store.create(
             self._fetcher,
             CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
             primary=False,
@@ -382,7 +377,7 @@ class Pulls:
     def _room(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to an allocation."""
         if isinstance(message, StorePressure):
-            self.store.release(self._fetcher, ReleaseObjects((), message.request))
+            self._store.release(self._fetcher, ReleaseObjects((), message.request))
         if not isinstance(message, ObjectCreated):
             return
         number = message.request
@@ -393,14 +388,13 @@ class Pulls:
         elif message.offset < 0 and message.offset != IN_FILE:
             self._end(number, PullFailure(message.offset, message.error))
         elif not self._queue.pulls[object_id].wanted_by:
-            self._failed(number, PullFailure(NO_COPY, "nobody wants it any more"))
+            self._failed(number, PullFailure(NO_COPY, "the fetch was cancelled"))
         else:
-            other = self.raylet.cluster.reachable(place.node_id)
+            other = self._peers.reachable(place.node_id)
             if other is None:
                 self._failed(number, self._unreachable(place.node_id))
                 return
             self._note(object_id, "object_wanted", place)
-            self.transfers.cluster_id = self.raylet.info.cluster_id
             fetch = Fetch(
                 number, other.address, object_id, place.size, max(message.offset, 0), message.path, place.node_id
             )
@@ -409,11 +403,10 @@ class Pulls:
             self.transfers.fetch(fetch)
 
     def _unreachable(self, node_id: bytes) -> PullFailure:
-        return PullFailure(UNREACHABLE, self.raylet.cluster.dead.get(node_id, f"node {short(node_id)} is unreachable"))
+        return PullFailure(UNREACHABLE, self._peers.dead.get(node_id, f"node {short(node_id)} is unreachable"))
 
     def _address_of(self, node_id: bytes) -> str | None:
-        """Called by the transfer thread."""
-        other = self.raylet.cluster.reachable(node_id)
+        other = self._peers.reachable(node_id)
         return other.address if other is not None else None
 
     def _fetched(self, done: Fetched) -> None:
@@ -423,13 +416,13 @@ class Pulls:
         elif done.disk_errno:
             self._begin_anew(done.number, done.error, done.disk_errno in FULL_ERRORS)
         elif done.kept:
-            self.raylet.cluster.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
+            self._copies.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
         elif done.error:
             node_id = self._places[object_id].node_id
             failure = PullFailure(UNREACHABLE if done.unreachable else NO_COPY, done.error)
-            self._failed(done.number, failure if self.raylet.cluster.reachable(node_id) else self._unreachable(node_id))
+            self._failed(done.number, failure if self._peers.reachable(node_id) else self._unreachable(node_id))
         else:
-            self.store.seal(self._fetcher, SealObject(object_id, done.checksum))
+            self._store.seal(self._fetcher, SealObject(object_id, done.checksum))
             self._note(object_id, "object_fetched", self._places[object_id])
             arriving = self._no_more_comes(done.number)
             if arriving is not None and arriving.readers:
@@ -442,7 +435,7 @@ class Pulls:
         object_id = self._fetching.get(number)
         if object_id is None:
             return  # cancelled meanwhile
-        other = self.raylet.cluster.reachable(found[object_id].node_id) if object_id in found else None
+        other = self._peers.reachable(found[object_id].node_id) if object_id in found else None
         if other is None:
             self.transfers.cancel(number)
             return
@@ -460,15 +453,15 @@ class Pulls:
         After a `disk_error` the store waits for free space as it does for any writer, and then refuses."""
         self._no_more_comes(number)
         object_id = self._fetching.pop(number)
-        self.store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
-        waited_ms, now_ms = 0.0, self.raylet.reactor.now_ms()
+        self._store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
+        waited_ms, now_ms = 0.0, self._reactor.now_ms()
         if disk_error:
             waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
         self._ask_for_room(self._queue.pulls[object_id], waited_ms)
 
     def _failed(self, number: int, failure: PullFailure) -> None:
         self._no_more_comes(number)
-        self.store.abort(self._fetcher, AbortObject(self._fetching[number]))
+        self._store.abort(self._fetcher, AbortObject(self._fetching[number]))
         self._end(number, failure)
 
     def _end(self, number: int, failure: PullFailure | None, held: bool = False) -> None:
@@ -496,7 +489,7 @@ class Pulls:
 
     def _note(self, object_id: bytes, event: str, place: Whereabouts) -> None:
         """Records a trace event for each waiting job that is traced."""
-        traces = self.raylet.traces
+        traces = self._traces
         if traces.jobs:
             for job_id in {request.client.job_id for request in self._queue.pulls[object_id].wanted_by}:  # type: ignore[attr-defined]
                 traces.holds(job_id, object_id)
@@ -505,9 +498,9 @@ class Pulls:
 
     def _hold(self, object_id: bytes) -> bool:
         """Keeps a copy that is here from being evicted, until `_hold_no_more`. False if there is none."""
-        if not self.store.has(object_id):
+        if not self._store.has(object_id):
             return False
-        if object_id not in self._holds and not self.store.hold_copy(self._fetcher, object_id):
+        if object_id not in self._holds and not self._store.hold_copy(self._fetcher, object_id):
             return False
         self._holds[object_id] = self._holds.get(object_id, 0) + 1
         return True
@@ -516,7 +509,7 @@ class Pulls:
         self._holds[object_id] -= 1
         if not self._holds[object_id]:
             del self._holds[object_id]
-            self.store.release(self._fetcher, ReleaseObjects((object_id,)))
+            self._store.release(self._fetcher, ReleaseObjects((object_id,)))
 
     def _let_go(self, request: _Request) -> None:
         while request.fetched:
@@ -531,29 +524,28 @@ class Pulls:
 
     def accept(self, link: Link) -> Handler:
         """Accepts an authenticated transfer connection."""
-        self.raylet.reactor.call_later(0, partial(self._serve, link))
+        self._reactor.call_later(0, partial(self._serve, link))
         return self
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """A protocol error: the peer must wait until the thread has the connection."""
-        self.raylet.reactor.drop(link, "it spoke before it was answered")
+        """A protocol error: the peer must wait until a transfer task has the connection."""
+        self._reactor.drop(link, "it sent data before the handshake was answered")
 
     def on_closed(self, link: Link, reason: str) -> None:
         """The link has no state."""
 
     def _serve(self, link: Link) -> None:
         if not link.closed:
-            self.raylet.reactor.detach(link)
+            self._reactor.detach(link)
             self.transfers.serve(link.sock)
 
-    def _news(self) -> None:
-        for each in self.transfers.take_done():
-            if isinstance(each, Fetched):
-                self._fetched(each)
-            elif isinstance(each, Asked):
-                self._wanted_there(each)
-            else:
-                self._sent(each)
+    def _on_event(self, event: Fetched | Asked | Sent) -> None:
+        if isinstance(event, Fetched):
+            self._fetched(event)
+        elif isinstance(event, Asked):
+            self._wanted_there(event)
+        else:
+            self._sent(event)
 
     def _wanted_there(self, asked: Asked) -> None:
         """Handles another node's request for an object."""
@@ -565,11 +557,11 @@ class Pulls:
             arriving.readers += 1
             self._sending[asked.number] = _Sending(object_id, takers, False, arriving)
             self.transfers.send(asked.number, Incoming(arriving.fetch.number))
-        elif asked.origin and not self.store.has(object_id):
+        elif asked.origin and not self._store.has(object_id):
             self.transfers.send(asked.number, None)  # it should use the origin instead of waiting here
         else:
             self._asked[asked.number] = asked
-            self.store.pin(self._sender, PinObjects(asked.number, (object_id,)))
+            self._store.pin(self._sender, PinObjects(asked.number, (object_id,)))
 
     def _sent(self, sent: Sent) -> None:
         """A transfer to another node has ended."""
@@ -578,19 +570,21 @@ class Pulls:
         sending.takers.sends -= not sending.near
         arriving = sending.arriving
         if arriving is None:
-            self.store.release(self._sender, ReleaseObjects((object_id,)))
+            self._store.release(self._sender, ReleaseObjects((object_id,)))
         elif arriving.held:
             self._hold_no_more(object_id)
         else:
             arriving.readers -= 1
         if sent.damaged:
-            self.store.damaged(object_id, "its spilled copy was damaged")
+            self._store.damaged(object_id, "its spilled copy was damaged")
 
     def _takers_of(self, object_id: bytes) -> Takers:
         takers = self._takers.get(object_id)
         if takers is None:
             if len(self._takers) >= self._takers_max:
-                self._takers = {x: each for x, each in self._takers.items() if self.store.has(x) or x in self._arriving}
+                self._takers = {
+                    x: each for x, each in self._takers.items() if self._store.has(x) or x in self._arriving
+                }
                 self._takers_max = max(SENT_MAX, 2 * len(self._takers))
             takers = self._takers[object_id] = Takers()
         return takers
@@ -598,7 +592,7 @@ class Pulls:
     def _found(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to a pin for sending."""
         if isinstance(message, StorePressure):
-            self.store.release(self._sender, ReleaseObjects((), message.request))
+            self._store.release(self._sender, ReleaseObjects((), message.request))
         if not isinstance(message, ObjectsPinned):
             return
         asked = self._asked.pop(message.request)
@@ -614,7 +608,7 @@ class Pulls:
             place = takers.enter(asked.node_id)
             instead = takers.instead(asked.node_id, asked.tried, lambda x: self._address_of(x) is not None)
             if instead is not None:
-                self.store.release(self._sender, ReleaseObjects((object_id,)))
+                self._store.release(self._sender, ReleaseObjects((object_id,)))
                 self.transfers.send(asked.number, Elsewhere(size, instead, place))
                 return
         self._sending[asked.number] = _Sending(object_id, takers, asked.near)

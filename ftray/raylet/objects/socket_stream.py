@@ -11,6 +11,8 @@ import os
 import socket
 from collections.abc import Callable
 
+import trio
+
 from ftray import system
 from ftray.wire import tcp
 from ftray.wire.connector import Connector
@@ -21,6 +23,8 @@ SILENCE_S = 10.0
 """A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
 _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
 """Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
+YIELD_BYTES = 2 << 20
+"""A transfer lets other tasks run after so many bytes, which take about a millisecond."""
 SOCKET_BYTES = 4 << 20
 """The requested socket buffer size; the system may cap it."""
 
@@ -28,11 +32,13 @@ SOCKET_BYTES = 4 << 20
 class Stream:
     """A socket for a trio task. Raises OSError for every failure, including timeouts."""
 
-    __slots__ = ("on_received", "sock")
+    __slots__ = ("_moved", "on_received", "sock")
 
     def __init__(self, sock: system.Socket, on_received: Callable[[], None] = lambda: None) -> None:
         self.sock = sock
         self.on_received = on_received
+        self._moved = 0
+        """Bytes since the task last yielded."""
 
     async def fill(self, view: memoryview) -> None:
         """Receives until the view is full."""
@@ -47,6 +53,7 @@ class Stream:
                 raise OSError("the connection was closed")
             at += count
             self.on_received()
+        await self._count(at)
 
     async def take(self, count: int) -> bytes:
         data = bytearray(count)
@@ -76,14 +83,20 @@ class Stream:
                 await self.give(data)
                 sent = len(data)
             if not sent:
-                raise OSError("the file has ended")
+                raise OSError("the file is truncated")
             offset += sent
             count -= sent
+            await self._count(sent)
+
+    async def _count(self, moved: int) -> None:
+        self._moved += moved
+        if self._moved >= YIELD_BYTES:
+            self._moved = 0
+            await trio.lowlevel.checkpoint()
 
     async def _wait(self, writable: bool) -> None:
         """Acknowledgements count as progress: on a slow network the send buffer takes over `SILENCE_S` to drain."""
-        import trio
-
+        self._moved = 0
         ready = trio.lowlevel.wait_writable if writable else trio.lowlevel.wait_readable
         acked, deadline = -1, trio.current_time() + SILENCE_S
         while trio.current_time() < deadline:
@@ -98,8 +111,6 @@ class Stream:
 
 async def connect(endpoint: str) -> system.Socket:
     """Opens a non-blocking connection. Raises OSError."""
-    import trio
-
     family, address = parse_endpoint(endpoint)
     if family == socket.AF_UNIX:
         local = system.Socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

@@ -1,7 +1,7 @@
 """Serves this node's clients' object store requests, using the pure `SpillingStore`.
 
 Role: shell, under the reactor's lock. Object data never passes through here: clients write and read the arena, and the
-threads of `spill_files` spill and restore it.
+tasks of `spill_files` spill and restore it.
 
 Rules:
 - A pin request is answered once, when each object is readable or known to be absent. An unsealed object is waited for,
@@ -21,10 +21,13 @@ from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 
+import trio
+
 from ftray.config import Config
 from ftray.ids import short
 from ftray.raylet.base.clients import Client
-from ftray.raylet.objects.spill_files import SpillFiles
+from ftray.raylet.base.services import Services
+from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
 from ftray.store.spilling import (
     AskHolders,
@@ -62,19 +65,21 @@ class PullFailure(NamedTuple):
 class StoreService:
     """The node's object store service. `spill_directory` is created on first use."""
 
-    def __init__(self, reactor: Reactor, arena: Arena, node_id: bytes, spill_directory: str) -> None:
-        self._reactor = reactor
+    def __init__(
+        self, reactor: Reactor, services: Services, arena: Arena, node_id: bytes, spill_directory: str
+    ) -> None:
+        self._reactor, self._services = reactor, services
         self._node_id = node_id
         self._config = reactor.config
         self._store = SpillingStore(arena.size_bytes, limits_of(reactor.config, arena.size_bytes))
         self.table = self._store.table
         """For audits. Only the store changes it."""
         self.arena = arena
-        self._files = SpillFiles(spill_directory, arena)
+        self._files = SpillFiles(services, spill_directory, arena, self._on_disk_done)
         self._spill_directory = spill_directory
         self.on_full: Callable[[str], None] = lambda reason: None
         """Called when an object fits neither in memory nor on the disk."""
-        self._ticking = False
+        self._ticker: trio.CancelScope | None = None
         self._touched_bytes = 0
         """The high-water mark of allocations in the arena."""
         self._clients: dict[bytes, Client] = {}
@@ -82,12 +87,6 @@ class StoreService:
         self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
         self._far_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
-        reactor.watch(self._files.fileno(), self._disk_done)
-
-    def close(self) -> None:
-        """Ends the threads. The reactor is not driven any more."""
-        self._reactor.unwatch(self._files.fileno())
-        self._files.close()
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -216,9 +215,9 @@ class StoreService:
 
     # --- the disk -----------------------------------------------------------------------------------------------------
 
-    def _disk_done(self) -> None:
+    def _on_disk_done(self, results: list[Done]) -> None:
         store = self._store
-        for done in self._files.take_done():
+        for done in results:
             job = done.job
             if not job.file:
                 if done.error:
@@ -253,13 +252,14 @@ class StoreService:
                 self._files.unlink(effect.numbers)
             else:
                 self._ask(effect)
-        if store.waiting and not self._ticking:
-            self._ticking = True
-            self._reactor.call_later(TICK_MS, self._tick)
+        if store.waiting and self._ticker is None:
+            self._ticker = self._services.every(TICK_MS, self._tick)
 
     def _tick(self) -> None:
-        self._ticking = False
         self._settle()
+        if self._ticker is not None and not self._store.waiting:
+            self._ticker.cancel()
+            self._ticker = None
 
     def _answer_creation(self, token: Any, outcome: Outcome) -> None:
         client, request, size = token

@@ -1,9 +1,8 @@
-"""Transfers object data between nodes, on dedicated connections and a dedicated thread.
+"""Transfers object data between nodes, on dedicated connections.
 
-Role: shell. The raylet's loop submits fetches and sends, and collects the results (`take_done`, `fileno`). The thread
-runs trio: each fetch and each served connection is a cancellable task, with a deadline on every wait. It accesses
-shared memory and files, never the raylet's tables. `pieces.py` has the wire format, and `store/broadcast.py` chooses
-the sources.
+Role: shell. Each fetch and each served connection is a cancellable trio task, with a deadline on every wait. The tasks
+access shared memory and files, and report to the pull manager. `chunk_protocol.py` has the wire format, and
+`store/broadcast.py` chooses the sources.
 
 Nodes on one machine copy from memory to memory, which takes a fraction of a socket's time and costs the source nothing.
 So they all copy from the source. Other machines forward their chunks to each other.
@@ -14,7 +13,7 @@ Rules
 - The kernel may read sent memory until the receiver has the data; only then may that space be reused.
 - A connection carries one object after another, and is closed after any error.
 - If the source is lost, received data is kept. Another node sends the rest, after checking that it has the same value.
-- If the thread cannot start or has died, it is restarted shortly (`later`). Requests wait meanwhile.
+- Memory is copied in bounded steps, and files are accessed in threads, so heartbeats are not delayed.
 
 Rejected: object data on the links between raylets (100 MB would delay heartbeats and leases); a thread per transfer;
 CRC-32 (1 GB/s with the usual zlib, while a socket does three).
@@ -23,50 +22,30 @@ CRC-32 (1 GB/s with the usual zlib, while a socket does three).
 from __future__ import annotations
 
 import errno
-import itertools
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
+
+import trio
 
 from ftray import system
-from ftray.config import Config
 from ftray.exceptions import FtrayError
 from ftray.ids import NODE_ID_BYTES
-from ftray.raylet.base.completion_queue import News
+from ftray.raylet.base.services import Services
 from ftray.raylet.objects import chunk_protocol
 from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
-from ftray.raylet.objects.partial_object import Arriving
-from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
+from ftray.raylet.objects.partial_object import Arriving, Fetch
+from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, Neighbour, Place, place_in
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
-from ftray.wire.threads import start_thread
-
-if TYPE_CHECKING:
-    import trio
+from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
-COPY_BYTES = 8 << 20
-"""Bytes copied from memory to memory before yielding to other tasks."""
 IDLE_S = 30.0
 IDLE_MAX = 8
 """The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
-JOIN_S = 2.0
-
-
-class Fetch(NamedTuple):
-    """A request to fetch an object into memory or, with a `path`, into a new file. Reusing the number of a fetch whose
-    source was lost resumes it."""
-
-    number: int
-    address: str
-    """The address of the node with a complete copy."""
-    object_id: bytes
-    size: int
-    offset: int
-    path: str = ""
-    node_id: bytes = b""
 
 
 class Fetched(NamedTuple):
@@ -134,39 +113,23 @@ class Elsewhere(NamedTuple):
     place: int
 
 
-class Ended(NamedTuple):
-    """The thread has exited unexpectedly."""
-
-
 class Transfers:
-    """The transfer thread and its interface. The raylet calls the public methods under the reactor's lock."""
+    """This node's transfer tasks. The pull manager calls the public methods under the reactor's lock."""
 
-    def __init__(self, arena: Arena, node_id: bytes, token: bytes, config: Config) -> None:
-        self._arena = arena
-        self._node_id = node_id
-        self._token = token
-        self._config = config
-        self.cluster_id = b""
+    def __init__(self, reactor: Reactor, services: Services, arena: Arena, node_id: bytes) -> None:
+        self._reactor, self._services, self._arena, self._node_id = reactor, services, arena, node_id
         self.sent_bytes_total = 0
         """Bytes sent over the network in completed transfers."""
-        self.later: Callable[[Callable[[], None]], object] = lambda fn: None
-        """Schedules a function after a short delay."""
+        self.on_event: Callable[[Fetched | Asked | Sent], None] = lambda event: None
+        """Called under the lock, but never from within a public method."""
         self.address_of: Callable[[bytes], str | None] = lambda node_id: None
-        """A live node's address. Called in the thread."""
-        self._news: News[Fetched | Asked | Sent | Ended] = News()
-        self._thread: system.Thread | None = None
-        self._put_off = False
-        """A retry of the thread's start is scheduled."""
-        self._starting = system.Lock()
-        self._early: list[Callable[[], object]] = []
-        """Calls queued before the thread was running."""
-        self._trio: trio.lowlevel.TrioToken | None = None
-        self._nursery: Any = None
-        self._scopes: dict[int, Any] = {}
+        """A reachable node's address."""
+        self._scopes: dict[int, trio.CancelScope] = {}
+        """Running fetches by number."""
         self._arriving: dict[int, Arriving] = {}
         """Fetches by number, until `forget`."""
-        self._answers: dict[int, Any] = {}
-        """A memory channel for each request that the raylet has not answered."""
+        self._answers: dict[int, trio.MemorySendChannel[Source | Arriving | Elsewhere | None]] = {}
+        """A channel for each request that the pull manager has not answered."""
         self._questions = 0
         self._progress: set[str] = set()
         self._idle: dict[str, list[Stream]] = {}
@@ -174,184 +137,81 @@ class Transfers:
         self._neighbours: dict[str, Neighbour] = {}
         """The memory of nodes on this machine, by address."""
 
-    # --- the raylet's side -------------------------------------------------------------------------------------------
-
-    def prepare(self) -> None:
-        """Starts the thread, which takes a moment."""
-        if self._thread is not None or self._put_off:
-            return
-        try:
-            self._thread = start_thread("ftray-transfers", self._run)
-        except RuntimeError as error:
-            log.error("no objects of other nodes for now: %s", error)
-            self._put_off_start()
-
-    def _put_off_start(self) -> None:
-        def again() -> None:
-            self._put_off = False
-            self.prepare()
-
-        self._put_off = True
-        self.later(again)
-
-    def fileno(self) -> int:
-        """Readable when `take_done` has something."""
-        return self._news.fileno()
-
-    def take_done(self) -> list[Fetched | Asked | Sent]:
-        """The events since the last call."""
-        found: list[Fetched | Asked | Sent] = []
-        for each in self._news.take():
-            if isinstance(each, Ended):
-                self._thread = None
-                self._put_off_start()
-            else:
-                found.append(each)
-        return found
-
     def take_progress(self) -> set[str]:
         """The addresses from which fetches have received bytes since the last call."""
-        return {self._progress.pop() for _ in range(len(self._progress))}  # The thread only adds.
+        progress, self._progress = self._progress, set()
+        return progress
 
     def fetch(self, fetch: Fetch) -> None:
         """Starts or resumes a fetch. A `Fetched` follows."""
-
-        def begin() -> None:
-            import trio
-
-            arriving = self._arriving.get(fetch.number)
-            if arriving is None:
-                arriving = self._arriving[fetch.number] = Arriving(fetch, self._arena)
-            elif arriving.whole is None:
-                arriving.goes_on_at(fetch)
-            else:
-                return  # cancelled meanwhile, and already reported
-            # Created here, so that `cancel` does not mistake an unstarted fetch for a paused one.
-            scope = self._scopes[fetch.number] = trio.CancelScope()
-            self._nursery.start_soon(self._fetch, arriving, scope)
-
-        self._soon(begin)
+        arriving = self._arriving.get(fetch.number)
+        if arriving is None:
+            arriving = self._arriving[fetch.number] = Arriving(fetch, self._arena, self._services)
+        elif arriving.whole is None:
+            arriving.goes_on_at(fetch)
+        else:
+            return  # It was cancelled meanwhile, which is reported.
+        self._scopes[fetch.number] = self._services.start(self._fetch, arriving)
 
     def cancel(self, number: int) -> None:
-        """Cancels a fetch; its `Fetched` follows once all writes have stopped."""
-
-        def cancel() -> None:
-            scope, arriving = self._scopes.get(number), self._arriving.get(number)
-            if scope is not None:
-                scope.cancel()
-            elif arriving is not None and arriving.whole is None:
-                self._ended(arriving, _given_up(number))
-
-        self._soon(cancel)
+        """Cancels a running or paused fetch; its `Fetched` follows once all writes have stopped."""
+        arriving = self._arriving.get(number)
+        if number in self._scopes:
+            self._scopes[number].cancel()
+        elif arriving is not None and arriving.whole is None:
+            arriving.end(whole=False)
+            self._reactor.call_later(0, lambda: self.on_event(_cancelled(number)))
 
     def forget(self, number: int) -> None:
         """Forgets a finished fetch, which `Incoming` will no longer name."""
-        self._soon(lambda: self._arriving.pop(number, None))
+        self._arriving.pop(number, None)
 
     def node_died(self, address: str) -> None:
         """Cancels fetches from a node, whose connections may never close, and releases its connections and memory."""
-
-        def died() -> None:
-            self._forget(address)
-            for stream in self._idle.pop(address, ()):
-                stream.sock.close()
-            for arriving in self._arriving.values():
-                asked, scope = arriving.asked
-                if asked == address:
-                    scope.cancel()
-
-        if self._thread is not None:
-            self._soon(died)
+        self._unmap(address)
+        for stream in self._idle.pop(address, ()):
+            stream.sock.close()
+        for arriving in self._arriving.values():
+            source, scope = arriving.asked
+            if source == address:
+                scope.cancel()
 
     def serve(self, sock: system.Socket) -> None:
         """Takes over an authenticated connection from another node."""
-        self._soon(lambda: self._nursery.start_soon(self._serve, sock))
+        self._services.start(self._serve, sock)
 
     def send(self, number: int, source: Source | Incoming | Elsewhere | None) -> None:
         """Answers an `Asked`; None if the object is not here. A `Sent` follows each `Source` and `Incoming`."""
-
-        def answer() -> None:
-            channel = self._answers.pop(number, None)
-            if channel is not None:
-                channel.send_nowait(self._arriving[source.number] if isinstance(source, Incoming) else source)
-            elif isinstance(source, Source | Incoming):
-                self._news.say(Sent(number))
-
-        self._soon(answer)
+        self._answers.pop(number).send_nowait(self._arriving[source.number] if isinstance(source, Incoming) else source)
 
     def close(self) -> None:
-        """Interrupts and ends the thread."""
-        if self._thread is not None:
-            self._soon(lambda: self._nursery.cancel_scope.cancel())
-            self._thread.join(JOIN_S)
-            if self._thread.is_alive():
-                return  # the thread may still write to the queue
-        self._news.close()
+        """Releases idle connections and mapped memory, after the tasks have ended."""
+        for address in [*self._idle, *self._neighbours]:
+            self.node_died(address)
 
-    def _soon(self, fn: Callable[[], object]) -> None:
-        self.prepare()
-        with self._starting:
-            if self._trio is None:
-                self._early.append(fn)
-                return
-        import trio
-
-        try:
-            self._trio.run_sync_soon(fn)
-        except trio.RunFinishedError:
-            self._early.append(fn)
-
-    # --- the thread --------------------------------------------------------------------------------------------------
-
-    def _run(self) -> None:
-        try:
-            import trio
-
-            trio.run(self._main)
-        except BaseException:
-            log.exception("transfers have ended, and begin anew")
-            with self._starting:
-                self._trio = None
-            self._news.say(Ended())
-
-    async def _main(self) -> None:
-        import trio
-
-        async with trio.open_nursery() as self._nursery:
-            with self._starting:
-                self._trio = trio.lowlevel.current_trio_token()
-                early, self._early = self._early, []
-            for fn in early:
-                fn()
-            try:
-                await trio.sleep_forever()
-            finally:
-                for stream in itertools.chain.from_iterable(self._idle.values()):
-                    stream.sock.close()
-                self._idle.clear()
-                for address in list(self._neighbours):
-                    self._forget(address)
+    def _report(self, event: Fetched | Asked | Sent) -> None:
+        if not self._services.stopping:
+            with self._services.locked():
+                self.on_event(event)
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
-    async def _fetch(self, arriving: Arriving, scope: trio.CancelScope) -> None:
+    async def _fetch(self, arriving: Arriving) -> None:
         number = arriving.fetch.number
-        done = _given_up(number)
+        done = _cancelled(number)
         try:
-            with scope:
-                try:
-                    done = await self._bring(arriving)
-                except Exception as error:  # a bug here fails only this object
-                    log.exception("a fetch failed")
-                    done = Fetched(number, error=repr(error))
+            with self._services.urgent():
+                done = await self._bring(arriving)
+        except Exception as error:  # a bug here fails only this object
+            log.exception("a fetch failed")
+            done = Fetched(number, error=repr(error))
         finally:
-            del self._scopes[number]
-            self._ended(arriving, done)
-
-    def _ended(self, arriving: Arriving, done: Fetched) -> None:
-        if not done.kept:
-            arriving.end(whole=not done.error)
-        self._news.say(done)
+            await arriving.close_file(keep=not done.error)
+            if self._scopes.pop(number).cancel_called and done.kept:
+                done = _cancelled(number)
+            if not done.kept:
+                arriving.end(whole=not done.error)
+            self._report(done)
 
     async def _bring(self, arriving: Arriving) -> Fetched:
         """Tries the plan's sources in turn until the object is complete."""
@@ -371,12 +231,10 @@ class Transfers:
                     kept = plan.have > had and not fetch.path
                     unreachable = not isinstance(error, _NothingThereError)
                     return Fetched(fetch.number, error=str(error), kept=kept, unreachable=unreachable)
-                log.info("object %s: %s; it goes on elsewhere", fetch.object_id.hex(), error)
+                log.info("object %s: %s; trying another source", fetch.object_id.hex(), error)
 
     async def _ask(self, address: str | None, arriving: Arriving) -> bool:
         """True if the object is complete, False if redirected. Raises OSError, FtrayError."""
-        import trio
-
         if address is None:
             raise _NothingThereError("the node that has a part of it is not known here")
         with trio.CancelScope() as scope:
@@ -407,7 +265,7 @@ class Transfers:
             if size != fetch.size:
                 raise _NothingThereError(f"it has {size:,} bytes instead of {fetch.size:,}")
             if what == OTHER:
-                raise _UselessError("another value has taken its place", anew=True)
+                raise _UselessError("the object was replaced by another value", anew=True)
             if what == ELSEWHERE:
                 node_id = await stream.take(NODE_ID_BYTES)
                 whole = True
@@ -428,7 +286,7 @@ class Transfers:
             await stream.give(RECEIVED)
             whole = True
             if damaged:
-                raise _UselessError("its file there is damaged")
+                raise _UselessError("the spill file on its node is damaged")
             return True
         finally:
             idle = self._idle.setdefault(address, [])
@@ -439,26 +297,24 @@ class Transfers:
 
     async def _copy(self, place: Place, address: str, arriving: Arriving) -> bool:
         """Copies from the other node's shared memory. False if that is not accessible."""
-        import trio
-
         if arriving.fetch.path:
             return False
         neighbour = self._neighbours.get(address)
         if neighbour is None or neighbour.identity != place.identity:
-            self._forget(address)
+            self._unmap(address)
             try:
                 neighbour = self._neighbours[address] = Neighbour(place)
             except OSError:  # another container, or another user's
                 return False
-        view, offset = arriving.missing(), place.offset + arriving.plan.have
-        for start in range(0, view.nbytes, COPY_BYTES):
-            part = view[start : start + COPY_BYTES]
-            neighbour.read_into(part, offset + start)
-            arriving.grew(part.nbytes)
+        plan = arriving.plan
+        while not plan.whole:
+            count = min(YIELD_BYTES, plan.size - plan.have)
+            neighbour.read_into(arriving.next_view(count), place.offset + plan.have)
+            arriving.grew(count)
             await trio.lowlevel.checkpoint()
         return True
 
-    def _forget(self, address: str) -> None:
+    def _unmap(self, address: str) -> None:
         neighbour = self._neighbours.pop(address, None)
         if neighbour is not None:
             neighbour.close()
@@ -466,10 +322,10 @@ class Transfers:
     async def _connect(self, address: str) -> Stream:
         """A new connection, authenticated. Raises OSError, FtrayError."""
         sock = await connect(address)
-        stream = Stream(sock)
+        stream, reactor = Stream(sock), self._reactor
         try:
             tune(sock)
-            handshake = ClientHandshake(self._token, ROLE_TRANSFER, self.cluster_id, system.urandom(NONCE_BYTES))
+            handshake = ClientHandshake(reactor.token, ROLE_TRANSFER, reactor.cluster_id, reactor.draw(NONCE_BYTES))
             await stream.give(handshake.hello)
             while not handshake.done:
                 answer = handshake.receive(await stream.take(1))
@@ -488,10 +344,15 @@ class Transfers:
         stream = Stream(sock)
         try:
             tune(sock)
-            node_id = await stream.take(NODE_ID_BYTES)
+            with self._services.urgent():
+                node_id = await stream.take(NODE_ID_BYTES)
             while True:
-                await self._wait_for_question(stream)
-                await self._answer(stream, await chunk_protocol.asked(stream), node_id)
+                with trio.move_on_after(IDLE_S) as idle:
+                    await self._services.wait_readable(sock.fileno())
+                if idle.cancelled_caught:
+                    return
+                with self._services.urgent():
+                    await self._answer(stream, await chunk_protocol.asked(stream), node_id)
         except OSError:
             pass  # the requester sees the failure
         except Exception:
@@ -499,28 +360,17 @@ class Transfers:
         finally:
             sock.close()
 
-    async def _wait_for_question(self, stream: Stream) -> None:
-        import trio
-
-        with trio.move_on_after(IDLE_S) as patience:
-            await trio.lowlevel.wait_readable(stream.sock)
-        if patience.cancelled_caught:
-            raise OSError("nothing was asked for long")
-
     async def _answer(self, stream: Stream, question: Question, node_id: bytes) -> None:
-        import trio
-
         self._questions += 1
         number = self._questions
         near = is_here(stream.sock)
-        give, take = trio.open_memory_channel[Source | Arriving | Elsewhere | None](1)
-        self._answers[number] = give
+        self._answers[number], answers = trio.open_memory_channel[Source | Arriving | Elsewhere | None](1)
         origin = b"" if question.origin == self._node_id else question.origin
-        self._news.say(Asked(number, question.object_id, node_id, near, origin, question.tried))
+        self._report(Asked(number, question.object_id, node_id, near, origin, question.tried))
         source: Source | Arriving | Elsewhere | None = None
         whole = True
         try:
-            source = await take.receive()
+            source = await answers.receive()
             if source is None:
                 await stream.give(ANSWER.pack(ABSENT, 0, 0))
             elif isinstance(source, Elsewhere):
@@ -538,9 +388,8 @@ class Transfers:
             whole = error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
             raise
         finally:
-            self._answers.pop(number, None)
             if isinstance(source, Source | Arriving):
-                self._news.say(Sent(number, not whole))
+                self._report(Sent(number, not whole))
 
     async def _send_memory(self, stream: Stream, source: Source, question: Question, near: bool) -> None:
         if question.start:
@@ -572,7 +421,8 @@ class Transfers:
 
     async def _send_file(self, stream: Stream, source: Source, question: Question) -> bool:
         """Sends a spill file. Returns whether its checksum matched."""
-        spilled = chunk_protocol.SpilledObject(source.path, source.size)
+        spilled = chunk_protocol.SpilledObject(self._services, source.path, source.size)
+        await spilled.open()
         try:
             if question.start and await spilled.digest(question.start) != question.digest:
                 await stream.give(ANSWER.pack(OTHER, source.size, 0))
@@ -607,5 +457,5 @@ class _UselessError(Exception):
         self.anew = anew
 
 
-def _given_up(number: int) -> Fetched:
-    return Fetched(number, error="nobody wants it any more", cancelled=True)
+def _cancelled(number: int) -> Fetched:
+    return Fetched(number, error="the fetch was cancelled", cancelled=True)

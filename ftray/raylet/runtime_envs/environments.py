@@ -5,7 +5,7 @@ is ready when all its packages are unpacked in `<session>/environments`. Workers
 (`meaning`).
 
 Rules:
-- GCS reads use callbacks and unpacking uses a thread, so the loop never blocks.
+- Each package is installed by one task, which unpacks it in a thread.
 - Environments are reference-counted (`hold`, `drop`) by clients' scheduling classes, actors, and workers that have
   applied them. Unused packages are evicted, least recently used first, when the total exceeds `environment_bytes_max`.
 - A failure goes to the current waiters and is not cached: a later request retries.
@@ -17,28 +17,23 @@ import functools
 import json
 import logging
 import os
-import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
+import trio
 
+from ftray.gcs.client import GcsClient
 from ftray.gcs.state.packages import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
+from ftray.raylet.base.services import Services
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, key_of
 from ftray.session.folders import remove_tree
-from ftray.wire.threads import start_thread
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
-    from ftray.wire.reactor import Timer
+from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
-
-AGAIN_MS = 500.0
-"""Between two attempts to start a thread."""
 
 Done = Callable[[str], None]
 """Gets "" on success, or else the error."""
@@ -87,14 +82,14 @@ class Environment:
         self.env = env
         self.packages = packages
         self.timeout_ms = env.setup_timeout_s * 1000.0
-        self.meaning = "" if packages else _meaning(text, env, [])
+        self.meaning = "" if packages else _resolve(text, env, [])
         """The form sent to workers; empty until ready."""
         self.holders = 0
         self.deaths = 0
         """Consecutive workers that died while applying it."""
 
 
-def _meaning(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
+def _resolve(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
     by_uri = {package.uri: package for package in packages}
     paths = [path for uri in env.get("py_modules", ()) for path in by_uri[uri].import_paths()]
     folder = by_uri[env["working_dir"]].folder if "working_dir" in env else ""
@@ -104,17 +99,15 @@ def _meaning(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
 class Environments:
     """The node's cache of runtime environments and their packages."""
 
-    def __init__(self, raylet: Raylet) -> None:
-        self.raylet = raylet
+    def __init__(self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str) -> None:
+        self._reactor, self._services, self._gcs = reactor, services, gcs
         self.by_key: dict[str, Environment] = {}
         self.packages: OrderedDict[str, Package] = OrderedDict()
         """Least recently used first."""
-        self.root = os.path.join(raylet.info.session_dir, "environments")
+        self.root = os.path.join(session_dir, "environments")
         self._by_text: dict[str, Environment] = {}
         self._bytes = 0
         """The total size of ready packages."""
-        self._stopped = False
-        self._threads: list[threading.Thread] = []
 
     # --- reference counts ---------------------------------------------------------------------------------------------
 
@@ -173,7 +166,7 @@ class Environments:
 
     def _evict(self) -> None:
         """Evicts unused packages while the total exceeds the limit."""
-        limit = self.raylet.config.environment_bytes_max
+        limit = self._reactor.config.environment_bytes_max
         if self._bytes <= limit:
             return
         for package in [each for each in self.packages.values() if each.ready and not each.users]:
@@ -185,7 +178,7 @@ class Environments:
             except OSError as error:
                 log.error("cannot remove %s: %s", package.folder, error)
                 continue
-            self._in_thread(functools.partial(remove_tree, old))
+            self._services.start(self._services.in_thread_when_possible, remove_tree, old)
             if self._bytes <= limit:
                 return
 
@@ -207,7 +200,7 @@ class Environments:
             if timer is not None:
                 timer.cancel()
             if not error and not environment.meaning:
-                environment.meaning = _meaning(environment.text, environment.env, environment.packages)
+                environment.meaning = _resolve(environment.text, environment.env, environment.packages)
             done(error)
 
         def one_done(uri: str, error: str) -> None:
@@ -218,7 +211,7 @@ class Environments:
         timer: Timer | None = None
         if environment.timeout_ms != float("inf"):
             text = f"its packages were not here within {environment.timeout_ms / 1000:g} s (setup_timeout_seconds)"
-            timer = self.raylet.reactor.call_later(environment.timeout_ms, lambda: finish(text))
+            timer = self._reactor.call_later(environment.timeout_ms, lambda: finish(text))
         for package in environment.packages:
             self._fetch(package, functools.partial(one_done, package.uri))
 
@@ -228,10 +221,9 @@ class Environments:
             return
         package.waiters.append(done)
         if len(package.waiters) == 1:
-            _Download(self, package)
+            self._services.start(self._install, package)
 
-    def _fetched(self, package: Package, error: str, size_bytes: int = 0) -> None:
-        """Called once by each download."""
+    def _on_installed(self, package: Package, error: str, size_bytes: int) -> None:
         waiters, package.waiters = package.waiters, []
         if error:
             error = f"package {package.uri}: {error}"
@@ -245,103 +237,61 @@ class Environments:
             self.packages.pop(package.uri, None)
         self._evict()
 
-    # --- threads ------------------------------------------------------------------------------------------------------
-
-    def _in_thread(self, work: Callable[[], Any]) -> None:
-        """Runs blocking work in a thread, retrying until one can be started."""
-        if self._stopped:
-            return
-        self._threads = [thread for thread in self._threads if thread.is_alive()]
+    async def _install(self, package: Package) -> None:
+        error, size_bytes = "", 0
         try:
-            self._threads.append(start_thread("ftray-environments", work))
-        except RuntimeError as error:
-            log.warning("packages wait: %s", error)
-            self.raylet.reactor.call_later(AGAIN_MS, lambda: self._in_thread(work))
+            chunks = await self._download(package.digest)
+            size_bytes = sum(map(len, chunks))
+            await self._services.in_thread_when_possible(self._unpack, package, chunks)
+        except (PackageError, OSError) as problem:
+            error = str(problem)
+        except Exception as problem:
+            error = f"{type(problem).__name__}: {problem}"
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with self._services.locked():
+            self._on_installed(package, error, size_bytes)
 
-    def unpack(self, package: Package, data: bytes) -> None:
-        """Unpacks a download in a thread, then continues under the lock."""
-        reactor = self.raylet.reactor
-        bytes_max = self.raylet.config.package_bytes_max
+    async def _download(self, digest: bytes) -> list[bytes]:
+        """Reads a package's chunks from the GCS. Raises PackageError."""
+        value = await self._read(digest)
+        if value is None:
+            raise PackageError("it is not in this cluster (a package is known only to the cluster it was uploaded to)")
+        try:
+            manifest = msgspec.msgpack.decode(value, type=Manifest)
+            if manifest.chunk_bytes < 1 or manifest.size_bytes < 0:
+                raise ValueError("sizes below zero")
+        except ValueError as error:
+            raise PackageError(f"it is damaged: its manifest can't be read ({error})") from None
+        limit = self._reactor.config.package_bytes_max
+        if manifest.size_bytes > limit:
+            raise PackageError(f"it has {manifest.size_bytes:,} bytes, over the limit of {limit:,} (package_bytes_max)")
+        chunks = []
+        for number in range(manifest.chunks):
+            value = await self._read(chunk_key(digest, number))
+            if value is None or len(value) > manifest.chunk_bytes:
+                raise PackageError(f"it is damaged: part {number + 1} of {manifest.chunks} is missing")
+            chunks.append(value)
+        return chunks
 
-        def work() -> None:
-            error = ""
-            try:
-                os.makedirs(self.root, mode=0o700, exist_ok=True)
-                if not os.path.isdir(package.folder):
-                    unpack(data, package.digest, package.folder, bytes_max, lambda: self._stopped)
-            except (PackageError, OSError) as problem:
-                error = str(problem)
-            except Exception as problem:
-                error = f"{type(problem).__name__}: {problem}"
-            with reactor.lock:
-                if not self._stopped:
-                    reactor.call_later(0, lambda: self._fetched(package, error, len(data)))
+    async def _read(self, key: bytes) -> bytes | None:
+        reply, replies = trio.open_memory_channel[object](1)
+        with self._services.locked():
+            self._gcs.read(
+                Table.KV, kv_key(PACKAGES, key), reply.send_nowait, immutable=True,
+                on_error=lambda code, text: reply.send_nowait(PackageError(f"it can't be read from the GCS: {text}")),
+            )  # fmt: skip
+        record = await replies.receive()
+        if isinstance(record, PackageError):
+            raise record
+        return record.value if isinstance(record, KvRecord) else None
 
-        self._in_thread(work)
-
-    def close(self) -> None:
-        """Stops unpacking after the current file, at node shutdown."""
-        self._stopped = True
-        for thread in self._threads:
-            thread.join()
+    def _unpack(self, package: Package, chunks: list[bytes]) -> None:
+        """Runs in a thread."""
+        os.makedirs(self.root, mode=0o700, exist_ok=True)
+        if not os.path.isdir(package.folder):
+            bytes_max = self._reactor.config.package_bytes_max
+            unpack(b"".join(chunks), package.digest, package.folder, bytes_max, lambda: self._services.stopping)
 
 
 def _each(env: RuntimeEnv, field: str) -> list[tuple[str, Any]]:
     return [(field, value) for value in env.get(field, ())]
-
-
-class _Download:
-    """Reads a package from the GCS in chunks."""
-
-    def __init__(self, environments: Environments, package: Package) -> None:
-        self.environments = environments
-        self.package = package
-        self.data = bytearray()
-        self.manifest: Manifest | None = None
-        self.number = 0
-        self._read(package.digest, self._manifest)
-
-    def _read(self, key: bytes, then: Callable[[bytes | None], None]) -> None:
-        self.environments.raylet.gcs.read(
-            Table.KV,
-            kv_key(PACKAGES, key),
-            lambda record: then(record.value if isinstance(record, KvRecord) else None),
-            on_error=lambda code, text: self._fail(f"the control service can't give it: {text}"),
-            immutable=True,
-        )
-
-    def _fail(self, error: str) -> None:
-        self.environments._fetched(self.package, error)
-
-    def _manifest(self, value: bytes | None) -> None:
-        if value is None:
-            self._fail("it is not in this cluster (a package is known only to the cluster it was uploaded to)")
-            return
-        try:
-            self.manifest = msgspec.msgpack.decode(value, type=Manifest)
-            if self.manifest.chunk_bytes < 1 or self.manifest.size_bytes < 0:
-                raise ValueError("sizes below zero")
-        except ValueError as error:
-            self._fail(f"it is damaged: its manifest can't be read ({error})")
-            return
-        limit = self.environments.raylet.config.package_bytes_max
-        if self.manifest.size_bytes > limit:
-            self._fail(f"it has {self.manifest.size_bytes:,} bytes, over the limit of {limit:,} (package_bytes_max)")
-            return
-        self._next()
-
-    def _next(self) -> None:
-        assert self.manifest is not None
-        if self.number == self.manifest.chunks:
-            self.environments.unpack(self.package, bytes(self.data))
-            return
-        self._read(chunk_key(self.package.digest, self.number), self._chunk)
-
-    def _chunk(self, value: bytes | None) -> None:
-        assert self.manifest is not None
-        if value is None or len(value) > self.manifest.chunk_bytes:
-            self._fail(f"it is damaged: part {self.number + 1} of {self.manifest.chunks} is missing")
-            return
-        self.data += value
-        self.number += 1
-        self._next()

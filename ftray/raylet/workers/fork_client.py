@@ -17,18 +17,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import trio
+
 from ftray import system
+from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
 from ftray.raylet.workers.fork_server import END_MS, MESSAGE_BYTES_MAX, Report, Request, decode_report, run_template
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
-WORKER_ENTRY = "ftray.worker.main:worker_main"
-WORKER_START = "ftray.worker.runtime.start:WorkerStart"
-RESEND_MS = 2.0
-RESTART_FIRST_MS = 100.0
-RESTART_MAX_MS = 10_000.0
+RESEND_S = 0.002
+RESTART_FIRST_S = 0.1
+RESTART_MAX_S = 10.0
 CLOSE_MS = END_MS + 1_000
 
 
@@ -37,8 +38,8 @@ class TemplateSpec(NamedTuple):
 
     arena_fd: int
     log_path: str
-    entry: str = WORKER_ENTRY
-    start_type: str = WORKER_START
+    entry: str
+    start_type: str
 
 
 class TemplateProcess:
@@ -100,6 +101,7 @@ class Forker:
     def __init__(
         self,
         reactor: Reactor,
+        services: Services,
         spec: TemplateSpec,
         process: TemplateProcess,
         on_report: Callable[[Report], None],
@@ -108,14 +110,13 @@ class Forker:
     ) -> None:
         self.spec = spec
         self.running = True
-        self._reactor = reactor
+        self._reactor, self._services = reactor, services
         self._process = process
         self._on_report = on_report
         self._on_lost = on_lost
         self._on_restarted = on_restarted
         self._queue: deque[tuple[bytes, tuple[int, ...]]] = deque()
-        self._resend_due = False
-        self._closed = False
+        self._resending = False
         self._restarts = 0
         self._watch()
 
@@ -127,16 +128,23 @@ class Forker:
     def _watch(self) -> None:
         sock = self._process.sock
         sock.setblocking(False)
-        self._reactor.watch(sock.fileno(), self._readable)
+        self._reactor.watch(sock.fileno(), self._on_readable)
 
     def send(self, request: Request, fds: tuple[int, ...] = ()) -> None:
         """Sends a request; `fds` are closed here once they are sent."""
         self._queue.append((fork_server.encode(request), fds))
-        if not self._resend_due:
-            self._flush()
+        if not self._resending and not self._flush():
+            self._resending = True
+            self._services.start(self._resend)
 
-    def _flush(self) -> None:
-        self._resend_due = False
+    async def _resend(self) -> None:
+        """The fork server is busy, and no event signals free space in a packet queue."""
+        while not self._flush():
+            await trio.sleep(RESEND_S)
+        self._resending = False
+
+    def _flush(self) -> bool:
+        """False if requests have to wait for free space."""
         while self._queue:
             data, fds = self._queue[0]
             try:
@@ -144,16 +152,15 @@ class Forker:
                     system.send_fds(self._process.sock, [data], list(fds))
                 else:
                     self._process.sock.send(data)
-            except BlockingIOError:  # it is busy forking; no event signals free space in a packet queue
-                self._resend_due = True
-                self._reactor.call_later(RESEND_MS, self._flush)
-                return
+            except BlockingIOError:
+                return False
             except OSError:
-                return  # end-of-file follows
+                break  # end-of-file follows
             self._queue.popleft()
             _close(fds)
+        return True
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         for _ in range(32):
             try:
                 data = self._process.sock.recv(MESSAGE_BYTES_MAX)
@@ -162,40 +169,39 @@ class Forker:
             except OSError:
                 data = b""
             if not data:
-                self._lost()
+                self._on_end_of_file()
                 return
             self._restarts = 0
             self._on_report(decode_report(data))
 
-    def _lost(self) -> None:
+    def _on_end_of_file(self) -> None:
         self.running = False
         self._reactor.unwatch(self._process.sock.fileno())
         self._process.sock.close()
-        while self._queue:
-            _close(self._queue.popleft()[1])
+        self._drop_queue()
         how = self._wait()
-        if self._closed:
-            return
-        log.error("the template process %d %s; all workers died with it", self.pid, how)
-        pause_ms = min(RESTART_FIRST_MS * 2 ** min(self._restarts, 10), RESTART_MAX_MS) if self._restarts else 0
-        self._restarts += 1
-        self._reactor.call_later(pause_ms, self._restart)
+        log.error("the fork server %d %s; all workers died with it", self.pid, how)
+        self._services.start(self._restart)
         self._on_lost(how)
 
-    def _restart(self) -> None:
-        if self._closed:
-            return
-        try:
-            # Only a real fork is unsafe in a process that has threads.
-            self._process = (spawn_template if system.owns_interpreter else fork_template)(self.spec)
-        except OSError as error:
-            log.error("cannot start a template process: %s", error)
-            self._restarts += 1
-            self._reactor.call_later(RESTART_MAX_MS, self._restart)
-            return
-        self.running = True
-        self._watch()
-        self._on_restarted()
+    async def _restart(self) -> None:
+        pause_s = min(RESTART_FIRST_S * 2 ** min(self._restarts, 10), RESTART_MAX_S) if self._restarts else 0
+        while not self.running:
+            await trio.sleep(pause_s)
+            self._restarts, pause_s = self._restarts + 1, RESTART_MAX_S
+            try:
+                # Only a real fork is unsafe in a process that has threads.
+                self._process = (spawn_template if system.owns_interpreter else fork_template)(self.spec)
+                self.running = True
+            except OSError as error:
+                log.error("cannot start a fork server: %s", error)
+        with self._services.locked():
+            self._watch()
+            self._on_restarted()
+
+    def _drop_queue(self) -> None:
+        while self._queue:
+            _close(self._queue.popleft()[1])
 
     def _wait(self) -> str:
         try:
@@ -208,22 +214,20 @@ class Forker:
 
     def close(self) -> None:
         """Stops the fork server, which ends and reaps all workers, and waits. Call after the reactor has stopped."""
-        self._closed = True
-        while self._queue:
-            _close(self._queue.popleft()[1])
+        self._drop_queue()
         if not self.running:
             return
         self.running = False
         try:
-            if not self._hears_its_end():
-                log.error("the template process %d does not end: killing it", self.pid)
+            if not self._wait_for_end_of_file():
+                log.error("the fork server %d does not exit: killing it", self.pid)
                 system.kill(self.pid, signal.SIGKILL)
             system.waitpid(self.pid, 0)
         except (ChildProcessError, ProcessLookupError):
             pass
         self._process.sock.close()
 
-    def _hears_its_end(self) -> bool:
+    def _wait_for_end_of_file(self) -> bool:
         """Sends end-of-file and waits for the fork server's. False on timeout."""
         sock = self._process.sock
         poll = system.poll()

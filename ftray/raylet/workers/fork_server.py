@@ -44,7 +44,7 @@ from ftray.wire.threads import explained
 
 MESSAGE_BYTES_MAX = 1 << 16
 LATER_MS = 500
-LATER = ("asyncio", "concurrent.futures", "trio")
+LATER = ("asyncio", "concurrent.futures")
 """Imported after `LATER_MS` without a request: many workers need these, but not the first ones."""
 BEGIN_MS, END_MS = 1_000, 3_000
 LOOK_MS = 20

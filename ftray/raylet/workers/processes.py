@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.raylet.base.logs import LogHub, WorkerLogs
+from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import Forker, TemplateProcess, TemplateSpec
 from ftray.raylet.workers.fork_server import End, Fork, Forked, ForkFailed, Kill, Report
 from ftray.wire.messages import EndInOrder
@@ -68,6 +69,7 @@ class Processes:
     def __init__(
         self,
         reactor: Reactor,
+        services: Services,
         template: TemplateProcess,
         spec: TemplateSpec,
         logs: LogHub,
@@ -78,7 +80,7 @@ class Processes:
         raylet: Raylet,
     ) -> None:
         self.by_id: dict[bytes, Process] = {}
-        self.forker = Forker(reactor, spec, template, self._on_report, self._on_lost, on_restarted)
+        self.forker = Forker(reactor, services, spec, template, self._on_report, self._on_lost, on_restarted)
         self._logs = logs
         self._make_start = make_start
         self._on_exit = on_exit

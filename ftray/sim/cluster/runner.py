@@ -43,7 +43,7 @@ CHECK_MS = (4.0, 1_000.0)
 """Invariants are checked this often while things happen, and less often while the cluster waits."""
 AUDIT_EVERY = 8
 INTERNAL_ERROR_EXIT = 70
-EXPECTED_ERRORS = re.compile(r"cannot restore an object|the template process \d+ was killed|cannot start a worker")
+EXPECTED_ERRORS = re.compile(r"cannot restore an object|the fork server \d+ was killed|cannot start a worker")
 """What the runtime rightly logs as an error when a fault destroys a spill file or a fork server."""
 _VARYING = re.compile(r"b'.*?'|\b[0-9a-f]{8,}\b|[\w.]+/\w+\[\d+\]|\d+(\.\d+)?")
 
