@@ -144,12 +144,14 @@ class Cluster:
         }  # fmt: skip
         given = [[name for name, value in each.items() if value is not None] for each in (ours, rays)]
         if all(given):
-            raise TypeError(f"{given[0][0]} and {given[1][0]} can't go together: a cluster has our arguments or Ray's")
+            raise TypeError(
+                f"{given[0][0]} and {given[1][0]} cannot be combined: use either ftray's arguments or Ray's"
+            )
         self._ray_style = bool(given[1])
         if heads is None:
             heads = 1 if self._ray_style else HEADS
         if heads < 1:
-            raise ValueError(f"heads={heads}: a cluster has at least one")
+            raise ValueError(f"heads={heads}: a cluster needs at least one head")
         if not initialize_head and (connect or head_node_args):
             what = "connect" if connect else "head_node_args"
             raise ValueError(f"{what} needs initialize_head=True: there is no head")
@@ -195,7 +197,7 @@ class Cluster:
         if not self._ray_style:
             return self._heads_address
         if self.head_node is None:
-            raise ClusterError("this cluster has no head yet: its first node is one, see add_node()")
+            raise ClusterError("this cluster has no head yet: call add_node(), whose first node is the head")
         self.head_node.wait_ready()
         return self.head_node.session_dir
 
@@ -282,7 +284,7 @@ class Cluster:
             self.stop_head(self.heads.index(node), signum)
             return
         if node not in self.nodes:
-            raise ValueError(f"process {node.pid} is no node of this cluster, or was removed before")
+            raise ValueError(f"process {node.pid} is not a node of this cluster, or was already removed")
         self.nodes.remove(node)
         node.stop(signum)
 
@@ -306,8 +308,8 @@ class Cluster:
             if time.monotonic() > deadline:
                 missing, left = sorted(expected - alive), sorted(alive - expected)
                 raise TimeoutError(
-                    f"the cluster has not the nodes that it should after {timeout:g} s: of their processes "
-                    f"{missing or 'none'} are missing, and {left or 'none'} should have left"
+                    f"the cluster did not reach its expected nodes within {timeout:g} s: processes {missing or 'none'} "
+                    f"have not joined, and {left or 'none'} have not left"
                 )
             time.sleep(POLL_S)
 
@@ -336,7 +338,7 @@ class Cluster:
         """Asks a head to stop, and waits until it has."""
         head, self.heads[index] = self.heads[index], None
         if head is None:
-            raise ValueError(f"head {index} does not run")
+            raise ValueError(f"head {index} is not running")
         head.stop(signum)
 
     def restart_head(self, index: int, **spec: Any) -> NodeProcess:
@@ -354,7 +356,7 @@ class Cluster:
     def start_head(self, index: int, **spec: Any) -> NodeProcess:
         """Starts a head without waiting for it."""
         if self.heads[index] is not None:
-            raise ValueError(f"head {index} runs already")
+            raise ValueError(f"head {index} is already running")
         endpoint = self.endpoints[index]
         own = {
             "head": True, "heads": self.endpoints, "head_endpoint": endpoint, "num_cpus": self._head_num_cpus,
@@ -402,7 +404,7 @@ class Cluster:
                 except (OSError, FtrayError):
                     continue
             if time.monotonic() > deadline:
-                raise ClusterError(f"no head leads after {timeout_s:g} s")
+                raise ClusterError(f"no leader was elected within {timeout_s:g} s")
             time.sleep(POLL_S)
 
     # --- the end ------------------------------------------------------------------------------------------------------

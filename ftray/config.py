@@ -161,7 +161,7 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
     known = {field.name for field in _FIELDS}
     for name, value in (overrides or {}).items():
         if name not in known:
-            raise ValueError(f"unknown setting {name!r} in _system_config; known are: {', '.join(sorted(known))}")
+            raise ValueError(f"unknown setting {name!r} in _system_config; valid settings: {', '.join(sorted(known))}")
         values[name] = value
     if "heartbeat_timeout_ms" in values:
         values.setdefault("heartbeat_timeout_protected_ms", values["heartbeat_timeout_ms"])

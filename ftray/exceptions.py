@@ -115,9 +115,9 @@ class DeathCause:
         if name == "SIGKILL" and not self.reason:
             return "SIGKILL comes from outside, often from the kernel's out-of-memory killer: see `dmesg`."
         if name in ("SIGSEGV", "SIGBUS", "SIGABRT", "SIGILL", "SIGFPE"):
-            return f"{name} is a crash in native code: `faulthandler` shows the place."
+            return f"{name} is a crash in native code: `faulthandler` shows the location."
         if self.exit_code is not None and self.signal is None:
-            return "The process ended by itself: look for `sys.exit`, `os._exit` or a fatal error in what it ran."
+            return "The process exited on its own: look for `sys.exit`, `os._exit` or a fatal error in its code."
         return ""
 
 
@@ -364,7 +364,7 @@ class UnserializableException(FtrayError):
     def __init__(self, type_name: str = "Exception", message: str = "", traceback_str: str = "", why: str = "") -> None:
         self.type_name, self.message, self.traceback_str, self.why = type_name, message, traceback_str, why
         text = type_name + (f": {message}" if message else "")
-        super().__init__(text + (f" (shown by name, since it could not be carried over: {why})" if why else ""))
+        super().__init__(text + (f" (shown by name, since it could not be serialized: {why})" if why else ""))
 
 
 class TaskCancelledError(FtrayError):

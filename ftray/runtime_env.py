@@ -36,7 +36,7 @@ THREAD_VARIABLES = (
 )  # fmt: skip
 """Numerical libraries read these once, on import."""
 
-SETUP = "the set-up of its runtime environment"
+SETUP = "the setup of its runtime environment"
 """The `DeathCauseRecord.what` of an actor whose environment setup failed."""
 
 SETUP_TIMEOUT_S = 600
@@ -56,7 +56,7 @@ class RuntimeEnvConfig(dict[str, Any]):
 
     def __init__(self, setup_timeout_seconds: int = SETUP_TIMEOUT_S, eager_install: bool = True) -> None:
         if isinstance(setup_timeout_seconds, bool) or not isinstance(setup_timeout_seconds, int):
-            raise TypeError(f"setup_timeout_seconds must be a whole number, not {setup_timeout_seconds!r}")
+            raise TypeError(f"setup_timeout_seconds must be an integer, not {setup_timeout_seconds!r}")
         if setup_timeout_seconds < 1 and setup_timeout_seconds != -1:
             raise ValueError(f"setup_timeout_seconds must be 1 or more, or -1, not {setup_timeout_seconds}")
         if not isinstance(eager_install, bool):
@@ -111,7 +111,7 @@ class RuntimeEnv(dict[str, Any]):
             raise TypeError(f"runtime_env must be a dict or a RuntimeEnv, not {value!r}")
         for name in value:
             if not isinstance(name, str):
-                raise TypeError(f"the fields of a runtime_env are named by strings, not {name!r}")
+                raise TypeError(f"runtime_env keys must be strings, not {name!r}")
         return cls(**value)
 
     @property
@@ -182,34 +182,34 @@ def _refuse(others: Mapping[str, Any]) -> None:
     for name in others:
         if name in LATER:
             raise RuntimeEnvSetupError(
-                f"runtime_env field {name!r} is not available in this version of ftray: install what it would install "
-                f"where the nodes run. Available are: {', '.join(FIELDS)}"
+                f"runtime_env field {name!r} is not available in this version of ftray: install the dependencies on "
+                f"every node instead. Supported fields: {', '.join(FIELDS)}"
             )
         from difflib import get_close_matches
 
         near = get_close_matches(name, FIELDS, 1)
         hint = f"; did you mean {near[0]!r}?" if near else "."
-        raise TypeError(f"unknown field {name!r} of runtime_env{hint} Known are: {', '.join(FIELDS)}")
+        raise TypeError(f"unknown field {name!r} of runtime_env{hint} Valid fields: {', '.join(FIELDS)}")
 
 
 def _variables(value: Any) -> dict[str, str]:
     if not isinstance(value, Mapping):
-        raise TypeError(f"env_vars must be a dict of strings by strings, not {value!r}")
+        raise TypeError(f"env_vars must be a dict[str, str], not {value!r}")
     for name, text in value.items():
         if not isinstance(name, str) or not isinstance(text, str):
             raise TypeError(
-                f"env_vars must be strings by strings: {name!r} is {text!r}, of type {type(text).__name__}"
+                f"env_vars values must be strings: {name!r} is {text!r}, of type {type(text).__name__}"
                 if isinstance(name, str)
-                else f"env_vars must be strings by strings: the name {name!r} is not one"
+                else f"env_vars keys must be strings, not {name!r}"
             )
         if not name or "=" in name or "\0" in name:
-            raise ValueError(f"env_vars: {name!r} is no name for an environment variable")
+            raise ValueError(f"env_vars: {name!r} is not a valid environment variable name")
         if "\0" in text:
-            raise ValueError(f"env_vars: the value of {name!r} contains a NUL, which the system can't carry")
+            raise ValueError(f"env_vars: the value of {name!r} contains a NUL character")
         try:
             (name + text).encode("utf-8", "surrogateescape")
         except UnicodeEncodeError:
-            raise ValueError(f"env_vars: {name!r} is {text!r}, which is no text that the system can carry") from None
+            raise ValueError(f"env_vars: {name!r} is {text!r}, which cannot be encoded for the environment") from None
     return dict(value)
 
 
@@ -219,7 +219,7 @@ def _path(field: str, value: Any) -> str:
     if not isinstance(value, str):
         raise TypeError(f"{field} must be a path as a string, not {value!r}")
     if not value or "\0" in value:
-        raise ValueError(f"{field}: {value!r} is no path; '.' is the current folder")
+        raise ValueError(f"{field}: {value!r} is not a path; use '.' for the current directory")
     scheme, separator, _ = value.partition("://")
     if separator:
         match = PACKAGE_URI.fullmatch(value)
@@ -229,7 +229,7 @@ def _path(field: str, value: Any) -> str:
                 "or file"
             )
         if field == "working_dir" and match[2] != "zip":
-            raise ValueError("working_dir: a wheel is no working directory; put it into py_modules")
+            raise ValueError("working_dir: a wheel cannot be a working directory; put it into py_modules")
     return value
 
 
@@ -283,5 +283,5 @@ def _config(value: Any) -> RuntimeEnvConfig:
 
             near = get_close_matches(str(name), known, 1)
             hint = f"; did you mean {near[0]!r}?" if near else "."
-            raise TypeError(f"unknown field {name!r} of runtime_env's config{hint} Known are: {', '.join(known)}")
+            raise TypeError(f"unknown field {name!r} of runtime_env's config{hint} Valid fields: {', '.join(known)}")
     return RuntimeEnvConfig(**value)

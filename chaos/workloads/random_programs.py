@@ -78,7 +78,7 @@ class RandomPrograms:
         if finished:
             problems = [str(each) for each in judge(program, probe.outcomes, probe.runs, faults)]
         else:
-            problems = [f"no end after {HANG_S:g} s, {probe.where()}"]
+            problems = [f"not finished after {HANG_S:g} s, {probe.where()}"]
         if problems:
             details = [*"\n".join(problems).splitlines(), str(faults), str(self._shape), *render(program).splitlines()]
             raise WrongResultError(f"the random program of seed {seed} failed", *details)

@@ -38,7 +38,7 @@ FAULT_TYPES: dict[tuple[str, str], FaultType] = {
     ("freeze", "actor"): FaultType("SIGSTOP to the process of an actor", lasts=True),
     ("freeze", "node"): FaultType("SIGSTOP to a node, while its workers keep running", lasts=True),
     ("freeze", "leader"): FaultType("SIGSTOP to the leader", 600, lasts=True),
-    ("freeze", "follower"): FaultType("SIGSTOP to a head that does not lead", lasts=True),
+    ("freeze", "follower"): FaultType("SIGSTOP to a follower", lasts=True),
     ("restart", "heads"): FaultType("rolling restart of the heads"),
     ("restart", "nodes"): FaultType("rolling replacement of all nodes except the driver's"),
     ("drain", "node"): FaultType("a new node joins, and a busy node is drained"),

@@ -86,7 +86,7 @@ class LayeredCluster(Cluster):
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """Like `Cluster.connect`, but not with machines. This process shares the faults of the first node."""
         if self._machines is not None or not self.nodes:
-            raise ValueError("a program can only connect to such a cluster if that has a node, and no machines")
+            raise ValueError("connect() needs a cluster with at least one node and without network namespaces")
         layer.uninstall()
         layer.install(layer.argument(self.board.folder, self.nodes[0].name))
         return self._join(self.nodes[0].session_dir, namespace, arguments)

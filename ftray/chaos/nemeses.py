@@ -62,7 +62,7 @@ def _actor_restarted(context: FaultContext, actor_id: str, pid: int, at_ms: floa
             return again_ms, f"{constructor} restarted"
         heard_ms, actor = context.gcs_probe.actors.get(actor_id, (0.0, None))
         if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and heard_ms > at_ms:
-            return heard_ms, f"{actor.class_name} was alive again"
+            return heard_ms, f"{actor.class_name} was restarted"
         return None
 
     return look
@@ -266,7 +266,7 @@ def _kill_driver(context: FaultContext) -> Injection | str:
     threading.Thread(target=watch, name="chaos-cleaned", daemon=True).start()
 
     def look() -> tuple[float, str] | None:
-        return (cleaned[0], "its workers were gone") if cleaned else None
+        return (cleaned[0], "its workers had exited") if cleaned else None
 
     return Injection(
         f"driver {driver.driver_spec.driver} (process {pid})", [pid], at_ms, recovered=look if job else None

@@ -49,7 +49,7 @@ GROUPS: dict[str, Callable[[FaultContext], list[NodeProcess]]] = {
     "all": lambda context: context.cluster.list_all_nodes(),
 }
 """Targets that involve no choice of a victim."""
-NO_BOARD = "the processes of this cluster were started without a layer for faults (layer.py)"
+NO_BOARD = "this cluster was started without the fault layer (all_faults=True)"
 
 
 def _node(context: FaultContext, conditions: Conditions) -> Injection | str:

@@ -147,7 +147,7 @@ class Program:
         if ended and not self.over:
             self.over = True
             if self.problem is None and self.process.returncode and not self.killed:
-                how = f"its process ended with {self.process.returncode}"
+                how = f"its process exited with {self.process.returncode}"
                 self.problem = DriverEvent("error", clock_ms(), self.rounds, how, self.log_tail())
 
     def _take(self, told: DriverEvent) -> None:

@@ -43,7 +43,7 @@ def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
         finally:
             sys.path.remove("")
         if not (isinstance(found, type) and issubclass(found, models.Model)):
-            raise click.BadParameter(f"{value!r} is no class of ftray.chaos.checkers.models.Model")
+            raise click.BadParameter(f"{value!r} is not a subclass of ftray.chaos.checkers.models.Model")
     model: Model = found()
     return model
 

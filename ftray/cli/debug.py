@@ -96,15 +96,15 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
         if rows:
             told = False
             if len(rows) > 1:
-                click.echo(f"{len(rows)} breakpoints wait, the oldest comes first")
+                click.echo(f"{len(rows)} active breakpoints, oldest first")
             if not _attach(rows[0]) or not stays:
                 return
         elif pid is not None:
-            raise Failure(f"process {pid} waits at no breakpoint", "`ftray debug --json` shows which processes do")
+            raise Failure(f"process {pid} is not at a breakpoint", "`ftray debug --json` lists the active breakpoints")
         else:
             if not told:
                 told = True
-                click.echo("nothing waits at a breakpoint: the next one is waited for, until Ctrl-C")
+                click.echo("no active breakpoints: waiting for one (Ctrl-C to stop)")
             time.sleep(POLL_S)
 
 

@@ -28,7 +28,7 @@ class Deadline(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         seconds = float(super().convert(value, param, ctx))
         if not math.isfinite(seconds):
-            self.fail(f"{value} is no number of seconds", param, ctx)
+            self.fail(f"{value} is not a number of seconds", param, ctx)
         return seconds
 
 
@@ -85,8 +85,8 @@ def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
         raise Failure(f"{name!r} names {len(living)} nodes: {which}", "use more of the id, or the address and port")
     if found:
         why = f": {found[0]['reason']}" if found[0]["reason"] else ""
-        raise Failure(f"node {found[0]['node_id'][:12]} has ended already{why}", "see `ftray list nodes`")
-    raise Failure(f"no node is called {name!r}", "see `ftray list nodes` for ids, hosts and addresses")
+        raise Failure(f"node {found[0]['node_id'][:12]} has already exited{why}", "see `ftray list nodes`")
+    raise Failure(f"no node matches {name!r}", "see `ftray list nodes` for ids, hosts and addresses")
 
 
 def _address(node: dict[str, Any]) -> str:
@@ -107,7 +107,7 @@ def _drain(
     session = local_session(root, address)
     gcs = ask(session, "status")["gcs"]
     if not gcs or gcs.get("note"):
-        raise Failure("no head leads the cluster at this moment, so that nobody can be told", "see `ftray status`")
+        raise Failure("the cluster has no leader now, so the drain cannot be announced", "see `ftray status`")
     node = find_node(gcs["nodes"], name)
     who = f"node {node['node_id'][:12]} ({node['hostname']}, {_address(node)})"
     answer = {"node_id": node["node_id"], "hostname": node["hostname"], "endpoint": node["endpoint"]}
@@ -115,7 +115,7 @@ def _drain(
     try:
         with ToolClient(node["endpoint"], token, cluster, timeout_s=ASK_TIMEOUT_S) as client:
             state = client.query("drain", deadline_s=deadline_s, reason=reason)
-            say(f"{who} is being drained" + (" already; the deadline is set anew" if state["again"] else ""))
+            say(f"{who} is being drained" + (" already; the deadline was reset" if state["again"] else ""))
             left: dict[str, int] = {}
             staying: set[str] = set()
             while wait and state["lost"] is None:
@@ -129,16 +129,20 @@ def _drain(
             if wait:
                 client.until_closed()
     except ToolError as error:
-        raise Failure(f"{who} can't be drained: {error}", "`ftray stop` on its machine ends it as it is") from None
+        raise Failure(
+            f"{who} can't be drained: {error}", "`ftray stop` on its machine stops it without a drain"
+        ) from None
     except (OSError, FtrayError) as error:
         why = getattr(error, "strerror", None) or error
-        raise Failure(f"{who} does not answer: {why}", "if it died, what it had comes back by itself") from None
+        raise Failure(
+            f"{who} does not answer: {why}", "if it died, its tasks, actors and objects are recovered automatically"
+        ) from None
     answer["not_moved"] = state.get("not_moved", [])  # an older node may omit this field
     if state["lost"]:
         lost = state["lost"]
         raise Failure(
-            f"{who} has ended, and had no time for {_counts(lost)}",
-            "a longer --deadline gives them time; results that are lost are made again when somebody reads them",
+            f"{who} exited before it could move {_counts(lost)}",
+            "a longer --deadline gives them time; lost results are reconstructed on demand",
             **answer, lost=lost,
         )  # fmt: skip
     return {**answer, "ended": wait, "left": state["left"] if not wait else {}}
@@ -150,6 +154,6 @@ def _counts(counts: dict[str, int]) -> str:
 
 def _show(answer: dict[str, Any]) -> None:
     if answer["ended"] and answer["not_moved"]:
-        click.echo("\n  ".join(["It has ended, and with it:", *map(visible, answer["not_moved"])]))
+        click.echo("\n  ".join(["The node has exited. Lost with it:", *map(visible, answer["not_moved"])]))
     elif answer["ended"]:
-        click.echo("It has ended, and nothing is lost.")
+        click.echo("The node has exited; nothing was lost.")

@@ -61,7 +61,7 @@ def ask(session: dict[str, Any], what: str, timeout_s: float = 10.0, **arguments
     except FtrayError as error:
         raise Failure(f"the node (process {pid}) could not answer: {error}") from None
     except (KeyError, ValueError) as error:
-        raise Failure(f"{session['session_dir']}/node.json is not what a node writes ({error!r})") from None
+        raise Failure(f"{session['session_dir']}/node.json is invalid ({error!r})") from None
     except OSError as error:
         raise Failure(
             f"the node (process {pid}) can't be reached: {error.strerror or error}",

@@ -150,8 +150,8 @@ class _Heads:
             self.endpoints = [each for each in session.get("gcs_endpoints", ()) if each.startswith("tcp:")]
         if not self.endpoints:
             raise Failure(
-                "this node's program has started it for itself: its cluster has one head, which is not replicated",
-                "start a cluster with several by `ftray start --head --heads`",
+                "this node was started by ftray.init(): its cluster has one head, which is not replicated",
+                "start a replicated cluster with `ftray start --head --heads`",
                 NOT_FOUND,
             )
         try:
@@ -196,10 +196,10 @@ class _Heads:
         if not found:
             tried = "; ".join(f"{_short(endpoint)}: {why}" for endpoint, why in self.failures.items())
             if self.silent == set(self.failures):
-                remedy = "start the heads, each with its directory: what was acknowledged is on their disks"
+                remedy = "start the heads, each with its directory: acknowledged writes are on their disks"
             else:
                 remedy = "a cluster whose head was started without --heads has only that one"
-            raise Failure(f"no head answers as one of several ({tried})", remedy, NOT_FOUND)
+            raise Failure(f"no replicated head answers ({tried})", remedy, NOT_FOUND)
         return found
 
     def _status(self, endpoint: str) -> dict[str, Any] | None:
@@ -228,8 +228,8 @@ class _Heads:
             return max(leaders, key=lambda endpoint: int(found[endpoint]["term"]))
         why = next((status["why_no_leader"] for status in found.values() if status["why_no_leader"]), "")
         raise Failure(
-            f"no head leads the cluster{': ' + why if why else ''}",
-            "start the heads that do not answer; what was acknowledged is on their disks",
+            f"the cluster has no leader{': ' + why if why else ''}",
+            "start the heads that do not answer; acknowledged writes are on their disks",
         )
 
     def ask_leader(self, what: str, **arguments: Any) -> Any:
@@ -260,7 +260,9 @@ class _Heads:
         deadline = time.monotonic() + DONE_TIMEOUT_S
         while not done(self.statuses()):
             if time.monotonic() > deadline:
-                raise Failure(f"{what} within {DONE_TIMEOUT_S:g} s; it is still under way", "see `ftray heads list`")
+                raise Failure(
+                    f"{what} within {DONE_TIMEOUT_S:g} s; the change is still in progress", "see `ftray heads list`"
+                )
             time.sleep(POLL_S)
 
 
@@ -303,7 +305,7 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
     found = [each for each in members if each["endpoint"] == name or each["replica"].startswith(name)]
     if len(found) != 1:
         known = ", ".join(_short(each["endpoint"]) for each in members)
-        raise Failure(f"{_short(name)} names {len(found) or 'none'} of the heads, which are {known}")
+        raise Failure(f"{_short(name)} matches {len(found) or 'none'} of the heads, which are {known}")
     replica = found[0]["replica"]
     heads.ask_leader("remove", endpoint=replica)
 
@@ -322,8 +324,8 @@ def _transfer(heads: _Heads, name: str) -> dict[str, Any]:
         raise Failure(str(error), "see `ftray heads list`") from None
     except (OSError, ProtocolError) as error:
         raise Failure(
-            f"{_short(former)}, which led, did not say what became of it: {getattr(error, 'strerror', None) or error}",
-            "see `ftray heads list` for who leads now",
+            f"the leader {_short(former)} did not report the outcome: {getattr(error, 'strerror', None) or error}",
+            "see `ftray heads list` for the current leader",
         ) from None
     return {**_report(heads), "leader": answer["leader"], "former": former, "took_ms": answer["took_ms"]}
 
@@ -351,7 +353,7 @@ def _report(heads: _Heads) -> dict[str, Any]:
     return {
         "heads": rows,
         "waiting": [{"replica": replica, "endpoint": endpoint} for replica, endpoint in sorted(guests.items())],
-        "problem": "" if leads else why or "no head leads the cluster at this moment",
+        "problem": "" if leads else why or "the cluster has no leader at this moment",
     }
 
 
@@ -382,7 +384,7 @@ def _show(answer: dict[str, Any]) -> None:
 def _show_transfer(answer: dict[str, Any]) -> None:
     _show(answer)
     leader, former = _short(answer["leader"]), _short(answer["former"])
-    click.echo(f"{leader} leads now, and {former} does not any more; it took {answer['took_ms']:g} ms")
+    click.echo(f"{leader} is now the leader instead of {former}; the transfer took {answer['took_ms']:g} ms")
 
 
 def _short(endpoint: str) -> str:

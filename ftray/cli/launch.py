@@ -34,7 +34,7 @@ def check_text(spec: dict[str, Any]) -> None:
     for name, value in spec.items():
         if name not in FOLDERS and not is_text(json.dumps(value, ensure_ascii=False)):
             option = f"--{name.replace('_', '-')}"
-            raise Failure(f"{option} must be text that UTF-8 can hold, not {value!r}", exit_code=USAGE)
+            raise Failure(f"{option} must be valid UTF-8, not {value!r}", exit_code=USAGE)
 
 
 def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
@@ -53,7 +53,7 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
         if error.reported:
             raise explained(error.reported, error.kind, spec) from None
         lines = error.stderr_tail.splitlines()[-STDERR_LINES:]
-        words = "its last words were:\n    " + "\n    ".join(lines) if lines else "it printed nothing"
+        words = "its last output was:\n    " + "\n    ".join(lines) if lines else "it printed nothing"
         raise Failure(error.how, words, exit_code_of_node=error.exit_code) from None
     except BaseException:
         node.stop(signal.SIGTERM)
@@ -91,14 +91,14 @@ def retry(check: Callable[[], None], wait_s: float, tell: Callable[[str], object
                 raise
             if not told:
                 told = True
-                tell(f"{failure.message}: this node waits for it, {wait_s:g} s at most")
+                tell(f"{failure.message}: retrying for up to {wait_s:g} s")
         time.sleep(min(RETRY_S, left_s))
 
 
 def _lookup_failure(option: str, host: str, error: OSError) -> Failure:
     kind = RetryableFailure if isinstance(error, socket.gaierror) else Failure
     return kind(
-        f"{option} {host} can't be looked up: {error.strerror or error}",
+        f"cannot resolve {option} {host}: {error.strerror or error}",
         "give an address, or a name that all machines of the cluster know",
     )
 
@@ -138,7 +138,9 @@ def port_in_use(host: str, port: int) -> Failure:
     """The failure to report when another process listens on the port."""
     holder, pid = _holder(port)
     if "(ftray" in holder:
-        remedy = "a head runs already: join it with `ftray start --address`, stop it with `ftray stop`, or take --port"
+        remedy = (
+            "a head is already running: join it with `ftray start --address`, stop it with `ftray stop`, or use --port"
+        )
     else:
         remedy = f"choose another port with --port (0 takes a free one){', or stop that process' if holder else ''}"
     return Failure(f"port {port} of {host} is in use{f' by {holder}' if holder else ''}", remedy, holder_pid=pid)
@@ -181,9 +183,9 @@ def _ask_heads(endpoints: list[str], token: bytes) -> None:
         except AuthenticationError:
             raise Failure(f"the head at {where} does not accept the token", TOKEN_REMEDY) from None
         except ProtocolVersionError as error:
-            raise Failure(f"the head at {where} can't be joined: {error}") from None
+            raise Failure(f"cannot join the head at {where}: {error}") from None
         except ProtocolError:
-            tried.append(f"{where}: something answers there that is not an ftray head")
+            tried.append(f"{where}: the server there is not an ftray head")
         except OSError as error:
             tried.append(f"{where}: {error.strerror or error}")
     raise RetryableFailure(

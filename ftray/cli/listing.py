@@ -152,7 +152,7 @@ def _show_pending(answer: dict[str, Any]) -> None:
             rows.add(short_object(row["task_id"]), row["owner"], row["name"], str(row["attempt"]), row["waits"])
         out.print(rows)
     else:
-        out.print("nothing is pending" + (", as far as the processes answer" if answer["silent"] else ""))
+        out.print("nothing is pending" + (" in the processes that answered" if answer["silent"] else ""))
     if answer["total"] > len(answer["rows"]):
         out.print(f"and {answer['total'] - len(answer['rows'])} more (-n shows them)")
     for line in answer["silent"]:

@@ -50,7 +50,7 @@ def command(
       3  no session was found on this machine
     """
     if follow and as_json:
-        raise click.UsageError("--follow and --json don't go together: the object would never end")
+        raise click.UsageError("--follow cannot be combined with --json")
     if follow and not file and worker is None:
         raise click.UsageError("--follow needs a FILE, or --worker PID")
     if file and worker is not None:
@@ -65,7 +65,7 @@ def command(
         of_worker = (f"worker-{worker}.out", f"worker-{worker}.err")
         wanted = [name for name in names if (name == file if file else name in of_worker)]
         if not wanted:
-            what = f"there is no log file {file}" if file else f"no worker with process id {worker} has printed"
+            what = f"there is no log file {file}" if file else f"no worker with process id {worker} has a log file"
             raise Failure(what, f"`ftray logs` lists the files in {directory}", available=names)
         shown = [{"file": name, "lines": _tail(directory / str(name), lines)} for name in wanted]
         return {"directory": str(directory), "logs": shown}

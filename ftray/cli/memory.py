@@ -83,12 +83,12 @@ def _show(report: dict[str, Any]) -> None:
         f"{store.get('spilled_objects', 0)} objects"
     )
     if store.get("waiting_creations"):
-        out.print(f"{store['waiting_creations']} creations wait for room", style="yellow")
+        out.print(f"{store['waiting_creations']} allocations are waiting for space", style="yellow")
     monitor = report["monitor"]
     if monitor.get("limit_bytes"):
         out.print(
             f"memory: {size(monitor['used_bytes'])} of {size(monitor['limit_bytes'])} of {monitor['where']} in use; "
-            f"over {monitor['threshold_percent']:g} % a worker is ended ({monitor['kills']} so far)"
+            f"over {monitor['threshold_percent']:g} % a worker is killed ({monitor['kills']} so far)"
         )
     processes = Rows("process", "runs", "objects", "owns", "pending", "inline", "stored")
     silent = [row for row in report["processes"] if "objects" not in row]
@@ -123,5 +123,5 @@ def _show(report: dict[str, Any]) -> None:
 
 
 def _holder(holder: dict[str, Any]) -> str:
-    made = f", made at {holder['site']}" if holder["site"] else ""
+    made = f", created at {holder['site']}" if holder["site"] else ""
     return f"{holder['process']}: {', '.join(holder['reasons'])}{made}"

@@ -56,7 +56,7 @@ def build(answer: Mapping[str, Any]) -> dict[str, Any]:
             _hold(holders, object_id, name, [f"mapped {count} times" if count > 1 else "mapped"])
             knows = client not in pinned or object_id in pinned[client] or state in SHOWN_STATES
             if client not in processes or not knows:
-                problems.append(_problem("stray pin", row, f"{name} pins it without knowing of it"))
+                problems.append(_problem("stray pin", row, f"{name} holds a pin that it has no record of"))
         if not row["primary"]:
             _hold(holders, object_id, "the store", ["cached, or let go and still looked into"])
             continue
@@ -64,17 +64,17 @@ def build(answer: Mapping[str, Any]) -> dict[str, Any]:
             continue
         pinned_bytes += row["size"]
         if owner not in processes:
-            problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is gone"))
+            problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is dead"))
         elif owner not in stored:
             reachable_bytes += row["size"]  # the owner did not answer; assume that it knows the object
         elif object_id in stored[owner] or object_id in expected[owner]:
             reachable_bytes += row["size"]
         else:
-            problems.append(_problem("unreachable", row, f"its owner {name_of(processes[owner])} does not know it"))
+            problems.append(_problem("unreachable", row, f"its owner {name_of(processes[owner])} has no record of it"))
     for worker_id, counted_on in stored.items():
         for object_id in counted_on - in_store:
             row = {"object_id": object_id, "size": 0}
-            text = f"{name_of(processes[worker_id])} counts on it, and the store has it not"
+            text = f"{name_of(processes[worker_id])} references it, but it is not in the store"
             problems.append(_problem("lost", row, text))
     objects = [
         {**each, "owner": name_of(processes[each["owner"]]) if each["owner"] in processes else each["owner"][:12],

@@ -105,7 +105,9 @@ class Folder(click.Path):
         try:
             return os.path.abspath(path)
         except FileNotFoundError:
-            self.fail(f"{path!r} lies in the current folder, which has been removed: change to another one", param, ctx)
+            self.fail(
+                f"{path!r} is relative to the current folder, which has been removed: change to another one", param, ctx
+            )
 
 
 def session_root_option(function: F) -> F:

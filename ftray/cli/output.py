@@ -36,7 +36,7 @@ def no_cluster(root: str, others: bool) -> Failure:
     """The no-cluster failure. `others`: nodes of other containers or machines share the folder."""
     return Failure(
         f"no ftray node runs on this machine (looked in {root})",
-        ("what runs there belongs to another container or machine; " if others else "")
+        ("the sessions there belong to another container or machine; " if others else "")
         + "start one with `ftray start --head`, or name one with --session-root or --address",
         NOT_FOUND,
     )

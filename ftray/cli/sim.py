@@ -34,7 +34,7 @@ def _numbers(ctx: click.Context, param: click.Parameter, value: str | None) -> t
     try:
         return tuple(int(each) for each in value.split(","))
     except ValueError:
-        raise click.BadParameter(f"{value!r} is no list of numbers of faults, as 3,7,12") from None
+        raise click.BadParameter(f"{value!r} is not a list of fault numbers, such as 3,7,12") from None
 
 
 class _Finite(click.FloatRange):
@@ -43,7 +43,7 @@ class _Finite(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = super().convert(value, param, ctx)
         if not math.isfinite(number):
-            self.fail(f"{value!r} is no number", param, ctx)
+            self.fail(f"{value!r} is not a number", param, ctx)
         return float(number)
 
 
@@ -139,7 +139,7 @@ def run(
 
     chosen = chosen_seeds(seeds, seed)
     if schedule_file is not None and faults is not None:
-        raise click.UsageError("--faults says what is drawn, and --schedule has what is not: they exclude each other")
+        raise click.UsageError("--faults and --schedule are mutually exclusive")
     options = Options(
         heads=heads, clients=clients, nodes=nodes, faults=tuple(KINDS) if faults is None else faults, seconds=seconds,
         pause_ms=pause_ms, small=small, schedule=_read(schedule_file, heads, clients, seconds), only=only,

@@ -24,7 +24,7 @@ def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> ran
         return None
     match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", value.strip())
     if match is None or (match[2] is not None and int(match[2]) < int(match[1])):
-        raise click.BadParameter(f"{value!r} is no range of seeds: write 0..99 (both included), or one number")
+        raise click.BadParameter(f"{value!r} is not a range of seeds: write 0..99 (both included), or one number")
     return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
@@ -38,7 +38,7 @@ def seed_options(command: F) -> F:
 
 def chosen_seeds(seeds: range | None, seed: int | None, default: range = DEFAULT_SEEDS) -> range:
     if seed is not None and seeds is not None:
-        raise click.UsageError("--seed and --seeds exclude each other")
+        raise click.UsageError("--seed and --seeds are mutually exclusive")
     return range(seed, seed + 1) if seed is not None else default if seeds is None else seeds
 
 

@@ -88,7 +88,7 @@ def programs(
     if scenario_file is not None:
         for name, value in {"faults": faults, "heads": heads, "nodes": nodes, "calls": calls}.items():
             if value is not None:
-                raise click.UsageError(f"--{name} and --scenario exclude each other: edit the file instead")
+                raise click.UsageError(f"--{name} and --scenario are mutually exclusive: edit the file instead")
         try:
             scenario = scenario_files.read(scenario_file)
         except scenario_files.ScenarioError as error:

@@ -85,7 +85,7 @@ def week(
         click.echo(f"\n{lives}; {report.restarts} restarts of heads, {report.transfers} changes of the leader.")
         for problem in report.problems:
             click.echo(f"  {problem}")
-        click.echo("Nothing grows for ever." if report.ok else "Something is wrong.")
+        click.echo("No unbounded growth was found." if report.ok else "A check failed.")
     sys.exit(0 if report.ok else 1)
 
 

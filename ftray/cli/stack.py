@@ -106,7 +106,7 @@ def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
         if answered is None:
             click.echo(f"  {row['error']}")
             if row.get("dump"):
-                click.echo("  its stack, by signal:")
+                click.echo("  stack dumped by signal:")
                 lines = row["dump"].rstrip().splitlines() if everything else _dump_of_user(row["dump"])
                 click.echo("\n".join(f"    {line}" for line in lines))
             continue

@@ -113,15 +113,15 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
         if options[name] is not None and not options[name].strip():
             raise click.BadParameter("it is empty", param_hint=f"--{name.replace('_', '-')}")
     if not head and not address:
-        raise click.UsageError("say either --head (a new cluster) or --address HOST:PORT (join one)")
+        raise click.UsageError("specify either --head (a new cluster) or --address HOST:PORT (join one)")
     if not head and (heads or options["gcs_dir"]):
         raise click.UsageError("--heads and --gcs-dir are for heads: add --head")
     if address and heads:
-        raise click.UsageError("say either --heads (a new cluster) or --address (a new head for one that runs)")
+        raise click.UsageError("specify either --heads (a new cluster) or --address (a new head for a running cluster)")
     if head and address and not options["port"]:
         raise click.UsageError(
-            "say either --head (a new cluster) or --address (join one), not both; or, for a new head of the cluster at "
-            "--address, with --host and --port where the other heads reach it"
+            "specify either --head (a new cluster) or --address (join one), not both. To add a head to the cluster at "
+            "--address, also give the --host and --port at which the other heads reach it"
         )
     if options["advertise"]:
         try:
@@ -190,7 +190,7 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
 def _which_one(heads: list[str], host: str | None, port: int | None, subject: str) -> str:
     """Selects this node's entry in the list of heads."""
     if len(set(map(split_address, heads))) != len(heads):
-        raise click.BadParameter("the same head is named twice", param_hint="--heads")
+        raise click.BadParameter("the same head is listed twice", param_hint="--heads")
     found = [
         head
         for head in heads
@@ -202,7 +202,7 @@ def _which_one(heads: list[str], host: str | None, port: int | None, subject: st
             what = f"several heads are listed ({named})"
         else:
             what = f"{subject} {'more than one' if found else 'none'} of the heads ({named})"
-        raise click.UsageError(f"{what}: say with --host, --port or both which of them this one is")
+        raise click.UsageError(f"{what}: select this head's entry with --host, --port or both")
     return found[0]
 
 
@@ -298,8 +298,8 @@ def _token_for(spec: dict[str, Any]) -> bytes:
 
             if spec["head"]:
                 raise Failure(
-                    "a head that keeps its state, or that is one of several, needs the cluster's token",
-                    "set FTRAY_TOKEN to the same for all heads, always. To make one: "
+                    "a persistent or replicated head needs the cluster's token",
+                    "set FTRAY_TOKEN to the same value on all heads and at every start. To generate one: "
                     "python -c 'import secrets; print(secrets.token_hex(32))'",
                 )
             raise Failure("joining a cluster needs its token, and no node of it runs on this machine", TOKEN_REMEDY)
@@ -322,8 +322,8 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
     if root != default_root():
         lines.insert(0, ("First", f"export FTRAY_SESSION_ROOT={root}"))
     lines += [
-        ("The token file", f"{answer['token_file']} (copy it to machines that join, by a safe way)"),
-        ("Look at it", "ftray status"),
+        ("The token file", f"{answer['token_file']} (copy it securely to machines that join)"),
+        ("Check its status", "ftray status"),
         ("Logs", os.path.join(answer["session_dir"], "logs")),
         ("Stop it", "Ctrl-C" if blocking else "ftray stop"),
     ]
@@ -357,5 +357,5 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
         code = process.wait()
     if code:
         how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        click.secho(f"Error: the node ended {how}; see {answer['session_dir']}/logs/raylet.log", err=True, fg="red")
+        click.secho(f"Error: the node exited {how}; see {answer['session_dir']}/logs/raylet.log", err=True, fg="red")
     sys.exit(FAILED if code else 0)

@@ -62,7 +62,7 @@ def command(address: str | None, watch: bool, interval: float | None, session_ro
 
         go_on(as_json, body, interval or INTERVAL_S)
     if interval is not None:
-        raise click.UsageError("--interval is for --watch: say both, or neither")
+        raise click.UsageError("--interval requires --watch")
     finish(as_json, body, _show)
 
 
@@ -82,7 +82,7 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     where = f", heads {heads}" if heads else ""
     yield Text.assemble((f"{kind} {node['node_id'][:12]}", "bold"), f", process {node['pid']}{where}")
     if not node.get("gcs_connected", True):
-        yield Text("the GCS is not connected: tasks go on, new actors and jobs wait", "red")
+        yield Text("the GCS is not connected: tasks continue, new actors and jobs wait", "red")
     gcs = status.get("gcs")
     if gcs and gcs.get("note"):
         yield Text(f"cluster {gcs['note']}", "yellow")
@@ -120,7 +120,7 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     if len(unfinished) > GROUPS_SHOWN:
         yield f"and {len(unfinished) - GROUPS_SHOWN} more placement groups (ftray list placement-groups)"
     for row in status.get("infeasible", ()):
-        yield Text.assemble(("can never run:", "red"), f" {visible(row['name']) or 'a task'}: {row['missing']}")
+        yield Text.assemble(("infeasible:", "red"), f" {visible(row['name']) or 'a task'}: {row['missing']}")
 
 
 def _nodes(nodes: list[dict[str, Any]]) -> Rows:

@@ -60,7 +60,7 @@ def _stop(root: str | None, force: bool) -> dict[str, Any]:
     where = root or default_root()
     sessions = _started(where, State.HERE)
     if not sessions:
-        others = "what runs there belongs to another container or machine: stop it from inside"
+        others = "the sessions there belong to another container or machine: stop it from inside"
         raise Failure(
             f"no node started by `ftray start` runs on this machine (looked in {where})",
             others if _started(where, State.ELSEWHERE) else "",

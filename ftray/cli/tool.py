@@ -92,7 +92,7 @@ class ToolClient:
                 try:
                     return decode(header), payload
                 except Exception as error:
-                    raise ProtocolError(f"{self.endpoint} sent what cannot be understood: {error}") from None
+                    raise ProtocolError(f"{self.endpoint} sent an undecodable message: {error}") from None
             self._frames = self._decoder.feed(self._receive())
 
     def _receive(self) -> bytes:
@@ -105,7 +105,7 @@ class ToolClient:
         except TimeoutError:
             raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s") from None
         if not data:
-            raise ProtocolError(f"{self.endpoint} closed the connection: it is no ftray node, or is stopping")
+            raise ProtocolError(f"{self.endpoint} closed the connection: it is not an ftray node, or is stopping")
         return data
 
     def until_closed(self) -> None:

@@ -53,11 +53,13 @@ INTERRUPTED = 130
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--kills", type=click.IntRange(0), help="Kill so many.  [default: one for every 8 tasks]")
+@click.option("--kills", type=click.IntRange(0), help="Number of kills.  [default: one for every 8 tasks]")
 @click.option("--no-chaos", is_flag=True, help="Kill nothing: the same as --kills 0.")
-@click.option("--seed", type=int, help="Of the times and victims of the kills.  [default: another one each time]")
-@click.option("--cpus", type=click.IntRange(1), help="Tasks at the same time.  [default: the CPUs of this process]")
-@click.option("--files", "file_count", type=click.IntRange(1), help="Only so many files.  [default: all, if quick]")
+@click.option("--seed", type=int, help="Seed for kill times and victims.  [default: random]")
+@click.option("--cpus", type=click.IntRange(1), help="Number of parallel tasks.  [default: the CPUs of this process]")
+@click.option(
+    "--files", "file_count", type=click.IntRange(1), help="Limit the number of files.  [default: all, if quick]"
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object and nothing else.")
 def main(
     kills: int | None, no_chaos: bool, seed: int | None, cpus: int | None, file_count: int | None, as_json: bool
@@ -188,10 +190,10 @@ def run_job(
         last_ms = killer.kills[-1].at_ms if killer.kills else started_ms
         possible = watcher.runs and not leaders.failed + nodes.failed and clock_ms() - last_ms < NO_KILL_S * 1000
         if killer.left and not possible:
-            display.say(f"{killer.left} kills could not be made")
+            display.say(f"{killer.left} kills could not be injected")
         elif killer.left and not lengthened.is_set():
             lengthened.set()
-            display.say(f"The same files once more: {killer.left} kills are still to come")
+            display.say(f"Counting the same files again: {killer.left} kills remain")
         return killer.left > 0 and possible
 
     display.start("tasks", outcome.tasks)
@@ -206,7 +208,7 @@ def run_job(
     leaders.wait()
     nodes.wait()
     for why in leaders.failed + nodes.failed:
-        display.say(f"what was killed did not come back: {why}")
+        display.say(f"a killed process was not replaced: {why}")
     outcome.attempts = history.attempts()
     outcome.run_again = history.repeated() - history.repeated(job.GATHER_PREFIX) - history.repeated(job.GATHERER)
     outcome.sent_again = history.repeated(job.GATHER_PREFIX)

@@ -64,7 +64,7 @@ class Display:
 
 def killed_line(kill: Kill, number: int) -> str:
     """Returns the message for a kill."""
-    who = {WORKER: "a worker", LEADER: "the leading head", NODE: "a whole node"}.get(kill.victim, "the gatherer")
+    who = {WORKER: "a worker", LEADER: "the leader", NODE: "a whole node"}.get(kill.victim, "the gatherer")
     doing = f" in the middle of {kill.task}" if kill.victim in (WORKER, NODE) and kill.task else ""
     return f"[red]SIGKILL[/] {number} to {who} (pid {kill.pid}){doing}"
 
@@ -75,7 +75,7 @@ def recovery_line(kill: Kill) -> str:
     if kill.victim in (WORKER, NODE):
         what = f"{kill.task} began again{' elsewhere' if kill.victim == NODE else ''}"
     elif kill.victim == LEADER:
-        what = "the next head answered a write"
+        what = "the new leader acknowledged a write"
     return f"[green]  recovered[/] from pid {kill.pid}: {what} after {kill.recovery_ms:.1f} ms"
 
 
@@ -157,8 +157,8 @@ def run_rows(outcome: Outcome) -> list[tuple[str, str]]:
         ("files, bytes", f"{outcome.files:,}, {outcome.size_bytes / 1e6:.1f} MB"),
         ("tasks and calls", f"{outcome.tasks:,}"),
         ("times the files were counted", f"{len(outcome.results)}"),
-        ("tasks run again", f"{outcome.run_again:,}"),
-        ("parts sent to the gatherer again", f"{outcome.sent_again:,}"),
+        ("tasks retried", f"{outcome.run_again:,}"),
+        ("parts resent to the gatherer", f"{outcome.sent_again:,}"),
         ("SIGKILLs", _by_victim(victims) if victims else "none"),
     ]
     if recoveries:
@@ -178,6 +178,6 @@ def run_rows(outcome: Outcome) -> list[tuple[str, str]]:
 def _by_victim(victims: Sequence[str]) -> str:
     workers, gatherer, leaders, nodes = (victims.count(each) for each in (WORKER, GATHERER, LEADER, NODE))
     return (
-        f"{len(victims)}: {workers} to busy workers, {gatherer} to the gatherer, {leaders} to the leading head, "
+        f"{len(victims)}: {workers} to busy workers, {gatherer} to the gatherer, {leaders} to the leader, "
         f"{nodes} to whole nodes"
     )

@@ -88,8 +88,8 @@ def version_of(python: str, system: str) -> str:
         raise BenchmarkError(f"cannot run {python}: {error.strerror}") from None
     if done.returncode != 0:
         raise BenchmarkError(
-            f"{python} cannot import {system}: {done.stderr.strip()[-500:]}\nName an interpreter that has it in "
-            f"{PYTHON_VARIABLE}, or unset that: then {system} is installed into an environment of its own"
+            f"{python} cannot import {system}: {done.stderr.strip()[-500:]}\nSet {PYTHON_VARIABLE} to an interpreter "
+            f"that has it, or unset it to install {system} into a separate environment"
         )
     return done.stdout.strip()
 

@@ -131,7 +131,7 @@ def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
     everything = [*(each.name for each in BENCHMARKS), *(each.name for each in GROWTH)]
     for name in names:
         if not any(each.startswith(name) for each in everything):
-            raise ValueError(f"no benchmark is named {name!r}; there are {', '.join(everything)}")
+            raise ValueError(f"no benchmark is named {name!r}; choose from {', '.join(everything)}")
 
     def wanted(each: str) -> bool:
         return not names or any(each == name if name in everything else each.startswith(name) for name in names)

@@ -115,5 +115,5 @@ def child(
     if process.returncode != 0 and not stopped:
         raise BenchmarkError(f"it failed with exit code {process.returncode}\n{err.strip()[-2_000:]}")
     if not samples:
-        raise BenchmarkError(f"it did not end within {limit_s:g} s")
+        raise BenchmarkError(f"it did not finish within {limit_s:g} s")
     return samples, rest

@@ -70,7 +70,7 @@ def _folder(address: str) -> str:
 def _head(part: str) -> tuple[str, int]:
     host, _, port = part.removeprefix("tcp:").rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise ValueError(f"{part!r} is no address: it must be {FORMS}")
+        raise ValueError(f"{part!r} is not a valid address: it must be {FORMS}")
     return split_address(part)
 
 

@@ -48,9 +48,9 @@ _forks_watched = False
 class State(enum.Enum):
     """The state of a folder's holder."""
 
-    HERE = "it lives, and its process ids and memory are at hand"
-    ELSEWHERE = "it lives, or may live, in another container or on another machine"
-    OVER = "it is gone"
+    HERE = "alive, in this PID namespace"
+    ELSEWHERE = "possibly alive, in another container or on another machine"
+    OVER = "dead"
 
 
 # --- the holder -------------------------------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ def make(root: str, name: str) -> str:
             else:
                 _hold(path, fds)
                 return path
-        raise FileExistsError(errno.EEXIST, f"{name} exists a hundred times over", root)
+        raise FileExistsError(errno.EEXIST, f"no unused name for {name} was found in 100 attempts", root)
     except BaseException:
         _close(fds)
         for remove, path in ((os.unlink, os.path.join(new, HOLDER)), (os.rmdir, new)):

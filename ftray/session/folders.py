@@ -61,7 +61,7 @@ def create_session(root: str) -> str:
         for sub in ("sockets", "logs", "gcs"):
             os.mkdir(os.path.join(path, sub), 0o700)
     except OSError as error:
-        raise SessionError(f"cannot make the session folder {name} in {root}: {error.strerror}") from error
+        raise SessionError(f"cannot create the session folder {name} in {root}: {error.strerror}") from error
     return path
 
 
@@ -76,7 +76,7 @@ def _check_length(session_dir: str) -> None:
 def checked_root(root: str) -> str:
     """Creates the root if missing, and returns its absolute path. Raises SessionError like `create_session`."""
     if not is_text(root):
-        raise SessionError(f"the session root {root!r} is not UTF-8, as addresses are: choose another one")
+        raise SessionError(f"the session root {root!r} is not valid UTF-8, which addresses require: choose another one")
     try:
         os.makedirs(root, mode=0o700, exist_ok=True)
         status = os.stat(root)
@@ -147,7 +147,7 @@ def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:
     try:
         ticks = dir_lock.start_ticks(pid)
         if state_of(session["session_dir"]) is not State.HERE:  # if HERE, it has had this pid throughout
-            raise ProcessLookupError(f"process {pid} is not the node any more")
+            raise ProcessLookupError(f"process {pid} is no longer the node")
         if pidfd >= 0:
             signal.pidfd_send_signal(pidfd, signum)
         else:

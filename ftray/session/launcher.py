@@ -106,16 +106,19 @@ class NodeProcess:
         line = self._read_line(timeout_s)
         if not line:
             self.stop(signal.SIGTERM)
-            how = f"was not ready within {timeout_s:g} s" if line is None else "ended before it was ready"
+            how = f"was not ready within {timeout_s:g} s" if line is None else "exited before it was ready"
             raise NotStartedError(f"the node process {how}", self)
         try:
             answer: dict[str, Any] = json.loads(line)
             if answer["ok"]:
                 self._close_output()
                 return answer
-            reported, kind = str(answer.get("error", "the node did not say why it failed")), str(answer.get("kind", ""))
+            reported, kind = (
+                str(answer.get("error", "the node failed without reporting a reason")),
+                str(answer.get("kind", "")),
+            )
         except (LookupError, TypeError, ValueError):
-            reported, kind = f"the node answered with what is no ready line: {line[:200]!r}", ""
+            reported, kind = f"the node sent an invalid ready line: {line[:200]!r}", ""
         self.stop()
         raise NotStartedError("the node process could not start", self, reported, kind)
 
@@ -202,7 +205,7 @@ def _no_process(error: OSError) -> Exception:
     from ftray.exceptions import FtrayError
     from ftray.wire.threads import explained
 
-    return FtrayError(f"the node process can't be started: {explained(error)}")
+    return FtrayError(f"cannot start the node process: {explained(error)}")
 
 
 def _forget() -> None:

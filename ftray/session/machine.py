@@ -62,5 +62,5 @@ def mapping_limit() -> Usage:
     limit = memory_limit()
     address_space = resource.getrlimit(resource.RLIMIT_AS)[0]
     if address_space != resource.RLIM_INFINITY and address_space < limit.limit_bytes:
-        return Usage(0, address_space, "the address space of a process here (ulimit -v)")
+        return Usage(0, address_space, "a process's address space (ulimit -v)")
     return limit

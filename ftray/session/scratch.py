@@ -25,7 +25,7 @@ def make() -> str:
     try:
         return dir_lock.make(root, f"{_PREFIX}{os.getpid()}")
     except OSError as error:
-        raise folders.SessionError(f"cannot make a folder in {root}: {error.strerror}") from error
+        raise folders.SessionError(f"cannot create a folder in {root}: {error.strerror}") from error
 
 
 def remove(made: str) -> None:

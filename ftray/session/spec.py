@@ -89,7 +89,7 @@ def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:
         try:
             hook = getattr(importlib.import_module(module), function)
         except (ImportError, AttributeError, ValueError) as error:
-            raise SpecError(f"the hook {name!r} can't be called: {error}") from None
+            raise SpecError(f"cannot load the hook {name!r}: {error}") from None
         hook(text)
 
 
@@ -117,11 +117,11 @@ def parse_spec(line: bytes) -> NodeSpec:
         try:
             spec = Document(line).read_as(NodeSpec)
         except UserFileError as error:
-            raise SpecError(f"the specification of the node is wrong: {error}") from None
+            raise SpecError(f"invalid node specification: {error}") from None
     spec.session_root = received(spec.session_root) if spec.session_root else None
     spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None
     if not spec.head and not spec.address:
-        raise SpecError("a node that is no head needs the address of one: host:port")
+        raise SpecError("a non-head node needs a head's address: host:port")
     if spec.address:
         endpoints_of(spec.address)
     if spec.advertise:
@@ -130,9 +130,9 @@ def parse_spec(line: bytes) -> NodeSpec:
         except ValueError as error:
             raise SpecError(f"advertise: {error}") from None
     if (spec.heads or spec.join) and spec.head_endpoint is None:
-        raise SpecError("one of several heads must be told which one it is: head_endpoint")
+        raise SpecError("a replicated head needs head_endpoint, its own entry in heads")
     if not spec.head and spec.head_endpoint is not None:
-        raise SpecError("a node that is no head can't be one of several")
+        raise SpecError("only a head can be given a list of heads")
     for endpoint in (*spec.heads, *([spec.head_endpoint] if spec.head_endpoint is not None else [])):
         if endpoints_of(endpoint) != [endpoint] or not endpoint.startswith("tcp:"):
             raise SpecError(f"{endpoint!r} is not the endpoint of a head: it must be tcp:host:port")
@@ -147,7 +147,7 @@ def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
     if not text:
         if spec.head:
             return system.urandom(TOKEN_BYTES)
-        raise SpecError("joining a cluster needs its token: set FTRAY_TOKEN to what is in the head's token file")
+        raise SpecError("joining a cluster needs its token: set FTRAY_TOKEN to the contents of the head's token file")
     try:
         return bytes.fromhex(text.strip())
     except ValueError:
@@ -174,12 +174,12 @@ def store_bytes_of(spec: NodeSpec) -> int:
     if spec.object_store_bytes is None:
         return max(int(mapping_limit().limit_bytes * STORE_SHARE), STORE_BYTES_MIN)
     if spec.object_store_bytes < STORE_BYTES_MIN:
-        raise SpecError(f"object_store_memory={spec.object_store_bytes}: the least is {STORE_BYTES_MIN}")
+        raise SpecError(f"object_store_memory={spec.object_store_bytes}: the minimum is {STORE_BYTES_MIN}")
     limit = mapping_limit()
     if spec.object_store_bytes > limit.limit_bytes:
         raise SpecError(
-            f"object_store_memory={spec.object_store_bytes}: {limit.where} has {limit.limit_bytes} bytes in all; "
-            "writing beyond them would end the writer"
+            f"object_store_memory={spec.object_store_bytes}: {limit.where} has only {limit.limit_bytes} bytes; a "
+            "process that writes beyond them would crash"
         )
     return spec.object_store_bytes
 
@@ -203,4 +203,4 @@ def resources_of(spec: NodeSpec, gpus: Gpus = NO_GPUS) -> dict[str, float]:
             resources.setdefault(f"accelerator_type:{gpus.model}", 1)
         return parse_resources(cpus, num_gpus, memory, resources)
     except (TypeError, ValueError) as error:
-        raise SpecError(f"the resources of the node are wrong: {error}") from None
+        raise SpecError(f"invalid node resources: {error}") from None

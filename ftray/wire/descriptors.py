@@ -52,17 +52,17 @@ def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: floa
     if not answer:
         raise ConnectionResetError("the node closed the connection")
     if not fds:
-        raise OSError("the node's shared memory could not be taken: has this process too many files open?")
+        raise OSError("cannot receive the object store's descriptor: this process may have too many open files")
     return fds[0]
 
 
 def give_memory(link: Link, fd: int) -> None:
     """Answers `OpenStore` and closes the link. Raises ProtocolError unless the link is a unix socket."""
     if link.sock.family != socket.AF_UNIX:
-        raise ProtocolError("shared memory is given to programs of this machine, over the node's unix socket")
+        raise ProtocolError("the object store's descriptor is only sent over the node's unix socket")
     try:
         system.send_fds(link.sock, [b"\0"], [fd])
     except OSError as error:
         link.close(f"the descriptor could not be sent: {error}")
     else:
-        link.close("it has the descriptor")
+        link.close("the descriptor was sent")

@@ -26,7 +26,7 @@ from ftray.wire.values import Message
 
 SOCKETS_MAX = 16
 """Sockets received per read."""
-BUSY = "the process takes no connections now"
+BUSY = "the process is not accepting connections"
 
 
 class _Channel:
@@ -61,7 +61,7 @@ class Handover:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         """A peer must not send before the handshake's last reply."""
-        self._reactor.drop(link, "it spoke before it was answered")
+        self._reactor.drop(link, "the peer sent a message before the handshake completed")
 
     def on_closed(self, link: Link, reason: str) -> None:
         """The connection to the process failed to open, or the peer left. Waiting peers redial."""
@@ -143,7 +143,7 @@ class Handover:
                 link.sock.send(bytes([NO_PROCESS]))
             except OSError:
                 pass
-            self._reactor.drop(link, "the process is gone")
+            self._reactor.drop(link, "the process has exited")
 
 
 class Arrivals:
@@ -162,7 +162,7 @@ class Arrivals:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         """This link carries only sockets."""
-        self._reactor.drop(link, "a node sent a message where it hands over sockets")
+        self._reactor.drop(link, "unexpected message on a socket handover link")
 
     def on_closed(self, link: Link, reason: str) -> None:
         """There is no state to release."""

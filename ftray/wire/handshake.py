@@ -114,24 +114,24 @@ class ClientHandshake:
             self._buffer = self._buffer[CHALLENGE.size :]
             if status == WRONG_VERSION:
                 raise ProtocolVersionError(
-                    f"the other side speaks protocol version {version}, this is {PROTOCOL_VERSION}: "
+                    f"the peer uses protocol version {version}, and this process {PROTOCOL_VERSION}: "
                     "install the same ftray version on both"
                 )
             if status == WRONG_CLUSTER:
-                raise AuthenticationError("the address belongs to another cluster than the one expected")
+                raise AuthenticationError("the address belongs to a different cluster")
             if status != ACCEPTED:
-                raise ProtocolError("the other side does not speak ftray's protocol")
+                raise ProtocolError("the peer does not use ftray's protocol")
             expected = _proof(self._token, b"server", self._nonce, server_nonce, self._role, self._cluster)
             if not hmac.compare_digest(expected, proof):
                 raise AuthenticationError(
-                    "the cluster token does not match: set FTRAY_TOKEN to the token of the cluster you mean, "
+                    "the cluster token does not match: set FTRAY_TOKEN to the cluster's token, "
                     "or copy the token file of its head node"
                 )
             out = _proof(self._token, b"client", self._nonce, server_nonce, self._role, self._cluster) + self._process
             self._awaits_verdict = True
         if self._buffer:
             if self._buffer[0] == NO_PROCESS:
-                raise NoProcessError("its node says that it is gone")
+                raise NoProcessError("its node reports that it has exited")
             if self._buffer[0] != ACCEPTED:
                 raise AuthenticationError("the cluster token was refused")
             self.done = True
@@ -171,17 +171,19 @@ class ServerHandshake:
         out = b""
         if self._hello is None:
             if self._buffer[:4] != MAGIC[: len(self._buffer)]:
-                raise ProtocolError("what arrived is not ftray's protocol (wrong magic)")
+                raise ProtocolError("the peer does not use ftray's protocol (wrong magic)")
             if len(self._buffer) < HELLO.size:
                 return b""
             _, version, role, for_process, cluster, client_nonce = HELLO.unpack_from(self._buffer)
             self._buffer = self._buffer[HELLO.size :]
             if version != PROTOCOL_VERSION:
                 self._refuse(WRONG_VERSION)
-                raise ProtocolVersionError(f"a peer speaks protocol version {version}, this is {PROTOCOL_VERSION}")
+                raise ProtocolVersionError(
+                    f"a peer uses protocol version {version}, and this process {PROTOCOL_VERSION}"
+                )
             if cluster not in (ANY_CLUSTER, self._cluster):
                 self._refuse(WRONG_CLUSTER)
-                raise AuthenticationError("a peer means another cluster")
+                raise AuthenticationError("a peer belongs to a different cluster")
             self.role = role
             self._process_bytes = WORKER_ID_BYTES if for_process else 0
             self._hello = (client_nonce, cluster)
@@ -193,7 +195,7 @@ class ServerHandshake:
             expected = _proof(self._token, b"client", client_nonce, self._nonce, self.role, cluster)
             if not hmac.compare_digest(expected, self._buffer[:PROOF_BYTES]):
                 self.refusal = bytes([WRONG_TOKEN])
-                raise AuthenticationError("a peer does not know the cluster token")
+                raise AuthenticationError("a peer has the wrong cluster token")
             self.process = self._buffer[PROOF_BYTES:end]
             self.rest = self._buffer[end:]
             self._buffer = b""

@@ -176,7 +176,7 @@ class Link:
         backlog = len(self.out)
         may_drop = self.role == ROLE_HEAD or (self.incoming and self.role not in _BACKPRESSURED_ROLES)
         if may_drop and backlog > self.reactor.config.output_backlog_bytes_max:
-            self.reactor.drop(self, f"the peer reads too slowly: {backlog} bytes wait for it")
+            self.reactor.drop(self, f"the peer reads too slowly: {backlog} bytes are queued")
 
     @property
     def hung_up(self) -> bool:
@@ -213,7 +213,7 @@ class Link:
             try:
                 message = decode(header)
             except Exception as error:  # besides msgspec's errors: invalid UTF-8, excessive nesting, ...
-                raise ProtocolError(f"a message that cannot be understood: {error}") from None
+                raise ProtocolError(f"undecodable message: {error}") from None
             handler.on_message(self, message, payload)
 
 
@@ -263,11 +263,6 @@ class Reactor:
 
     def events_fileno(self) -> int:
         """Readable when there are events, whether or not the gate is open."""
-        return self._epoll.fileno()
-
-    @property
-    def events_fd(self) -> int:
-        """Readable when there are events, also while the gate is closed: for nesting this reactor in another loop."""
         return self._epoll.fileno()
 
     def close_gate(self) -> None:
@@ -479,7 +474,7 @@ class Reactor:
                     if self._accept_failing:
                         return
                     self._accept_failing = True
-                log.warning("%s: accept failed, and is tried again: %s", self.name, error)
+                log.warning("%s: accept failed, retrying: %s", self.name, error)
                 return
             self._accept_failing = False
             conn.setblocking(False)
@@ -493,7 +488,7 @@ class Reactor:
             self._epoll.register(link.fd, EPOLLIN)
             self._watch_handshake(link)
             if (oldest := self.unauthenticated.add(link)) is not None:
-                self.drop(oldest, "too many connections wait that have not shown who they are")
+                self.drop(oldest, "too many unauthenticated connections")
 
     def _pause_accepting(self, listener: system.Socket) -> None:
         def resume() -> None:
@@ -546,7 +541,7 @@ class Reactor:
             self.drop(link, str(error), error)
         except msgspec.MsgspecError as error:
             self.refused += 1
-            self.drop(link, f"a payload that cannot be understood: {error}")
+            self.drop(link, f"undecodable payload: {error}")
         except Exception as error:  # an internal error: log it and close only this link
             log.exception("%s: handler failed on link %s", self.name, link.peer)
             self.handler_errors.append(repr(error))
@@ -581,7 +576,7 @@ class Reactor:
             link.handler = accept_handler(link) if accept_handler is not None else None
             if link.handler is None:
                 self.refused += 1
-                self.drop(link, f"nothing here serves role {link.role}")
+                self.drop(link, f"no handler for role {link.role}")
                 return b""
         else:
             link.python_minor = handshake.python_minor
@@ -666,7 +661,7 @@ class Reactor:
         self._epoll.register(link.fd, EPOLLIN)
         link.handler = accept_handler(link)
         if link.handler is None:
-            self.drop(link, f"nothing here serves role {role}")
+            self.drop(link, f"no handler for role {role}")
             return
         try:
             sock.send(bytes([ACCEPTED]))

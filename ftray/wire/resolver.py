@@ -77,9 +77,9 @@ class Names:
             known, now = self._hosts.get(host, Resolution()), system.monotonic()
             if known.pending_since is None and now >= known.ended + REFRESH_S:
                 try:
-                    start_thread(f"look-up of {host}", self._refresh, host, known.addresses)
+                    start_thread(f"lookup of {host}", self._refresh, host, known.addresses)
                 except RuntimeError as error:
-                    return known._replace(error=f"{host} can't be looked up now: {error}")
+                    return known._replace(error=f"cannot resolve {host} now: {error}")
                 known = self._hosts[host] = known._replace(pending_since=now)
             return known
 
@@ -104,7 +104,7 @@ class Names:
         try:
             addresses, failure = self._look_up(host), ""
         except Exception as error:
-            addresses, failure = (), f"{host} can't be looked up: {getattr(error, 'strerror', None) or error}"
+            addresses, failure = (), f"cannot resolve {host}: {getattr(error, 'strerror', None) or error}"
         with self._lock:
             self._hosts[host] = Resolution(addresses or before, failure, None, system.monotonic())
         if self._saves and addresses and set(addresses) != set(before):

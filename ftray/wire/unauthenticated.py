@@ -53,4 +53,4 @@ class UnauthenticatedLinks:
             return ""
         suppressed, self._suppressed = self._suppressed, 0
         self._quiet_until_ms = now_ms + LOG_PAUSE_MS
-        return reason + (f" ({suppressed} more since the last such line)" if suppressed else "")
+        return reason + (f" ({suppressed} similar lines suppressed)" if suppressed else "")

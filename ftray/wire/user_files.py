@@ -60,9 +60,11 @@ def text_of(data: bytes) -> str:
     except UnicodeDecodeError as error:
         before = data[: error.start].decode(encoding, "replace")
         if encoding not in ("utf-8", "utf-8-sig"):
-            raise _error_after(before, f"this is no {encoding.upper()}, though the text begins like it") from None
+            raise _error_after(
+                before, f"invalid {encoding.upper()}, although the file begins with its byte order mark"
+            ) from None
         if any("\x7f" < char != "\ufffd" for char in data.decode(encoding, "replace")):
-            raise _error_after(before, f"the byte 0x{data[error.start]:02X} is damaged UTF-8") from None
+            raise _error_after(before, f"the byte 0x{data[error.start]:02X} is invalid UTF-8") from None
         try:
             text = data.decode("cp1252")
         except UnicodeDecodeError as other:
@@ -77,7 +79,7 @@ def known_are(name: str, known: Iterable[str]) -> str:
 
     names = list(known)
     near = get_close_matches(name.lower(), names, 1)
-    return f"{f'; did you mean {near[0]!r}?' if near else '.'} There are {', '.join(names)}"
+    return f"{f'; did you mean {near[0]!r}?' if near else '.'} Choose from {', '.join(names)}"
 
 
 class Document:
@@ -122,7 +124,7 @@ class Document:
         try:
             return json.loads(
                 self._text, object_pairs_hook=_object, parse_int=_integer,
-                parse_constant=lambda name: _Invalid(f"{name} is no number in JSON"),
+                parse_constant=lambda name: _Invalid(f"{name} is not a valid JSON number"),
             )  # fmt: skip
         except RecursionError:
             raise self._error_at(0, _TOO_DEEP) from None
@@ -205,7 +207,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         seen: set[str] = set()
         for name, _ in pairs:
             if name in seen:
-                made[name] = _Invalid(f"{name!r} is there twice: delete one of the two")
+                made[name] = _Invalid(f"{name!r} appears twice: delete one")
             seen.add(name)
     return made
 
@@ -229,15 +231,15 @@ def _explained(text: str, error: json.JSONDecodeError) -> str:
     rest = text[error.pos : error.pos + 20]
     word = _WORD.match(rest)
     if not text.strip():
-        return "there is nothing in it"
+        return "the file is empty"
     if not rest.strip():
-        return "it ends in the middle: something is missing here"
+        return "unexpected end of the file"
     if rest[0] in QUOTES:
-        return f'text stands in straight double quotes (") in JSON, not in {rest[0]}'
+        return f'JSON strings need straight double quotes ("), not {rest[0]}'
     if rest[0].isdigit() and re.search(r"\d,$", text[: error.pos]):
-        return "a decimal number has a point in JSON, and no comma"
+        return "JSON numbers use a decimal point, not a comma"
     if rest[0] in "/#":
         return "JSON has no comments"
     if word and (fixed := {"true": "true", "false": "false", "null": "null", "none": "null"}.get(word[0].lower())):
         return f"write {fixed} instead of {word[0]}"
-    return f"this is no JSON ({error.msg})"
+    return f"invalid JSON ({error.msg})"

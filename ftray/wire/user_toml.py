@@ -78,15 +78,15 @@ def _explained(text: str, at: int, reason: str) -> str:
     """Explains a syntax error to a user who is not a TOML expert."""
     rest = text[at : at + 20]
     if rest[:1] in set(QUOTES) - {"'"}:
-        return f'text stands in straight quotes (") in TOML, not in {rest[0]}'
+        return f'TOML strings need straight quotes ("), not {rest[0]}'
     if re.search(r"=\s*[+-]?\d+$", text[:at]) and re.match(r",\d", rest):
-        return "a decimal number has a point in TOML, and no comma"
+        return "TOML numbers use a decimal point, not a comma"
     word = re.match(r"[^\W\d][\w.-]*", rest)
     if word and re.search(r"[=\[,]\s*$", text[:at]):
         if word[0].lower() in ("true", "false"):
             return f"write {word[0].lower()} instead of {word[0]}"
-        return f'text stands in quotes in TOML: "{word[0]}"'
-    return f"this is no TOML: {reason[:1].lower()}{reason[1:]}"
+        return f'TOML strings need quotes: "{word[0]}"'
+    return f"invalid TOML: {reason[:1].lower()}{reason[1:]}"
 
 
 def _names(dotted: str) -> tuple[str, ...]:

@@ -204,7 +204,7 @@ def test_what_is_no_text_is_named(shell: Shell) -> None:
         answer = shell.ask("start", "--head", "--port", "0", option, value, code=2)
         assert option in answer["error"] and "UTF-8" in answer["error"]
     odd_root = os.path.join(shell.root, name)
-    assert "not UTF-8" in shell.ask("start", "--head", "--port", "0", "--session-root", odd_root, code=1)["error"]
+    assert "not valid UTF-8" in shell.ask("start", "--head", "--port", "0", "--session-root", odd_root, code=1)["error"]
 
 
 def test_commands_run_where_the_folder_is_gone(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,5 +215,5 @@ def test_commands_run_where_the_folder_is_gone(shell: Shell, tmp_path: Path, mon
     shell.start_head()
     shell.ask("status")
     answer = shell.ask("start", "--head", "--port", "0", "--gcs-dir", "mine", code=2)
-    assert "'mine' lies in the current folder, which has been removed" in answer["error"]
+    assert "'mine' is relative to the current folder, which has been removed" in answer["error"]
     shell.ask("stop")

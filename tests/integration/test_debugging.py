@@ -133,7 +133,7 @@ def test_quitting_fails_the_task_and_cancelling_ends_the_debugger(session: Any, 
 
 def test_a_process_that_waits_nowhere(session: Any) -> None:
     done = CliRunner().invoke(main, ["debug", "--address", session.session_dir, "1"])
-    assert done.exit_code == 1 and "process 1 waits at no breakpoint" in done.output
+    assert done.exit_code == 1 and "process 1 is not at a breakpoint" in done.output
 
 
 def test_at_a_terminal_until_ctrl_c_ends_the_program() -> None:

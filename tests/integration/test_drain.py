@@ -173,12 +173,12 @@ def test_a_node_that_dies_while_it_drains_is_a_dead_node(cluster: Cluster, node:
     wait_until(lambda: known_as(node)["state"] == "DRAINING", LIMIT_S)
     node.process.kill()
     error = answer_of(process)["error"]
-    assert "does not answer" in error or "has ended already" in error
+    assert "does not answer" in error or "has already exited" in error
     Path(f"{tmp_path}.end").touch()
     assert ftray.get(task, timeout=LIMIT_S) != node.node_id
     assert float(ftray.get(made, timeout=LIMIT_S)[0]) == 3.0
     wait_until(lambda: known_as(node)["state"] == "DEAD", LIMIT_S)
-    assert "has ended already" in drain(cluster, node.node_id)["error"]
+    assert "has already exited" in drain(cluster, node.node_id)["error"]
 
 
 def test_a_node_that_is_told_to_stop_hands_on_what_others_need(cluster: Cluster, node: NodeProcess) -> None:
@@ -193,7 +193,7 @@ def test_a_node_that_is_told_to_stop_hands_on_what_others_need(cluster: Cluster,
 
 
 def test_what_can_not_be_drained_says_why(cluster: Cluster) -> None:
-    assert "no node is called 'nobody'" in drain(cluster, "nobody")["error"]
+    assert "no node matches 'nobody'" in drain(cluster, "nobody")["error"]
     assert "names 2 nodes" in drain(cluster, "127.0.0.1")["error"]
     head = cluster.heads[0]
     assert head is not None

@@ -365,7 +365,7 @@ def test_who_can_not_join_is_told_why_and_nobody_suffers(machines: list[Machine]
     assert "no head answers (no-such-machine:6380" in said
     assert "at least 0" in refused(other, *joins, "--num-cpus", "-1", code=2)
     said = refused(other, *joins, "--advertise", "no-such-machine", "--wait", "0")
-    assert "--advertise no-such-machine can't be looked up" in said
+    assert "cannot resolve --advertise no-such-machine" in said
     assert "cannot listen on 192.0.2.7" in refused(other, *joins, "--host", "192.0.2.7")
     assert head.python(BEGIN + "print(ftray.get(where.remote()))").splitlines()[-1] == "machine-1"
 
@@ -378,7 +378,7 @@ def test_nodes_may_be_started_before_their_head(machines: list[Machine]) -> None
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
     )  # fmt: skip
     assert early.stderr is not None
-    assert "this node waits" in early.stderr.readline().decode()
+    assert "retrying for up to" in early.stderr.readline().decode()
     start(machines[:1])
     _, said = early.communicate(timeout=30)
     assert early.returncode == 0, said

@@ -46,7 +46,7 @@ def test_nodes_come_and_go(ray_start_cluster: Cluster) -> None:
     cluster.remove_node(others[1])
     cluster.wait_for_nodes()
     assert ray.cluster_resources()["CPU"] == 1 and ray.get(where.remote(), timeout=LIMIT_S) == head.node_id
-    with pytest.raises(ValueError, match="removed before"):
+    with pytest.raises(ValueError, match="already removed"):
         cluster.remove_node(others[0])
     killed = cluster.add_node()
     killed.stop(signal.SIGKILL)

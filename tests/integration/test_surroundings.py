@@ -175,6 +175,6 @@ def test_names_that_are_no_text_are_refused_where_they_are_given(session: Any) -
         lambda: Actor.options(concurrency_groups={ODD_TEXT: 1}).remote(),
         lambda: ftray.get_actor(ODD_TEXT),
     ):
-        with pytest.raises(ValueError, match="text that UTF-8 can hold"):
+        with pytest.raises(ValueError, match="valid UTF-8"):
             wrong()
     assert ftray.get(one.remote()) == 1

@@ -285,7 +285,7 @@ def test_suppressed_log_lines_are_counted() -> None:
     assert links.on_closed(0, "no token", 1.0) == "no token"
     assert [links.on_closed(number, "no token", 2.0) for number in range(1, 5)] == [""] * 4
     later_ms = 1.0 + unauthenticated.LOG_PAUSE_MS
-    assert links.on_closed(5, "no token", later_ms) == "no token (4 more since the last such line)"
+    assert links.on_closed(5, "no token", later_ms) == "no token (4 similar lines suppressed)"
     links.on_authenticated(6)
     assert links.on_closed(6, "the program has ended", later_ms) == "the program has ended"  # authenticated
     assert len(links) == 3

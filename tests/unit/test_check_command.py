@@ -72,9 +72,9 @@ def test_a_model_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     ("text", "model", "said"),
     [
         (None, "Register", "No such file"),
-        ("", "Registre", "there is no model 'Registre'; did you mean 'Register'? There are Register, CasRegister"),
+        ("", "Registre", "there is no model 'Registre'; did you mean 'Register'? Choose from Register, CasRegister"),
         ("", "os:nothing", "'os:nothing' can't be imported"),
-        ("", "os:PathLike", "no class of ftray.chaos.checkers.models.Model"),
+        ("", "os:PathLike", "not a subclass of ftray.chaos.checkers.models.Model"),
         ("\n{]", "Register", "history.jsonl: line 2, column 2 of the history: not JSON"),
         ("ä\nü\xff".encode()[:-1].decode("latin-1"), "Register", "history.jsonl: line 2, column 2: the byte 0xC3"),
         (text_of(GOOD).replace("result", "results"), "Register", "line 1, column 83 of the history: unknown field"),

@@ -22,7 +22,7 @@ from ftray.cli.launch import explained
 from ftray.cli.options import Amount, ByteSize, JsonObject, addresses
 from ftray.cli.output import Failure, finish
 from ftray.cli.start import _spec
-from ftray.cli.stop import started_by_command
+from ftray.cli.stop import started_by_cli
 from ftray.cli.tables import amount, size
 from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, ProtocolError
@@ -292,9 +292,9 @@ def test_figures_for_people() -> None:
 
 
 def test_which_sessions_stop_is_about() -> None:
-    assert started_by_command({"gcs_endpoints": ["unix:/x", "tcp:127.0.0.1:6380"]})
-    assert not started_by_command({"gcs_endpoints": ["unix:/x"]})
-    assert not started_by_command({"gcs_endpoints": ["tcp:h:1"], "embedded": True})
+    assert started_by_cli({"gcs_endpoints": ["unix:/x", "tcp:127.0.0.1:6380"]})
+    assert not started_by_cli({"gcs_endpoints": ["unix:/x"]})
+    assert not started_by_cli({"gcs_endpoints": ["tcp:h:1"], "embedded": True})
 
 
 STATUS = {

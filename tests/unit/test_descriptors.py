@@ -52,7 +52,7 @@ def test_descriptors_come_in_their_order_and_are_not_inherited() -> None:
 
 
 def test_the_memory_is_given_to_programs_of_this_machine_only() -> None:
-    with socket.socket(socket.AF_INET) as sock, pytest.raises(ProtocolError, match="of this machine"):
+    with socket.socket(socket.AF_INET) as sock, pytest.raises(ProtocolError, match="only sent over"):
         give_memory(SimpleNamespace(sock=sock), 0)  # type: ignore[arg-type]
 
 
@@ -64,7 +64,7 @@ def test_who_has_too_many_files_open_is_told_so(node: NodeProcess) -> None:
     sock.close()
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
     try:
-        with pytest.raises(OSError, match="too many files open"):
+        with pytest.raises(OSError, match="too many open files"):
             fetch_memory(node.ready["raylet_endpoint"], token, cluster_id, 20.0)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

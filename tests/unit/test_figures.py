@@ -78,7 +78,7 @@ def test_benchmarks_are_chosen_by_name_or_beginning_in_our_order() -> None:
     assert [each.name for each in chosen] == ["tasks-sync", "tasks-1000", "tasks-actors", "restart"]
     assert [each.name for each in grown] == ["growth-objects"]
     assert [each.name for each in select(["calls-sync"])[0]] == ["calls-sync"]
-    with pytest.raises(ValueError, match="no benchmark is named 'nope'; there are import, init"):
+    with pytest.raises(ValueError, match="no benchmark is named 'nope'; choose from import, init"):
         select(["init", "nope"])
 
 

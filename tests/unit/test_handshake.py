@@ -97,7 +97,7 @@ def test_wrong_cluster() -> None:
     one, other = client(cluster=OTHER_CLUSTER), server()
     with pytest.raises(AuthenticationError):
         other.receive(one.hello)
-    with pytest.raises(AuthenticationError, match="another cluster"):
+    with pytest.raises(AuthenticationError, match="different cluster"):
         one.receive(other.refusal)
 
 
@@ -108,7 +108,7 @@ def test_wrong_version_says_both_versions_on_both_sides() -> None:
         other.receive(newer)
     # The client reads the version of the server out of the refusal; give it one that is not its own.
     refusal = CHALLENGE.pack(other.refusal[0], PROTOCOL_VERSION + 7, 0, bytes(32), bytes(32))
-    with pytest.raises(ProtocolVersionError, match=f"{PROTOCOL_VERSION + 7}, this is {PROTOCOL_VERSION}"):
+    with pytest.raises(ProtocolVersionError, match=f"{PROTOCOL_VERSION + 7}, and this process {PROTOCOL_VERSION}"):
         one.receive(refusal)
 
 

@@ -31,14 +31,14 @@ def test_heads_that_fit_together() -> None:
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ({"heads": [A]}, "which one it is"),
-        ({"join": True}, "which one it is"),
+        ({"heads": [A]}, "needs head_endpoint"),
+        ({"join": True}, "needs head_endpoint"),
         ({"heads": [A], "head_endpoint": B}, "not among the heads"),
         ({"heads": [A, "127.0.0.1:2"], "head_endpoint": A}, "tcp:host:port"),
         ({"heads": [A, "unix:/x"], "head_endpoint": A}, "tcp:host:port"),
         ({"head_endpoint": ""}, "host:port"),
-        ({"head": False, "address": "h:1", "head_endpoint": A}, "no head"),
-        ({"heads": A, "head_endpoint": A}, "is wrong"),
+        ({"head": False, "address": "h:1", "head_endpoint": A}, "only a head"),
+        ({"heads": A, "head_endpoint": A}, "invalid node specification"),
     ],
 )
 def test_what_does_not_fit_is_refused(fields: dict[str, Any], said: str) -> None:
@@ -91,7 +91,7 @@ def test_no_more_than_a_programs_line_is_waited_for(line: bytes) -> None:
 
 
 def test_what_is_wrong_with_a_specification_has_a_place() -> None:
-    with pytest.raises(SpecError, match="is wrong: line 3, column 2: there is no 'num_cpu'; did you mean 'num_cpus'?"):
+    with pytest.raises(SpecError, match="specification: line 3, column 2: there is no 'num_cpu'; did you mean"):
         parse_spec(b'{\n "head": true,\n "num_cpu": 2\n}')
-    with pytest.raises(SpecError, match="is wrong: line 2, column 2: 'port': "):
+    with pytest.raises(SpecError, match="invalid node specification: line 2, column 2: 'port': "):
         parse_spec(b'{\n "port": "any"}')

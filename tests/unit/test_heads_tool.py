@@ -242,10 +242,10 @@ def test_a_transfer_tells_who_leads_or_why_not(
     answer = heads_cli._transfer(heads, "tcp:b:1")
     heads_cli._show_transfer(answer)
     last = capsys.readouterr().out.splitlines()[-1]
-    assert last == "b:1 leads now, and a:1 does not any more; it took 6.5 ms"
+    assert last == "b:1 is now the leader instead of a:1; the transfer took 6.5 ms"
     done[:] = [ToolError("tcp:b:1 leads already")]
     with pytest.raises(Failure, match="leads already"):
         heads_cli._transfer(heads, "tcp:b:1")
     done[:] = [TimeoutError("no answer from tcp:a:1 within 3 s")]
-    with pytest.raises(Failure, match=r"a:1, which led, did not say what became of it: no answer"):
+    with pytest.raises(Failure, match=r"the leader a:1 did not report the outcome: no answer"):
         heads_cli._transfer(heads, "tcp:b:1")

@@ -119,7 +119,7 @@ GOOD = '"process": "a", "invoked_ms": 1, "completed_ms": 2, "action": "get"'
         ("[1]", r"a JSON object is expected, not \[1\]"),
         ("{" + GOOD + ', "result": NaN}', "NaN is not JSON"),
         ("{" + GOOD + ', "result": {"a": 1}}', "histories cannot hold dict"),
-        ("{" + GOOD + ', "value": 1}', "column 71 of the history: unknown field 'value'. There are action, arguments"),
+        ("{" + GOOD + ', "value": 1}', "column 71 of the history: unknown field 'value'. Choose from action"),
         ("{" + GOOD + ', "Result": 1}', "column 71 of the history: unknown field 'Result'; did you mean 'result'?"),
         ("{" + GOOD + ', "process": 1}', "column 71 of the history: the field 'process' appears twice"),
         ("{" + GOOD + " 1}", "column 70 of the history: not JSON"),
@@ -150,7 +150,7 @@ def test_a_file_may_begin_with_a_byte_order_mark_and_end_lines_as_it_likes(tmp_p
     with path.open(encoding="utf-8") as file:
         assert len(History.from_lines(file)) == 2
     path.write_text("{" + GOOD + "}\n", encoding="utf-16")
-    with path.open(encoding="utf-8") as file, pytest.raises(MalformedLineError, match="line 1 .*no text in utf-8"):
+    with path.open(encoding="utf-8") as file, pytest.raises(MalformedLineError, match="line 1 .*not valid utf-8"):
         History.from_lines(file)
     with path.open(encoding="utf-16") as file:
         assert len(History.from_lines(file)) == 1

@@ -32,7 +32,7 @@ class NameServer:
     def answer(self, answer: tuple[str, ...] | Exception) -> None:
         self.answers.put(answer)
         for thread in threading.enumerate():
-            if thread.name == "look-up of head1":
+            if thread.name == "lookup of head1":
                 thread.join(LIMIT_S)
 
 
@@ -51,7 +51,7 @@ def test_the_last_good_answer_is_kept_until_there_is_a_new_one(monkeypatch: pyte
     server = NameServer()
     server.names.resolve("head1")
     server.answer(MemoryError("none left"))
-    assert server.names.resolve("head1")[:2] == ((), "head1 can't be looked up: none left")
+    assert server.names.resolve("head1")[:2] == ((), "cannot resolve head1: none left")
     server.answer(("10.0.0.6",))
     assert server.names.resolve("head1")[:2] == (("10.0.0.6",), "")
     server.answer(socket.gaierror(socket.EAI_AGAIN, "down"))

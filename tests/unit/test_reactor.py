@@ -193,7 +193,7 @@ def test_wrong_cluster_is_a_typed_error_at_the_client(world: World) -> None:
     user = Recorder()
     stranger.connect(world.endpoint, ROLE_CLIENT, user)
     world.settle()
-    assert "another cluster" in user.closed[0]
+    assert "different cluster" in user.closed[0]
     assert isinstance(user.errors[0], AuthenticationError)
     assert world.server.refused == 1
     world.expect_good_link_alive()

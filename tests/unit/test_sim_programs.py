@@ -137,9 +137,9 @@ def test_the_other_help_texts_point_to_it(words: list[str]) -> None:
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        (["--faults", "clock"], "there is no kind 'clock'. There are crash, drain"),
-        (["--seed", 1, "--seeds", "0..2"], "exclude each other"),
-        (["--scenario", "x.json", "--nodes", 2], "--nodes and --scenario exclude each other"),
+        (["--faults", "clock"], "there is no kind 'clock'. Choose from crash, drain"),
+        (["--seed", 1, "--seeds", "0..2"], "mutually exclusive"),
+        (["--scenario", "x.json", "--nodes", 2], "--nodes and --scenario are mutually exclusive"),
         (["--scenario", "missing.json"], "missing.json can't be read: No such file"),
         (["--calls", 0], "--calls"),
     ],

@@ -17,7 +17,7 @@ from ftray.session.launcher import NodeProcess, NotStartedError
         ("import os; os._exit(3)", "", "", 3),
         ("import os; os.kill(os.getpid(), 9)", "", "", -signal.SIGKILL),
         ("""input(); print('{"ok": false, "error": "wrong token"}')""", "wrong token", "", 0),
-        ("""input(); print('{"ok": false}')""", "did not say why", "", 0),
+        ("""input(); print('{"ok": false}')""", "without reporting a reason", "", 0),
         ("input(); print('hello')", "hello", "", 0),
         ("input(); print('[7]')", "[7]", "", 0),
     ],
@@ -33,7 +33,7 @@ def test_why_there_is_no_node(
     error = raised.value
     assert said in error.reported and bool(said) == bool(error.reported)
     assert (error.stderr_tail, error.exit_code) == (stderr_tail, exit_code)
-    assert (said or stderr_tail or "ended before it was ready") in str(error)
+    assert (said or stderr_tail or "exited before it was ready") in str(error)
 
 
 @pytest.mark.parametrize("lifeline", [True, False])

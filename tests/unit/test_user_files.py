@@ -41,10 +41,10 @@ def test_what_is_not_utf_8_is_of_windows() -> None:
 @pytest.mark.parametrize(
     ("data", "place", "reason"),
     [
-        ("é\r\nzwölf".encode()[:-3] + b"\xff", (2, 3), "damaged UTF-8"),
-        ("über\nfür".encode()[:-2], (2, 2), "damaged UTF-8"),  # cut short in a letter
+        ("é\r\nzwölf".encode()[:-3] + b"\xff", (2, 3), "invalid UTF-8"),
+        ("über\nfür".encode()[:-2], (2, 2), "invalid UTF-8"),  # cut short in a letter
         (b"a\r\nb\xe4\x81", (2, 3), "0x81 is neither UTF-8 nor Windows-1252: save the file as UTF-8"),
-        ("ab\ncd".encode("utf-16")[:-1], (2, 2), "this is no UTF-16"),
+        ("ab\ncd".encode("utf-16")[:-1], (2, 2), "invalid UTF-16"),
     ],
 )
 def test_what_is_no_text_is_refused_with_its_place(data: bytes, place: tuple[int, int], reason: str) -> None:
@@ -62,28 +62,28 @@ def test_what_only_one_thing_can_be_meant_by_is_read() -> None:
 @pytest.mark.parametrize(
     ("text", "place", "reason"),
     [
-        ("", (1, 1), "there is nothing in it"),
-        (" \n", (2, 1), "there is nothing in it"),
-        ('{"items": [', (1, 12), "it ends in the middle"),
+        ("", (1, 1), "the file is empty"),
+        (" \n", (2, 1), "the file is empty"),
+        ('{"items": [', (1, 12), "unexpected end"),
         ('{"items": [\n{“name”: 1}]}', (2, 2), "straight double quotes"),
         ("{'items': []}", (1, 2), "straight double quotes"),
         ('{"rush": True}', (1, 10), "write true instead of True"),
         ('{"rush": None}', (1, 10), "write null instead of None"),
-        ('{"labels": {"a": 1,5}}', (1, 20), "a decimal number has a point"),
+        ('{"labels": {"a": 1,5}}', (1, 20), "a decimal point"),
         ("{\n// which?\n}", (2, 1), "no comments"),
-        ('{"items": [,]}', (1, 12), "this is no JSON"),
-        ('{"items": [{"name": "a"},,]}', (1, 26), "this is no JSON"),
-        ('{"labels": {"a": -Infinity}}', (1, 13), "-Infinity is no number in JSON"),
-        ('{"labels": {"a": 1, "b": 2,\n "a": 3}}', (2, 2), "'a' is there twice"),
+        ('{"items": [,]}', (1, 12), "invalid JSON"),
+        ('{"items": [{"name": "a"},,]}', (1, 26), "invalid JSON"),
+        ('{"labels": {"a": -Infinity}}', (1, 13), "-Infinity is not a valid JSON number"),
+        ('{"labels": {"a": 1, "b": 2,\n "a": 3}}', (2, 2), "'a' appears twice"),
         ('{"labels": {"a": 1' + "0" * 5000 + "}}", (1, 13), "a number with 5,001 digits"),
-        ('{"items": [{"name": "a"},\n {"nam": "b"}]}', (2, 3), "no 'nam'; did you mean 'name'. There are name, size"),
+        ('{"items": [{"name": "a"},\n {"nam": "b"}]}', (2, 3), "no 'nam'; did you mean 'name'. Choose from name, size"),
         ('{"Items": []}', (1, 2), "no 'Items'; did you mean 'items'"),
-        ('{"zzz": []}', (1, 2), "no 'zzz'. There are items, labels, rush"),
+        ('{"zzz": []}', (1, 2), "no 'zzz'. Choose from items, labels, rush"),
         ('{"items": [{"name": "a"},\n {"name": "b", "size": 1.5}]}', (2, 16), "'size': "),
         ('{"items": [{"name": "a"},\n {"size": 1}]}', (2, 2), "name"),
         ('{"labels": {"a": "x"}}', (1, 2), "'labels': "),
         ("[]", (1, 1), ": "),
-        ("{" + '"labels": {"a": ' * 1, (1, 18), "it ends in the middle"),
+        ("{" + '"labels": {"a": ' * 1, (1, 18), "unexpected end"),
         ("[" * 100_000, (1, 1), "nested too deeply"),
         ('{"more": ' + "[" * 900 + "]" * 900 + "}", (1, 1), "more|nested too deeply"),
     ],

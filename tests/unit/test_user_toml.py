@@ -51,18 +51,18 @@ def test_files_are_read_as_editors_save_them(encoding: str, ending: str) -> None
 @pytest.mark.parametrize(
     ("old", "new", "line", "column", "words"),
     [
-        ("size = 1", "size = x", 7, 8, 'in quotes in TOML: "x"'),
-        ("size = 1", "size = 1,5", 7, 9, "a decimal number has a point"),
+        ("size = 1", "size = x", 7, 8, 'TOML strings need quotes: "x"'),
+        ("size = 1", "size = 1,5", 7, 9, "a decimal point"),
         ("size = 1", "size = True", 7, 8, "write true instead of True"),
-        ("size = 1", "size = 1 2", 7, 10, "no TOML"),
-        ('"one"', "\u201cone\u201d", 6, 8, "not in \u201c"),
+        ("size = 1", "size = 1 2", 7, 10, "invalid TOML"),
+        ('"one"', "\u201cone\u201d", 6, 8, "not \u201c"),
         ("size = 1", 'size = "x"', 7, 1, "'size'"),
         ("size = 1", "sice = 1", 7, 1, "did you mean 'size'?"),
         ("\ntitle =", "\ntitel =", 2, 1, "did you mean 'title'?"),
         ("more.x = 3", 'more.x = "3 = 4"', 11, 1, "int"),
         ("b = 2.5", "b = true", 3, 2, "float"),
         ('"name" = "two"\n', "", 9, 3, "name"),
-        ("more.x = 3", "more.x = ", 11, 10, "no TOML"),
+        ("more.x = 3", "more.x = ", 11, 10, "invalid TOML"),
     ],
 )
 def test_what_is_wrong_has_its_line_and_column(old: str, new: str, line: int, column: int, words: str) -> None:

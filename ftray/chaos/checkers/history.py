@@ -236,7 +236,7 @@ def _numbered(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
         for number, line in enumerate(lines, 1):
             yield number, line.removeprefix("\ufeff") if number == 1 else line
     except UnicodeDecodeError as error:  # of the file that they come from
-        reason = f"this is no text in {error.encoding}: open the file with the encoding that it was saved in"
+        reason = f"the file is not valid {error.encoding}: open the file with the encoding that it was saved in"
         raise MalformedLineError(number + 1, reason) from None
 
 
@@ -284,7 +284,7 @@ def _operation(line: str, number: int) -> Operation:
 
         near = get_close_matches(unknown[0].lower(), _FIELDS, 1)
         hint = f"; did you mean {near[0]!r}?" if near else "."
-        reason = f"unknown field {unknown[0]!r}{hint} There are {', '.join(sorted(_FIELDS))}"
+        reason = f"unknown field {unknown[0]!r}{hint} Choose from {', '.join(sorted(_FIELDS))}"
         raise MalformedLineError(number, reason, line.find(_quoted(unknown[0])) + 1)
     missing = [name for name in _NEEDED if name not in fields]
     if missing:

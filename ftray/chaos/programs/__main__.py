@@ -22,12 +22,12 @@ PROBLEMS_SHOWN = 3
 
 @click.command(context_settings={"show_default": True})
 @click.argument("count", type=click.IntRange(1), default=1)
-@click.option("--seed", type=click.IntRange(0), default=0, help="Of the first program; the others count on.")
-@click.option("--faults", type=click.IntRange(0), default=4, help="The most faults for one program.")
+@click.option("--seed", type=click.IntRange(0), default=0, help="Seed of the first program; each further one adds 1.")
+@click.option("--faults", type=click.IntRange(0), default=4, help="Maximum number of faults per program.")
 @click.option("--nodes", type=click.IntRange(1), default=3, help="Nodes that can be hit, besides the driver's.")
 @click.option("--calls", type=click.IntRange(1), default=25, help="About how many remote calls a program makes.")
 @click.option("--store-mb", type=click.IntRange(1), default=4, help="The size of each object store.")
-@click.option("--hang-s", type=click.FloatRange(0.1), default=HANG_S, help="A program that takes longer has hung.")
+@click.option("--hang-s", type=click.FloatRange(0.1), default=HANG_S, help="Timeout per program, in seconds.")
 @click.option("--show", is_flag=True, help="Print the programs instead of running them.")
 def main(count: int, seed: int, faults: int, nodes: int, calls: int, store_mb: int, hang_s: float, show: bool) -> None:
     """Run COUNT random programs while workers and nodes are killed, drained and frozen.

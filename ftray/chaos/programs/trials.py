@@ -106,9 +106,9 @@ class Trials:
             self._threads.pop().join()
         if finished:
             problems = node_leaks.waited(lambda: held() or node_leaks.in_nodes(self._context), LEFT_S)
-            problems = [f"left at the end: {line}" for line in problems]
+            problems = [f"leaked: {line}" for line in problems]
         else:
-            problems = [f"no end after {hang_s:g} s, {probe.where()}"]
+            problems = [f"not finished after {hang_s:g} s, {probe.where()}"]
         summary = FaultSummary(
             worker_kills=self._made["kill worker"],
             node_deaths=self._made["kill node"],

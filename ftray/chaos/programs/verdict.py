@@ -60,10 +60,10 @@ class _Case:
             if outcome.error:
                 unfinished = outcome.error == OWNER_DIED and "ended before it was made" in outcome.text
                 if outcome.error not in expected.errors and not (unfinished and UNFINISHED in expected.errors):
-                    message = f"{what} raised {outcome.error}; allowed is {allowed}. {outcome.text}"
+                    message = f"{what} raised {outcome.error}; allowed: {allowed}. {outcome.text}"
                     yield Violation("error", step, message, outcome.error)
             elif not expected.value:
-                yield Violation("value", step, f"{what} gave a value; allowed is {allowed}")
+                yield Violation("value", step, f"{what} returned a value; allowed: {allowed}")
             elif step not in values:
                 yield from self._check_history(read, outcome)
             elif outcome.value != values[step] and not self._is_spliced(read, outcome.value, values[step]):
