@@ -69,8 +69,8 @@ class DrainMachine(RuleBasedStateMachine):
             assert late or not isinstance(effect, d.EndTask | d.EndActor), "it had time"
             if isinstance(effect, d.Send):
                 assert effect.node_id in self.nodes
-                under_way = {x for each in self.asked if isinstance(each, d.Send) for x in each.object_ids}
-                assert not under_way.intersection(effect.object_ids), "another node has it by now"
+                inflight_bytes = {x for each in self.asked if isinstance(each, d.Send) for x in each.object_ids}
+                assert not inflight_bytes.intersection(effect.object_ids), "another node has it by now"
             self.asked.append(effect)
 
     @rule(ms=st.sampled_from([1.0, 20.0, 500.0, 5_000.0]))

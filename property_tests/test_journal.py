@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.gcs import compaction
-from ftray.gcs.compaction import Whole
+from ftray.gcs.compaction import BytesSource
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, META, SNAPSHOT, Record
 from ftray.gcs.state.errors import JournalError
@@ -99,7 +99,7 @@ def test_a_compaction_in_pieces_takes_over_what_comes_meanwhile(
         before = write(path, written, False, None)
         journal = Journal.open(path, CLUSTER, fsync=False)
         assert list(journal.replay()) == flat(before)
-        running = journal.begin_compaction(Whole(state), 1, 1, flat(before))
+        running = journal.begin_compaction(BytesSource(state), 1, 1, flat(before))
         ended = False
         for number, batch in enumerate(meanwhile):
             journal.append(batch)

@@ -14,7 +14,7 @@ from hypothesis import Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from ftray.ownership.lineage import Lineage, Remembered
+from ftray.ownership.lineage import Lineage, LineageEntry
 
 picks = st.integers(0, 1_000)
 BYTES_MAX = 20
@@ -45,7 +45,7 @@ class Tasks(RuleBasedStateMachine):
     def held(self) -> list[bytes]:
         return sorted(object_id for task in self.ran.values() for object_id in task.held)
 
-    def noted(self, gone: list[Remembered]) -> None:
+    def noted(self, gone: list[LineageEntry]) -> None:
         for each in gone:
             assert each.task_id not in self.forgotten, "forgotten twice"
             assert self.crowded or not self.ran[each.task_id].held, "forgotten though a result is held"
@@ -123,7 +123,7 @@ TestCrowded = Crowded.TestCase
 def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Planted: a task is forgotten with its last result, whoever needs it."""
 
-    def look(self: Lineage, found: Remembered, gone: list[Remembered]) -> None:
+    def look(self: Lineage, found: LineageEntry, gone: list[LineageEntry]) -> None:
         if not found.held:
             self._forget(found, gone)
 

@@ -250,10 +250,10 @@ class RepliesBeforeAck(ReferenceTable):
 
 
 class FreesWithHandoffsPending(ReferenceTable):
-    def _let_go(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
         handoffs, entry.handoffs = entry.handoffs, 0
         try:
-            return super()._let_go(object_id, entry)
+            return super()._remove_entry(object_id, entry)
         finally:
             entry.handoffs = handoffs
 
@@ -286,11 +286,11 @@ class DropsOuterWhileRegistering(ReferenceTable):
 class ForgetsWhileRegistering(ReferenceTable):
     """Nobody takes back a registration that is under way when the last hold goes."""
 
-    def _let_go(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
         if entry.registration == REGISTERING and not is_held(entry) and not entry.guards:
             entry.registration = LOST
             self._uncover(entry)
-        return super()._let_go(object_id, entry)
+        return super()._remove_entry(object_id, entry)
 
 
 class TrustsOtherTask(ReferenceTable):

@@ -387,7 +387,7 @@ class Twin:
             elif content in self.lost and entry.lost:
                 continue
             elif entry.offset >= 0 and entry.busy != 2:
-                if entry.room:
+                if entry.allocated_bytes:
                     assert self.memory_at(entry.offset, entry.size) == content, "its bytes were overwritten"
             else:
                 assert self.disk[entry.file] == content, "its file has something else"
@@ -478,6 +478,10 @@ def test_the_queue_is_fair(arrivals: list[tuple[bytes, int]]) -> None:
 
 def test_a_job_that_there_is_not_is_refused() -> None:
     store = SpillingStore(PAGES * P, Limits(0, 0, WAIT_MS))
-    for end in (lambda: store.table.spilled(1, 0), lambda: store.table.not_spilled(1), lambda: store.table.restored(1)):
+    for end in (
+        lambda: store.table.spilled(1, 0),
+        lambda: store.table.spill_failed(1),
+        lambda: store.table.restored(1),
+    ):
         with pytest.raises(StoreError, match="no such job"):
             end()

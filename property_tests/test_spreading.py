@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from ftray.store.broadcast import SENT_ON_MAX, Arrival, Takers
+from ftray.store.broadcast import REDIRECTS_MAX, Arrival, Takers
 
 SIZE = 7
 VALUE = bytes(range(1, SIZE + 1))
@@ -67,7 +67,7 @@ class Spreading(RuleBasedStateMachine):
                 arrival.told_place(place)
                 node.source = asked
             else:
-                assert takers.sends and len(arrival.tried) < SENT_ON_MAX
+                assert takers.sends and len(arrival.tried) < REDIRECTS_MAX
                 arrival.sent_on(instead, place)
         else:
             other = self.nodes.get(asked)
@@ -148,7 +148,7 @@ class Spreading(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Left alone, all get it."""
-        for _ in range(len(NODES) * (SIZE + 2 * SENT_ON_MAX)):
+        for _ in range(len(NODES) * (SIZE + 2 * REDIRECTS_MAX)):
             for name in NODES:
                 self.asks(name)
                 self.piece(name, 1)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.ownership.lineage import Lineage
-from ftray.ownership.lineage_references import Rebuilds
+from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import Visitors
 from ftray.raylet.leasing.leases import Leases
@@ -108,7 +108,7 @@ def lineage_is_released_while_a_consumer_needs_it():
 
 @defect(NO_LINEAGE, 90, "crash", calls=15)
 def lineage_does_not_hold_arguments_that_cannot_be_rebuilt():
-    @wrap(Rebuilds, "remember")
+    @wrap(LineageReferences, "remember")
     def remember(original, rebuilds, task, *args):
         result = original(rebuilds, task, *args)
         rebuilds.forget(filter(None, [rebuilds._lineage.of(task.task_id)]))
@@ -117,7 +117,7 @@ def lineage_does_not_hold_arguments_that_cannot_be_rebuilt():
 
 @defect(r"ran \d+ times|MaxAttemptsExceededError; allowed", None, "crash", calls=15)
 def shared_input_is_rebuilt_for_each_consumer():
-    skip(Rebuilds, "_retain")
+    skip(LineageReferences, "_retain")
 
 
 @defect("never released: (references|lineage)", 40, calls=6)

@@ -20,11 +20,11 @@ from ftray.gcs.journal_format import META, decode_records, encode_record
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.elections import Elections
 from ftray.gcs.raft.flow_control import Window
-from ftray.gcs.raft.leading import Leading
+from ftray.gcs.raft.leading import LeaderRole
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.replica import RaftReplica
-from ftray.gcs.serving import Serving
+from ftray.gcs.serving import ReadService
 from ftray.gcs.state import group_repair, groups
 from ftray.gcs.state import state as state_module
 from ftray.gcs.state.commands import DeathCauseRecord
@@ -67,13 +67,13 @@ def reply_before_sync(patch: Patch) -> None:
 
 def stale_acknowledgement_accepted(patch: Patch) -> None:
     """An acknowledgement from an earlier term counts."""
-    real = Leading.on_ack
+    real = LeaderRole.on_ack
 
-    def on_ack(leading: Leading, peer: bytes, ack: Any, now_ms: float) -> None:
+    def on_ack(leading: LeaderRole, peer: bytes, ack: Any, now_ms: float) -> None:
         term = leading._engine.term
         real(leading, peer, msgspec.structs.replace(ack, term=max(ack.term, term)) if ack.term < term else ack, now_ms)
 
-    patch.setattr(Leading, "on_ack", on_ack)
+    patch.setattr(LeaderRole, "on_ack", on_ack)
 
 
 def double_vote_counted(patch: Patch) -> None:
@@ -89,9 +89,11 @@ def double_vote_counted(patch: Patch) -> None:
 
 
 def snapshot_without_its_sessions(patch: Patch) -> None:
-    real = state_module.Picture
+    real = state_module.StateSnapshot
     patch.setattr(
-        state_module, "Picture", lambda cluster, revision, store, sessions: real(cluster, revision, store, Sessions())
+        state_module,
+        "StateSnapshot",
+        lambda cluster, revision, store, sessions: real(cluster, revision, store, Sessions()),
     )
 
 
@@ -115,12 +117,12 @@ def watch_resume_off_by_one_at_a_follower(patch: Patch) -> None:
 
 def follower_answers_before_it_is_there(patch: Patch) -> None:
     """A head that is behind what a client has seen shows it the past."""
-    patch.setattr(Serving, "is_as_far", lambda serving, seen: True)
+    patch.setattr(ReadService, "has_caught_up", lambda serving, seen: True)
 
 
 def follower_says_what_is_not_there(patch: Patch) -> None:
     """What has not come to a follower yet is not there, it says."""
-    patch.setattr(Serving, "_wait_for", lambda serving, link, client, item, request: serving._send_rows(
+    patch.setattr(ReadService, "_wait_for", lambda serving, link, client, item, request: serving._send_rows(
         link, request, [Change(serving._replica.state.revision, *item, None)]
     ))  # fmt: skip
 
@@ -281,16 +283,16 @@ def _carries_without(patch: Patch, kept: Callable[[int], bool]) -> None:
     """A compaction takes over only some kinds of the records that were synced while it was under way."""
 
     def copy(running: Compaction, at_least_bytes: int) -> int:
-        file, start = running._journal._file, running._carried
+        file, start = running._journal._file, running._copied_offset
         bodies: list[bytes] = []
         size = 0
-        while running._carried - start < at_least_bytes:
-            _, body = running._journal._read_frame(file, running._carried, file.size_bytes)  # type: ignore
-            running._carried += FRAME_HEAD_BYTES + len(body)
+        while running._copied_offset - start < at_least_bytes:
+            _, body = running._journal._read_frame(file, running._copied_offset, file.size_bytes)  # type: ignore
+            running._copied_offset += FRAME_HEAD_BYTES + len(body)
             size += sum(encode_record(record, bodies) for record in decode_records(body) if kept(record.kind))
         if size:
             running._write_frame(bodies, size)
-        return running._carried - start
+        return running._copied_offset - start
 
     patch.setattr(Compaction, "_copy", copy)
 
@@ -310,7 +312,7 @@ def what_was_dropped_is_under_way_for_ever(patch: Patch) -> None:
 
 def former_tables_count(patch: Patch) -> None:
     """A head that joins takes a table of the past, in which it is not, for the valid one."""
-    patch.setattr(RaftLog, "_knows_later", property(lambda raft_log: bool(raft_log._tables)))
+    patch.setattr(RaftLog, "_has_newer_table", property(lambda raft_log: bool(raft_log._tables)))
 
 
 def silence_is_death(patch: Patch) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator
 
-from ftray.gcs.compaction import Source, Whole
+from ftray.gcs.compaction import BytesSource, Source
 from ftray.gcs.journal_format import SNAPSHOT, Record
 from ftray.gcs.state.errors import JournalClosedError, JournalWriteError
 from ftray.gcs.sync_policy import SyncPolicy
@@ -86,7 +86,7 @@ class MemoryJournal:
         """Nothing: what is on this disk is never damaged."""
 
     def compact(self, snapshot: bytes, term: int, index: int, keep: Iterable[Record] = ()) -> None:
-        self.begin_compaction(Whole(snapshot), term, index, keep).finish()
+        self.begin_compaction(BytesSource(snapshot), term, index, keep).finish()
 
     def begin_compaction(
         self, source: Source, term: int, index: int, keep: Iterable[Record] = (), *, wait: bool = False

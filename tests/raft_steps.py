@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from raft_world import Disk, Host, Link, MemoryJournal, World
 
-from ftray.gcs.compaction import Whole
+from ftray.gcs.compaction import BytesSource
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.membership import Member
@@ -33,7 +33,7 @@ def again(log: RaftLog) -> RaftLog:
 
 
 def compact(log: RaftLog, index: int) -> None:
-    log.begin_compaction(index, Whole(b"state"), wait=True).finish()
+    log.begin_compaction(index, BytesSource(b"state"), wait=True).finish()
     log.compacted(index)
 
 

@@ -44,7 +44,7 @@ log = logging.getLogger("ftray.gcs")
 
 REPEAT_MS = 200.0
 """Delay before retrying a command that could not be made durable (a full disk, say)."""
-REPEATS_MAX = 25
+RETRIES_MAX = 25
 """Such retries before the caller gets the error."""
 
 OnOther = Callable[[Message, "bytes | bytearray"], None]
@@ -86,7 +86,7 @@ class GcsClient:
     """
 
     __slots__ = (
-        "_closed", "_commands", "_keyed", "_known", "_links", "_reads", "_repeats", "_request", "_sent_request",
+        "_closed", "_commands", "_keyed", "_known", "_links", "_reads", "_retries", "_request", "_sent_request",
         "_sends", "_sequence", "_whole", "client_id", "node_id", "on_connected", "on_heads", "on_other", "reactor",
         "revision", "seen",
     )  # fmt: skip
@@ -118,7 +118,7 @@ class GcsClient:
         self._request = 0
         self._sequence = 1
         """Sequence number of the first queued command."""
-        self._repeats = 0
+        self._retries = 0
         self._sends = 0
         """How often that command was sent."""
         self._sent_request = 0
@@ -161,14 +161,14 @@ class GcsClient:
         """
         message = GcsRead(0, table.value, key, wait=wait, cached=cached or immutable)
         read = _Read(message, lambda rows: callback(rows.get(key)), on_error, immutable)
-        return self._ask(read)
+        return self._request_read(read)
 
     def read_named(
         self, namespace: str, name: str, callback: Callable[[Record | None], None], table: Table = Table.ACTORS
     ) -> int:
         """Reads the live actor (or placement group, by `table`) with that name, or None. Errors as for `read`."""
         message = GcsRead(0, table.value, named=(namespace, name))
-        return self._ask(_Read(message, lambda rows: callback(next(iter(rows.values()), None)), None))
+        return self._request_read(_Read(message, lambda rows: callback(next(iter(rows.values()), None)), None))
 
     def read_all(
         self,
@@ -178,7 +178,7 @@ class GcsClient:
         cached: bool = False,
     ) -> int:
         """Reads a whole table, records by key. `cached` and errors as for `read`, with an empty table."""
-        return self._ask(_Read(GcsRead(0, table.value, all=True, cached=cached), callback, on_error))
+        return self._request_read(_Read(GcsRead(0, table.value, all=True, cached=cached), callback, on_error))
 
     def cancel_read(self, handle: int) -> None:
         """Cancels a read; its callback will not be called."""
@@ -338,7 +338,7 @@ class GcsClient:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def _ask(self, read: _Read) -> int:
+    def _request_read(self, read: _Read) -> int:
         self._request += 1
         read.message.request = self._request
         if not self._refuse_closed(lambda code, text: self._fail_read(read, code, text)):
@@ -367,7 +367,7 @@ class GcsClient:
             message.seen = self.seen
         self._link_send(message)
 
-    def _repeat(self) -> None:
+    def _retry(self) -> None:
         if not self._sent_request:  # unless a reconnection has resent it
             self._send_command()
 
@@ -384,22 +384,22 @@ class GcsClient:
     def on_opened(self, link: Link) -> None:
         """Link callback: a new link is open. Sends the requests that any head can serve."""
         self._sent_request = 0
-        self._watch_again(link)
+        self._resubscribe(link)
         for read in self._reads.values():
             if read.message.cached:
                 self._send_read(read)
 
-    def on_served(self, link: Link, anew: bool) -> None:
+    def on_leader_found(self, link: Link, was_follower: bool) -> None:
         """Link callback: this head is the leader."""
         for read in list(self._reads.values()):
-            if anew or not read.message.cached:  # as leader it can also report absent keys
+            if was_follower or not read.message.cached:  # as leader it can also report absent keys
                 self._send_read(read)
         self._sent_request = 0
         self._send_command()
         if self.on_connected is not None:
             self._call(self.on_connected, True)
 
-    def on_unserved(self) -> None:
+    def on_leader_lost(self) -> None:
         """Link callback: the leader is lost."""
         self._sent_request = 0
         if self.on_connected is not None:
@@ -422,7 +422,7 @@ class GcsClient:
         """Link callback: whether a reply is pending."""
         return bool(self._commands or self._reads)
 
-    def _watch_again(self, link: Link) -> None:
+    def _resubscribe(self, link: Link) -> None:
         for told in (True, False):
             tables = tuple(table.value for table, (_, each) in self._whole.items() if each is told)
             keys = tuple((table.value, key) for (table, key), (_, each) in self._keyed.items() if each is told)
@@ -442,7 +442,7 @@ class GcsClient:
             try:
                 self.on_other(message, payload)
             except Exception as error:
-                self._note(error)
+                self._record_change(error)
 
     def _on_result(self, link: Link, message: GcsResult, payload: bytes | bytearray) -> None:
         if message.code == Code.NOT_LEADER:
@@ -461,11 +461,11 @@ class GcsClient:
                 self._links.rename(self.client_id)
                 if sends == 1:
                     return  # no copy can have taken effect, so it is resent under the new id
-            if result.code is Code.UNAVAILABLE and self._repeats < REPEATS_MAX:
-                self._repeats += 1
-                self.reactor.call_later(REPEAT_MS, self._repeat)
+            if result.code is Code.UNAVAILABLE and self._retries < RETRIES_MAX:
+                self._retries += 1
+                self.reactor.call_later(REPEAT_MS, self._retry)
                 return
-            self._repeats = 0
+            self._retries = 0
             self._sequence += 1
             _, callback = self._commands.popleft()
             self._send_command()
@@ -523,7 +523,7 @@ class GcsClient:
             try:
                 read.on_error(code, text)
             except Exception as error:
-                self._note(error)
+                self._record_change(error)
             return
         level = logging.INFO if self._closed else logging.ERROR  # exiting with a read pending is not an error
         log.log(level, "a read of the GCS table %s failed (%s): %s", read.message.table, code.value, text)
@@ -533,8 +533,8 @@ class GcsClient:
         try:
             callback(value)
         except Exception as error:
-            self._note(error)
+            self._record_change(error)
 
-    def _note(self, error: Exception) -> None:
+    def _record_change(self, error: Exception) -> None:
         log.exception("a callback of the GCS client failed")
         self.reactor.handler_errors.append(repr(error))

@@ -83,7 +83,7 @@ class Source(Protocol):
         ...
 
 
-class Whole:
+class BytesSource:
     """A snapshot that is in memory, as a source."""
 
     head_bytes = 0
@@ -99,7 +99,7 @@ class Whole:
         return b""
 
 
-class SnapshotPlace(NamedTuple):
+class SnapshotExtent(NamedTuple):
     """Where the snapshot is in a journal file."""
 
     entry: int
@@ -112,7 +112,7 @@ class SnapshotPlace(NamedTuple):
 class SnapshotFile:
     """Reads the snapshot in a journal file, even after the journal has been replaced."""
 
-    def __init__(self, files: Files, path: Path, place: SnapshotPlace) -> None:
+    def __init__(self, files: Files, path: Path, place: SnapshotExtent) -> None:
         """Raises OSError."""
         self.index, self.term, self._offset, self.total_bytes, self.crc = place
         self._files = files
@@ -149,7 +149,7 @@ class LiveJournal(Protocol):
     def poll_timed_sync(self, syncing: Syncing) -> bool: ...
     def on_compaction_closed(self, was_syncing: bool) -> None: ...
     def switch_file(
-        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotPlace | None, wait: bool
+        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotExtent | None, wait: bool
     ) -> None: ...
 
 
@@ -166,14 +166,14 @@ class Compaction:
         self._journal = journal
         self._files = journal.files
         self._source: Source | None = source
-        self._head_of = source.head
+        self._encode_head = source.head
         self._term = term
         self._keep = list(keep)
         self._keep.reverse()
         self._wait = wait
-        self._carried = journal.size_bytes
+        self._copied_offset = journal.size_bytes
         """The old journal is copied up to this offset."""
-        self._seen = -1
+        self._last_length = -1
         """Its length at the last copy; -1 before the first."""
         self._late_syncs = 0
         """Syncs since then."""
@@ -185,9 +185,9 @@ class Compaction:
         self._sequence = 1
         self._unsynced_bytes = 0
         self._syncing: Syncing | None = None
-        self._last_sync: tuple[Syncing, SnapshotPlace] | None = None
+        self._last_sync: tuple[Syncing, SnapshotExtent] | None = None
         self._rounds = 0
-        self._over = False
+        self._closed = False
         self._fd = self._files.open(journal.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
 
     @property
@@ -217,16 +217,16 @@ class Compaction:
 
     def abort(self) -> None:
         """Aborts and keeps the old journal. Idempotent; does nothing once the new file is in use."""
-        if not self._over:
+        if not self._closed:
             self.abandon()
             self._files.unlink(self._journal.new_path)
 
     def abandon(self) -> None:
         """Closes the file as it is."""
         fd, self._fd = self._fd, -1
-        if not self._over:
+        if not self._closed:
             self._journal.on_compaction_closed(self.finishing)
-        self._over = True
+        self._closed = True
         self._source = self._last_sync = None
         self._keep.clear()
         if fd >= 0:
@@ -235,12 +235,12 @@ class Compaction:
     def _step(self) -> bool:
         if self._last_sync is not None:
             syncing, snapshot = self._last_sync
-            if self._carried != self._journal.size_bytes:
+            if self._copied_offset != self._journal.size_bytes:
                 self._syncing, self._last_sync = syncing, None  # A blocking sync added a frame: copy that too.
             elif self._journal.poll_timed_sync(syncing):
                 self._last_sync = None
                 self._rename(snapshot)
-            return self._over
+            return self._closed
         budget = SLICE_BYTES
         while budget > 0:
             if self._syncing is not None:
@@ -256,9 +256,9 @@ class Compaction:
             elif self._journal.busy:
                 return False  # Its last frame is not durable yet.
             else:
-                copied = self._carry(budget)
+                copied = self._copy_new_frames(budget)
                 if copied is None:
-                    return self._over
+                    return self._closed
                 budget -= copied
         return False
 
@@ -291,37 +291,37 @@ class Compaction:
         self._write_frame(body, size)
         return size
 
-    def _carry(self, limit_bytes: int) -> int | None:
+    def _copy_new_frames(self, limit_bytes: int) -> int | None:
         """Copies the old journal's new frames. Returns the bytes copied, or None after the last copy."""
         end = self._journal.size_bytes
-        missing = end - self._carried
-        little = FINISH_BYTES << self._rounds
-        if missing + self._unsynced_bytes <= little:
+        missing = end - self._copied_offset
+        threshold_bytes = FINISH_BYTES << self._rounds
+        if missing + self._unsynced_bytes <= threshold_bytes:
             self._copy(missing)
-            self._take_over()
+            self._finalize()
             return None
-        if not missing or self._unsynced_bytes > little // 2:
+        if not missing or self._unsynced_bytes > threshold_bytes // 2:
             self._begin_sync()
             return 0
-        grown, self._seen = (end - self._seen if self._seen >= 0 else 0), end
+        grown, self._last_length = (end - self._last_length if self._last_length >= 0 else 0), end
         copied = self._copy(min(missing, limit_bytes + min(2 * grown, self._burst_bytes)))
-        self._rounds += self._carried == end
+        self._rounds += self._copied_offset == end
         return copied
 
     def _copy(self, at_least_bytes: int) -> int:
         """Copies frames from the old journal, verifying each so that damage does not get a fresh checksum."""
         bodies: list[bytes] = []
-        size, start = 0, self._carried
-        while self._carried - start < at_least_bytes:
-            body = self._journal.frame_body_at(self._carried)
+        size, start = 0, self._copied_offset
+        while self._copied_offset - start < at_least_bytes:
+            body = self._journal.frame_body_at(self._copied_offset)
             if body is None:
-                raise OSError(errno.EIO, f"what is at byte {self._carried} can't be read back")
+                raise OSError(errno.EIO, f"what is at byte {self._copied_offset} can't be read back")
             bodies.append(body)
             size += len(body)
-            self._carried += FRAME_HEAD_BYTES + len(body)
+            self._copied_offset += FRAME_HEAD_BYTES + len(body)
         if size:
             self._write_frame(bodies, size)
-        return self._carried - start
+        return self._copied_offset - start
 
     def _write_frame(self, body: list[bytes], length: int) -> None:
         head = encode_frame_head(place_crc(self._salt_crc, self._size), self._sequence, body, length)
@@ -336,7 +336,7 @@ class Compaction:
 
     def _begin_sync(self) -> None:
         self._unsynced_bytes = 0
-        if self._seen >= 0:
+        if self._last_length >= 0:
             self._late_syncs += 1
         if self._wait:
             self._files.fdatasync(self._fd)
@@ -345,11 +345,11 @@ class Compaction:
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
-    def _take_over(self) -> None:
+    def _finalize(self) -> None:
         """Writes the headers, syncs, and renames."""
         journal = self._journal
         body_bytes = self._body_bytes
-        head = self._head_of(body_bytes, self._body_crc)
+        head = self._encode_head(body_bytes, self._body_crc)
         payload_bytes = len(head) + body_bytes
         record = encode_record_head(SNAPSHOT, self._term, self.index, payload_bytes)
         place = place_crc(self._salt_crc, HEADER_BYTES)
@@ -357,7 +357,7 @@ class Compaction:
         frame = encode_summed_frame_head(place, 0, len(record) + payload_bytes, crc)
         header = encode_header(journal.cluster_id, journal.replica_id, self._salt, self._size)
         write_all(self._files, self._fd, [header, frame, record, head], 0)
-        snapshot = SnapshotPlace(
+        snapshot = SnapshotExtent(
             self.index, self._term, self._body_offset - len(head), payload_bytes,
             joined_crc(zlib.crc32(head), self._body_crc, body_bytes),
         )  # fmt: skip
@@ -368,14 +368,14 @@ class Compaction:
             return
         self._rename(snapshot)
 
-    def _rename(self, snapshot: SnapshotPlace) -> None:
+    def _rename(self, snapshot: SnapshotExtent) -> None:
         fd, self._fd = self._fd, -1
         try:
             self._journal.switch_file(fd, self._salt_crc, self._size, self._sequence, snapshot, self._wait)
         except JournalFailedError:
-            self._over = True
+            self._closed = True
             raise
-        self._over = True
+        self._closed = True
 
     def _make_durable(self) -> None:
         """Syncs before the rename."""
@@ -432,20 +432,20 @@ class Compactor:
         self.abort()
         self._due_bytes = max(self._compact_bytes, 2 * snapshot_bytes)
 
-    def turn(self, patience: int = 1) -> None:
-        """Takes the next step, if one is due. The journal may first grow to `patience` times its limit.
+    def advance(self, limit_factor: int = 1) -> None:
+        """Takes the next step, if one is due. The journal may first grow to `limit_factor` times its limit.
 
         Raises JournalFailedError.
         """
-        if self._running is None and self._size_bytes() < self._due_bytes * patience:
+        if self._running is None and self._size_bytes() < self._due_bytes * limit_factor:
             return
         try:
             if self._running is None:
                 self._running = self._begin(False)
             if self._running is not None and self._running.step():
-                self._ended(self._running)
+                self._on_finished(self._running)
         except JournalWriteError as error:
-            self.put_off()
+            self.defer()
             log.warning("%s; the old journal is kept and grows", error)
         except BaseException:
             self._running = None
@@ -456,19 +456,19 @@ class Compactor:
         if self._running is None:
             self._running = self._begin(False)
 
-    def at_once(self) -> None:
+    def run_blocking(self) -> None:
         """Runs a whole compaction, blocking. Raises JournalWriteError, JournalFailedError."""
         self.abort()
         compaction = self._begin(True)
         if compaction is not None:
             compaction.finish()
-            self._ended(compaction)
+            self._on_finished(compaction)
 
-    def hurry(self) -> None:
+    def make_due(self) -> None:
         """Makes a compaction due regardless of size."""
         self._due_bytes = 0
 
-    def put_off(self) -> None:
+    def defer(self) -> None:
         """Aborts, and defers compaction until the journal has grown."""
         self.abort()
         self._due_bytes = self._size_bytes() + self._compact_bytes
@@ -479,7 +479,7 @@ class Compactor:
         if running is not None:
             running.abort()
 
-    def _ended(self, compaction: Compacting) -> None:
+    def _on_finished(self, compaction: Compacting) -> None:
         self._running = None
         self.replaced(compaction.snapshot_bytes)
         self._done()

@@ -15,11 +15,11 @@ from typing import Generic, TypeVar
 L = TypeVar("L")
 M = TypeVar("M")
 
-HELD_MAX = 10_000
+DEFERRED_MAX = 10_000
 """Maximum held requests per link."""
 
 
-class Held(Generic[L, M]):
+class DeferredRequests(Generic[L, M]):
     """A heap of requests, ordered by the revision they need."""
 
     __slots__ = ("_counts", "_heap", "_number")
@@ -35,7 +35,7 @@ class Held(Generic[L, M]):
     def add(self, seen: int, link: L, message: M) -> bool:
         """Holds a request until the state reaches `seen`. False if the link has too many already."""
         count = self._counts.get(link, 0)
-        if count >= HELD_MAX:
+        if count >= DEFERRED_MAX:
             return False
         self._counts[link] = count + 1
         self._number += 1

@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from ftray.gcs.compaction import Compaction, SnapshotFile, SnapshotPlace, Source, Whole, write_all
+from ftray.gcs.compaction import BytesSource, Compaction, SnapshotExtent, SnapshotFile, Source, write_all
 from ftray.gcs.files import OS_FILES, Files, Syncing
 from ftray.gcs.journal_format import (
     CLUSTER_ID_BYTES,
@@ -92,7 +92,7 @@ class _File(NamedTuple):
 
     fd: int
     salt_crc: int
-    born_bytes: int
+    initial_bytes: int
     size_bytes: int
     sequence: int
     sealed: bool = False
@@ -126,7 +126,7 @@ class Journal:
         self._buffer_bytes = 0
         self._compaction: Compaction | None = None
         """The running compaction."""
-        self._snapshot: SnapshotPlace | None = None
+        self._snapshot: SnapshotExtent | None = None
         """The snapshot in the file, if this process has written it."""
         self.sync_policy = SyncPolicy()
         self._now_ms = now_ms if fsync else None
@@ -180,7 +180,7 @@ class Journal:
             if self.files.exists(self.path):
                 self._open_file(any_replica)
             else:
-                self._make()
+                self._create()
         except BaseException:
             self._release()
             raise
@@ -202,13 +202,13 @@ class Journal:
         if file is None:
             raise JournalClosedError(f"the journal {self.path} is closed")
         end = self.files.size(file.fd)
-        if end < file.born_bytes:
-            raise self._corrupt(end, f"it was made with {file.born_bytes} bytes and has fewer")
+        if end < file.initial_bytes:
+            raise self._corrupt(end, f"it was made with {file.initial_bytes} bytes and has fewer")
         offset, sequence, sealed = HEADER_BYTES, 0, False
         while offset < end:
             frame = self._read_frame(file, offset, end)
             if frame is None:
-                self._cut(file, offset, end)
+                self._truncate_tail(file, offset, end)
                 break
             head, body = frame
             if head.sequence != sequence:
@@ -253,7 +253,7 @@ class Journal:
                 " a head must not come back with another head's disk; replace it (ftray heads replace)"
             )
         self.replica_id = header.replica_id
-        self._file = _File(fd, zlib.crc32(header.salt), header.born_bytes, 0, 0)
+        self._file = _File(fd, zlib.crc32(header.salt), header.initial_bytes, 0, 0)
 
     def _read_frame(self, file: _File, offset: int, end: int) -> tuple[FrameHead, bytes] | None:
         """The frame at `offset`, or None if there is no good one."""
@@ -272,9 +272,9 @@ class Journal:
         frame = self._read_frame(file, offset, file.size_bytes)
         return None if frame is None else frame[1]
 
-    def _cut(self, file: _File, offset: int, end: int) -> None:
+    def _truncate_tail(self, file: _File, offset: int, end: int) -> None:
         """Truncates the bad tail of the file, after checking that none of it was acknowledged."""
-        if offset < file.born_bytes:
+        if offset < file.initial_bytes:
             raise self._corrupt(offset, "a bad frame that was there when the file was made")
         later = self._find_frame(file, offset + 1, end)
         if later is not None:
@@ -337,7 +337,7 @@ class Journal:
         try:
             self._write_frame(file, parts, length)
         except OSError as error:
-            self._take_back(file, error)
+            self._roll_back(file, error)
         try:
             self._syncing = self.start_timed_sync(
                 partial(self._make_durable, file.fd), partial(self.files.begin_sync, file.fd)
@@ -406,7 +406,7 @@ class Journal:
         Costs a small write and no sync; write errors are ignored. The next frame overwrites the seal.
         """
         file = self._file
-        if file is None or file.sealed or self._buffer or self._syncing or file.size_bytes <= file.born_bytes:
+        if file is None or file.sealed or self._buffer or self._syncing or file.size_bytes <= file.initial_bytes:
             return
         try:
             self._write_frame(file, [], 0)
@@ -450,7 +450,7 @@ class Journal:
         The old journal is valid until the rename. Raises JournalWriteError on failure (the old journal stays in use),
         and the errors of `begin_compaction`.
         """
-        self.begin_compaction(Whole(snapshot), term, index, keep, wait=True).finish()
+        self.begin_compaction(BytesSource(snapshot), term, index, keep, wait=True).finish()
 
     def open_snapshot(self) -> SnapshotFile | None:
         """Opens the journal's snapshot, which the caller must close. None unless this process wrote one.
@@ -482,7 +482,7 @@ class Journal:
         parts = [encode_frame_head(place, file.sequence, body, length), *body]
         write_all(self.files, file.fd, parts, file.size_bytes)
 
-    def _make(self) -> None:
+    def _create(self) -> None:
         """Creates an empty journal. Raises OSError, JournalFailedError."""
         salt = self.files.urandom(SALT_BYTES)
         fd = self.files.open(self.new_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
@@ -495,7 +495,7 @@ class Journal:
         self.switch_file(fd, zlib.crc32(salt), HEADER_BYTES, 0, None, wait=True)
 
     def switch_file(
-        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotPlace | None, wait: bool
+        self, fd: int, salt_crc: int, size_bytes: int, sequence: int, snapshot: SnapshotExtent | None, wait: bool
     ) -> None:
         """Renames a durable new file to the journal and switches to it.
 
@@ -523,7 +523,7 @@ class Journal:
         if self._syncing is None:
             self._close_replaced(files.close if wait else files.close_later)
 
-    def _take_back(self, file: _File, error: OSError) -> NoReturn:
+    def _roll_back(self, file: _File, error: OSError) -> NoReturn:
         """Rolls back a failed write."""
         try:
             self.files.ftruncate(file.fd, file.size_bytes)

@@ -3,12 +3,12 @@
 Role: pure. The rules are in `journal.py`.
 
     file    header, frame*
-    header  magic(8) version(u32) cluster_id(16) replica_id(16) salt(16) born_bytes(u64) crc(u32)
+    header  magic(8) version(u32) cluster_id(16) replica_id(16) salt(16) initial_bytes(u64) crc(u32)
     frame   marker(4) sequence(u64) length(u64) body_crc(u32) head_crc(u32), body
     body    record*
     record  length(u32) kind(u8) term(u64) index(u64), payload
 
-`born_bytes` is the file's size at its rename. The header has the same layout in all versions.
+`initial_bytes` is the file's size at its rename. The header has the same layout in all versions.
 
 Both checksums of a frame are seeded with the file's salt and the frame's offset. A valid frame from elsewhere (a
 payload, an older file, another offset) is therefore invalid here.
@@ -64,7 +64,7 @@ class Header(NamedTuple):
     cluster_id: bytes
     replica_id: bytes
     salt: bytes
-    born_bytes: int
+    initial_bytes: int
     crc: int
 
 
@@ -74,8 +74,8 @@ class FrameHead(NamedTuple):
     body_crc: int
 
 
-def encode_header(cluster_id: bytes, replica_id: bytes, salt: bytes, born_bytes: int) -> bytes:
-    data = _HEADER.pack(MAGIC, JOURNAL_VERSION, cluster_id, replica_id, salt, born_bytes, 0)[:-4]
+def encode_header(cluster_id: bytes, replica_id: bytes, salt: bytes, initial_bytes: int) -> bytes:
+    data = _HEADER.pack(MAGIC, JOURNAL_VERSION, cluster_id, replica_id, salt, initial_bytes, 0)[:-4]
     return data + zlib.crc32(data).to_bytes(4, "little")
 
 

@@ -104,7 +104,7 @@ class Leader:
     def on_node_closed(self, node_id: bytes) -> None:
         """The raylet's link has closed."""
         for effect in self.health.on_closed(node_id, self._reactor.now_ms()):
-            self._carry_out(effect)
+            self._run_effects(effect)
 
     def on_heartbeat(self, node_id: bytes, available: dict[str, float], avoided: bool) -> bool:
         """False if the node is not a live member."""
@@ -130,7 +130,7 @@ class Leader:
             effects += self.health.plan(now_ms)
         proposed = False
         for effect in effects:
-            proposed = self._carry_out(effect) or proposed
+            proposed = self._run_effects(effect) or proposed
         return proposed
 
     def next_wake_ms(self) -> float:
@@ -138,7 +138,7 @@ class Leader:
         times = (self.actors.next_wake_ms(), self.groups.next_wake_ms(), self.health.next_wake_ms())
         return min(time_ms for time_ms in times if time_ms is not None)
 
-    def _carry_out(self, effect: e.Effect) -> bool:
+    def _run_effects(self, effect: e.Effect) -> bool:
         match effect:
             case e.Submit(command):
                 return self._submit(command)
@@ -148,7 +148,7 @@ class Leader:
                 log.warning("no node can ever run actor %s: %s", actor_id.hex(), missing)
                 return self._submit(ActorUnschedulable(actor_id, incarnation, missing))
             case e.Probe():
-                _Probe(self._reactor, effect, self._probed)
+                _Probe(self._reactor, effect, self._on_probe_result)
             case e.Suspect(node_id):
                 log.warning("node %s is suspect: it gets no new work until its next heartbeat", node_id.hex())
                 self.actors.placement.silence(node_id)
@@ -168,7 +168,7 @@ class Leader:
         self.groups.on_result(self._replica.state, command, result)
         self.health.on_result(command, result)
 
-    def _probed(self, probe: e.Probe, found: Found) -> None:
+    def _on_probe_result(self, probe: e.Probe, found: Found) -> None:
         if self._ended:
             return
         self.health.on_probe(probe, found)

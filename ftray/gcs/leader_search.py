@@ -107,7 +107,7 @@ class LeaderSearch:
         """That head has just become leader, so its earlier failures do not count."""
         self._retries.pop(leader, None)
 
-    def on_served(self) -> None:
+    def on_leader_found(self) -> None:
         """The search is over."""
         self._leader = ""
         self._retries.clear()

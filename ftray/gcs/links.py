@@ -29,15 +29,15 @@ IDLE_PINGS = 4
 """A client with no pending request, or no other head to try, pings less often by this factor."""
 
 
-class Owner(Protocol):
+class LinkCallbacks(Protocol):
     """The callbacks that the links need from the client."""
 
     seen: int
 
-    def on_served(self, link: Link, anew: bool) -> None:
-        """This head is the leader. `anew`: it was a follower on this link and has received requests already."""
+    def on_leader_found(self, link: Link, was_follower: bool) -> None:
+        """This head is the leader. `was_follower`: it was a follower on this link and has received requests already."""
 
-    def on_unserved(self) -> None:
+    def on_leader_lost(self) -> None:
         """The leader is lost."""
 
     def on_opened(self, link: Link) -> None:
@@ -74,7 +74,7 @@ class HeadLinks:
     """Keeps a client connected to the best head that it can reach."""
 
     def __init__(
-        self, reactor: Reactor, endpoints: Sequence[str], client_id: bytes, node_id: bytes, owner: Owner
+        self, reactor: Reactor, endpoints: Sequence[str], client_id: bytes, node_id: bytes, owner: LinkCallbacks
     ) -> None:
         self._reactor = reactor
         self._client_id = client_id
@@ -104,7 +104,7 @@ class HeadLinks:
         self._search_timer: Timer | None = None
         self._ping_timer: Timer | None = None
         self._ping_sent_ms: float | None = None
-        self._heard = False
+        self._received = False
         """A message has arrived since the last check for silence."""
         self._buffered_bytes = (0, 0)
         """The link's partial input and unsent output at that check."""
@@ -137,7 +137,7 @@ class HeadLinks:
         if self.failures and self.leads:
             self.failures.clear()
             self.errors.clear()
-            self.search.on_served()
+            self.search.on_leader_found()
 
     def rename(self, client_id: bytes) -> None:
         """Reconnects under a new client id."""
@@ -159,7 +159,7 @@ class HeadLinks:
             served = self.leads
             self._unlink(reason)
             if served:
-                self._owner.on_unserved()
+                self._owner.on_leader_lost()
         else:
             self._probes.pop(link.peer, None)
         self._search()
@@ -168,9 +168,9 @@ class HeadLinks:
         if link is not self.link:
             self._on_probe_message(self._probes[link.peer], message)
             return
-        self._heard, self._silent_since_ms = True, NEVER_MS
+        self._received, self._silent_since_ms = True, NEVER_MS
         if type(message) is GcsHeads:
-            self._on_leader(link, message, anew=True)
+            self._on_leader(link, message, was_follower=True)
         elif type(message) is GcsFollower:
             self._on_follower(link, message)
             self._search()
@@ -183,7 +183,7 @@ class HeadLinks:
         if self._probes and self.leads and link is self.link:
             self._stop_search()
 
-    def _on_leader(self, link: Link, message: GcsHeads, anew: bool) -> None:
+    def _on_leader(self, link: Link, message: GcsHeads, was_follower: bool) -> None:
         self._stop_search()
         self._set_several()
         if message.endpoints:
@@ -192,7 +192,7 @@ class HeadLinks:
         led, self.leads, self._named_leader = self.leads, True, link.peer
         self.answered(self._owner.seen)
         if not led:
-            self._owner.on_served(link, anew)
+            self._owner.on_leader_found(link, was_follower)
 
     def _on_follower(self, link: Link, message: GcsFollower) -> None:
         self._set_several()
@@ -203,7 +203,7 @@ class HeadLinks:
         self.failures[link.peer] = f"{message.reason}; {message.leader} does" if message.leader else message.reason
         if self.leads:
             self.leads, self._follower_since_ms = False, self._reactor.now_ms()
-            self._owner.on_unserved()
+            self._owner.on_leader_lost()
 
     def _on_probe_open(self, link: Link) -> None:
         probe = self._probes[link.peer]
@@ -236,16 +236,16 @@ class HeadLinks:
         self._check_silence()
         self._owner.on_opened(link)
         if served:
-            self._owner.on_unserved()
+            self._owner.on_leader_lost()
         if link is not self.link:
             return  # A callback has closed the client.
         if isinstance(probe.role, GcsHeads):
-            self._on_leader(link, probe.role, anew=False)
+            self._on_leader(link, probe.role, was_follower=False)
         elif probe.role is not None:
             self._on_follower(link, probe.role)
         else:
             self.leads = True
-            self._owner.on_served(link, False)
+            self._owner.on_leader_found(link, False)
 
     def _unlink(self, reason: str) -> None:
         link, self.link = self.link, None
@@ -270,8 +270,8 @@ class HeadLinks:
             return
         # A large message in transit delays the pong, but shows that the head is there.
         (received, unsent), self._buffered_bytes = self._buffered_bytes, (link.decoder.pending_bytes, len(link.out))
-        alive = self._heard or self._buffered_bytes[0] > received or 0 < self._buffered_bytes[1] < unsent
-        self._heard = False
+        alive = self._received or self._buffered_bytes[0] > received or 0 < self._buffered_bytes[1] < unsent
+        self._received = False
         self._idle = self.several and not (self._node_id or self._owner.waits())
         period_ms = self._timeouts.silence_ms * (IDLE_PINGS if self._idle or not self.several else 1)
         self._ping_timer = self._reactor.call_later(period_ms, self._check_silence)

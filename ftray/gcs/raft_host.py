@@ -42,9 +42,9 @@ DIAL_FIRST_MS = 10.0
 DIAL_MAX_MS = 250.0
 NOTES_MAX = 100
 """Above this many remembered endpoints, those of replaced heads are dropped."""
-LOOK_MS = 100.0
+DIAL_CHECK_MS = 100.0
 """Poll interval for links to other heads while one is missing. A closed link triggers a poll at once."""
-LOOK_WHOLE_MS = 1_000.0
+DIAL_CHECK_CONNECTED_MS = 1_000.0
 """The interval when none is missing. After a membership change, the next message triggers a poll."""
 _PACKET = RaftPacket()
 
@@ -126,12 +126,12 @@ class RaftHost:
         self._unreached: dict[str, str] = {}
         """By endpoint, why it could not be reached."""
         self._timer: Timer | None = None
-        self._looked_at: Table = ()
+        self._dials_checked_at: Table = ()
         """The membership at the last poll for missing links."""
         self._closed = False
         self._failed = False
         self.server = GcsServer(reactor, self.replica, reactor.config, self)
-        self._look()
+        self._check_dials()
 
     def accept(self, link: Link) -> Handler | None:
         """For `Reactor.listen`: accepts heads, GCS clients and the CLI."""
@@ -142,7 +142,7 @@ class RaftHost:
             return self
         if link.role == ROLE_GCS:
             return self.server.accept(link)
-        return HeadTool(self) if link.role == ROLE_TOOL else None
+        return HeadAdmin(self) if link.role == ROLE_TOOL else None
 
     def close(self) -> None:
         """Ends the service, the links and the replica. Idempotent."""
@@ -210,8 +210,8 @@ class RaftHost:
             raise ProtocolError(f"{type(message).__name__} is not what heads say to each other")
         if self.replica.link_message(link, payload):
             self.server.wake()
-        if self.replica.members is not self._looked_at:
-            self._look()
+        if self.replica.members is not self._dials_checked_at:
+            self._check_dials()
 
     def on_closed(self, link: Link, reason: str) -> None:
         if self._links.pop(link, 0) is None:  # it was open
@@ -230,11 +230,11 @@ class RaftHost:
                 del self._dialled[endpoint]
                 self._unreached[endpoint] = reason
         if not self._closed:
-            self._look_in(DIAL_FIRST_MS)
+            self._schedule_dial_check(DIAL_FIRST_MS)
 
     # --- dialling -----------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _check_dials(self) -> None:
         """Dials the heads that the replica asks for, unless a dial is in progress or backing off."""
         if self._closed:
             return
@@ -244,8 +244,8 @@ class RaftHost:
             known = {*wanted, *self.endpoints()}
             self._pauses = {at: each for at, each in self._pauses.items() if at in known}
             self._unreached = {at: each for at, each in self._unreached.items() if at in known}
-        wake_ms = now_ms + (LOOK_MS if wanted else LOOK_WHOLE_MS)
-        self._looked_at = self.replica.members
+        wake_ms = now_ms + (DIAL_CHECK_MS if wanted else DIAL_CHECK_CONNECTED_MS)
+        self._dials_checked_at = self.replica.members
         for endpoint in [each for each in self._pauses if each not in wanted]:
             del self._pauses[endpoint]  # not on open: a head that accepts and then rejects us must keep its backoff
         for endpoint in wanted:
@@ -257,12 +257,12 @@ class RaftHost:
                 self._dial(endpoint)
             else:
                 wake_ms = min(wake_ms, due_ms)
-        self._look_in(max(1.0, wake_ms - now_ms))
+        self._schedule_dial_check(max(1.0, wake_ms - now_ms))
 
-    def _look_in(self, delay_ms: float) -> None:
+    def _schedule_dial_check(self, delay_ms: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self.reactor.call_later(delay_ms, self._look)
+        self._timer = self.reactor.call_later(delay_ms, self._check_dials)
 
     def _dial(self, endpoint: str) -> None:
         def opened(link: Link) -> None:
@@ -279,7 +279,7 @@ OF_NODE = ("drain", "drain_watch")
 """Queries about a head's node that the CLI may send from another machine."""
 
 
-class HeadTool:
+class HeadAdmin:
     """Handler of links with ROLE_TOOL to a head: `ftray heads`."""
 
     def __init__(self, host: RaftHost) -> None:
@@ -316,9 +316,9 @@ class HeadTool:
         elif query.what == "transfer":
             to = _text(query, "to", "")
             began_ms = host.reactor.now_ms()
-            replica.hand_over(
+            replica.transfer_leadership(
                 self._member(to) if to else b"",
-                lambda result: self._handed_over(link, query.request, result, began_ms),
+                lambda result: self._on_transfer_ended(link, query.request, result, began_ms),
             )
             host.server.wake()
         elif query.what == "add":
@@ -352,7 +352,7 @@ class HeadTool:
         assert member is not None
         return member.replica_id
 
-    def _handed_over(self, link: Link, request: int, result: Result, began_ms: float) -> None:
+    def _on_transfer_ended(self, link: Link, request: int, result: Result, began_ms: float) -> None:
         took_ms = round(self._host.reactor.now_ms() - began_ms, 1)
         answer = {"leader": self._host.replica.leader_hint, "took_ms": took_ms}
         self._changed(link, request, result, json.dumps(answer).encode())

@@ -167,7 +167,7 @@ class SingleReplica:
     """
 
     __slots__ = (
-        "endpoint", "note", "state", "value_bytes_max", "_batch_reads", "_busy", "_callbacks", "_compactor", "_index",
+        "endpoint", "note", "state", "value_bytes_max", "_batch_reads", "_busy", "_callbacks", "compactor", "_index",
         "_journal", "_now_ms", "_queue", "_reads", "_replies", "_written",
     )  # fmt: skip
 
@@ -215,7 +215,7 @@ class SingleReplica:
         self.note = self._journal.note
         """Log message about a tail truncated at startup; empty if none."""
         journal = self._journal
-        self._compactor = Compactor(lambda: journal.size_bytes, compact_bytes, snapshot_bytes, self._begin_compaction)
+        self.compactor = Compactor(lambda: journal.size_bytes, compact_bytes, snapshot_bytes, self._begin_compaction)
 
     @property
     def is_leader(self) -> bool:
@@ -260,8 +260,8 @@ class SingleReplica:
             self._end_reads(True, self._batch_reads)
         elif not self._queue or journal.busy:
             journal.seal()
-            if self._compactor.running:
-                self._compactor.turn()
+            if self.compactor.running:
+                self.compactor.advance()
         while self._queue and not journal.busy:
             batch, self._queue = self._queue, []
             self._replies = [reply for _, reply in batch]
@@ -286,7 +286,7 @@ class SingleReplica:
 
     def next_wake_ms(self) -> float:
         """At once during a compaction, soon during a background sync, otherwise never."""
-        if self._compactor.running:
+        if self.compactor.running:
             return 0.0
         if self._journal is not None and self._now_ms is not None and (self._journal.busy or self._written):
             return self._journal.sync_policy.next_poll_ms(self._now_ms())
@@ -345,7 +345,7 @@ class SingleReplica:
             journal.append(Record(ENTRY, 0, index, payload) for index, payload in enumerate(payloads, self._index + 1))
             journal.begin_sync()
         except JournalWriteError:
-            self._compactor.put_off()  # the compaction may be using the missing space
+            self.compactor.defer()  # the compaction may be using the missing space
             raise
         except BaseException as error:
             self._end(f"this head has stopped: {error}")
@@ -362,7 +362,7 @@ class SingleReplica:
             for request, command in checked
         ]
         self._publish()
-        self._compactor.turn()
+        self.compactor.advance()
         return results
 
     # --- changes -----------------------------------------------------------------------------------------------------
@@ -400,7 +400,7 @@ class SingleReplica:
         journal = self._open_journal()
         try:
             self._wait_for_batch(journal)
-            self._compactor.at_once()
+            self.compactor.run_blocking()
         except JournalWriteError:
             raise
         except BaseException:
@@ -408,7 +408,7 @@ class SingleReplica:
             raise
 
     def _begin_compaction(self, wait: bool) -> Compaction:
-        return self._open_journal().begin_compaction(self.state.picture(), 0, self._index, wait=wait)
+        return self._open_journal().begin_compaction(self.state.capture(), 0, self._index, wait=wait)
 
     def close(self) -> None:
         """Closes the journal. Unflushed commands fail with `not_leader`. Idempotent."""
@@ -417,7 +417,7 @@ class SingleReplica:
     def _end(self, message: str) -> None:
         journal, self._journal = self._journal, None
         if journal is not None:
-            self._compactor.abort()
+            self.compactor.abort()
             journal.close()
         batch, self._queue = self._queue, []
         self._replies += [reply for _, reply in batch]

@@ -32,7 +32,7 @@ from ftray.exceptions import ProtocolError
 from ftray.gcs.codec import encode_result
 from ftray.gcs.leader import Leader
 from ftray.gcs.replica import Replica, ReplicaClosedError, Request
-from ftray.gcs.serving import Client, Serving
+from ftray.gcs.serving import Client, ReadService
 from ftray.gcs.state.commands import MarkNodeDead, decode_command
 from ftray.gcs.state.errors import CommandError, GcsError
 from ftray.gcs.state.sessions import CLIENT_ID_BYTES_MAX
@@ -88,7 +88,7 @@ class GcsServer:
         self.config = config
         self.heads = heads
         limit = lambda: self.config.output_backlog_bytes_max  # noqa: E731  (the cluster's settings may come later)
-        self.serving = Serving(reactor, replica, limit, heads is not None, self._when_sure)
+        self.serving = ReadService(reactor, replica, limit, heads is not None, self._when_confirmed)
         self.watchers = self.serving.watchers
         self.loads: dict[bytes, dict[str, float]] = {}
         """The available resources that each live node last reported."""
@@ -97,16 +97,16 @@ class GcsServer:
         self._reads: list[tuple[Link, GcsRead | None]] = []
         """Reads to confirm. None stands for the absent keys of the link's watcher."""
         self._leader: Leader | None = None
-        self._turn_due = self._in_turn = False
+        self._iteration_due = self._iterating = False
         self._tick_timer: Timer | None = None
         self._tick_due_ms = 0.0
         self._closed = False
         self._confirmed: list[tuple[Link, GcsRead | None]] = []
         """Reads that may be answered at the end of this turn."""
-        self._told_leader: str | None = ""
+        self._announced_leader: str | None = ""
         """The leader last announced to clients, or why there is none. None forces an announcement."""
-        self._told_heads: tuple[str, ...] = ()
-        self._end_feeds = (replica.on_change(self._on_changes), replica.on_reset(self._on_reset))
+        self._announced_heads: tuple[str, ...] = ()
+        self._unsubscribers = (replica.on_change(self._on_changes), replica.on_reset(self._on_reset))
         self._wake()
 
     def accept(self, link: Link) -> Handler | None:
@@ -121,7 +121,7 @@ class GcsServer:
         if self._closed:
             return
         self._closed = True
-        for end in self._end_feeds:
+        for end in self._unsubscribers:
             end()
         self._end_leader()
         if self._tick_timer is not None:
@@ -144,7 +144,7 @@ class GcsServer:
         return leader.actors.tracked_count + leader.groups.tracked_count + leader.health.tracked_count + len(self.loads)
 
     def status(self) -> dict[str, Any]:
-        """For the CLI: the leader, the client count, why each pending actor waits, and `Serving.status`."""
+        """For the CLI: the leader, the client count, why each pending actor waits, and `ReadService.status`."""
         state, leader = self.replica.state, self._leader
         reasons = {} if leader is None else {
             actor.actor_id.hex(): reason
@@ -175,7 +175,7 @@ class GcsServer:
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         client = link.peer
         if client is None:
-            self._hello(link, message)
+            self._on_hello(link, message)
             return
         match message:
             case GcsWatch():
@@ -187,21 +187,21 @@ class GcsServer:
             case GcsCommand() | GcsRead() | GcsHeartbeat() | BundlesHeld() if not self._serves_everything:
                 pass  # the client has been redirected, and resends everything to the leader
             case GcsCommand():
-                self._command(link, client, message, payload)
+                self._on_command(link, client, message, payload)
             case GcsRead():
-                self._when_sure(link, message)
+                self._when_confirmed(link, message)
             case GcsHeartbeat():
-                self._heartbeat(link, client, message)
+                self._on_heartbeat(link, client, message)
             case GcsPing():
                 link.send(message)
             case BundlesHeld():
-                self._lead_or_not()  # the managers may not exist yet
+                self._update_leadership()  # the managers may not exist yet
                 if self._leader is not None and client.node_id:
                     self._leader.on_bundles_held(client.node_id, message)
             case _:
                 raise ProtocolError(f"{type(message).__name__} is not a message to the GCS")
 
-    def _hello(self, link: Link, message: Message) -> None:
+    def _on_hello(self, link: Link, message: Message) -> None:
         if not isinstance(message, GcsHello) or not message.client_id:
             raise ProtocolError("a link to the GCS must begin with GcsHello and a client id")
         if len(message.client_id) > CLIENT_ID_BYTES_MAX:
@@ -232,7 +232,7 @@ class GcsServer:
             return GcsHeads(heads.endpoints())
         leader = self._known_leader()
         reason = "this head does not lead the cluster" if leader else heads.why_no_leader()
-        return GcsFollower(leader, reason, state.revision if self.serving.is_as_far(0) else -1, heads.endpoints())
+        return GcsFollower(leader, reason, state.revision if self.serving.has_caught_up(0) else -1, heads.endpoints())
 
     def _known_leader(self) -> str:
         """The head that leads; '' if none is known."""
@@ -245,10 +245,10 @@ class GcsServer:
         """This head's advertised endpoint."""
         return str(getattr(self.replica, "endpoint", ""))
 
-    def _command(self, link: Link, client: Client, message: GcsCommand, payload: bytes | bytearray) -> None:
+    def _on_command(self, link: Link, client: Client, message: GcsCommand, payload: bytes | bytearray) -> None:
         reply = partial(self._reply, link, message.request)
         if client.node_id and not client.leaves:
-            client.leaves = _says_goodbye(payload, client.node_id)
+            client.leaves = _is_own_death(payload, client.node_id)
         if self.replica.is_leader:
             try:
                 self.replica.propose(Request(client.client_id, message.sequence, bytes(payload)), reply)
@@ -264,7 +264,7 @@ class GcsServer:
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
-    def _heartbeat(self, link: Link, client: Client, message: GcsHeartbeat) -> None:
+    def _on_heartbeat(self, link: Link, client: Client, message: GcsHeartbeat) -> None:
         if message.node_id != client.node_id:
             raise ProtocolError("a heartbeat for another node than the one that this link is of")
         leader = self._leader
@@ -300,7 +300,7 @@ class GcsServer:
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
-    def _when_sure(self, link: Link, read: GcsRead | None) -> None:
+    def _when_confirmed(self, link: Link, read: GcsRead | None) -> None:
         self._reads.append((link, read))
         self._wake()
 
@@ -310,43 +310,43 @@ class GcsServer:
 
     def _wake(self) -> None:
         """Schedules a turn at the end of this reactor batch."""
-        if not self._turn_due and not self._closed:
-            self._turn_due = True
-            self.reactor.call_later(0, self._turn)
+        if not self._iteration_due and not self._closed:
+            self._iteration_due = True
+            self.reactor.call_later(0, self._iterate)
 
-    def _turn(self) -> None:
-        self._turn_due = False
+    def _iterate(self) -> None:
+        self._iteration_due = False
         if self._closed:
             return
-        self._in_turn = True
+        self._iterating = True
         try:
-            self._take_turn()
+            self._run_iteration()
         finally:
-            self._in_turn = False
+            self._iterating = False
             self._schedule_tick()  # not earlier: new input is due at once, and is handled by the end of the turn
 
-    def _take_turn(self) -> None:
-        self._lead_or_not()
+    def _run_iteration(self) -> None:
+        self._update_leadership()
         if self._reads:
             self._confirm_reads()
         self._flush()
-        self._lead_or_not()
+        self._update_leadership()
         for _ in range(FLUSHES_MAX):
             if self._leader is None or not self._leader.plan():
                 break
             self._flush()
-            self._lead_or_not()
+            self._update_leadership()
         else:
             self._wake()
-        self.serving.take_held()
+        self.serving.answer_deferred()
         reads, self._confirmed = self._confirmed, []
         for link, read in reads:
             if read is not None:
                 self.serving.answer(link, read)
             elif not link.closed:
-                self.watchers.tell_absent(self.replica.state, link.peer.watcher)
+                self.watchers.notify_absent(self.replica.state, link.peer.watcher)
         if self.heads is not None:
-            self._tell_clients()
+            self._notify_clients()
 
     def _confirm_reads(self) -> None:
         reads, self._reads = self._reads, []
@@ -358,7 +358,7 @@ class GcsServer:
     def _reads_confirmed(self, reads: list[tuple[Link, GcsRead | None]], fresh: bool) -> None:
         if fresh or self.heads is None:  # a single replica still serves reads after its disk has failed
             self._confirmed += reads
-            if not self._in_turn:
+            if not self._iterating:
                 self._wake()
             return
         role = self._role()
@@ -367,25 +367,25 @@ class GcsServer:
         for link, read in reads:
             if read is not None and read.cached and not link.closed:  # the record may reach a follower too
                 self.serving.read_cached(link, link.peer, read)
-        self._told_leader = None  # if it still leads, clients are notified and retry
+        self._announced_leader = None  # if it still leads, clients are notified and retry
 
-    def _tell_clients(self) -> None:
+    def _notify_clients(self) -> None:
         """Notifies clients when the leader, the membership, or the reason for having no leader changes."""
         heads, leads, leader = self.heads, self.replica.is_leader, self._known_leader()
         assert heads is not None
         known = leader or heads.why_no_leader()  # clients stay connected, so they need updates of the reason too
-        changed = known != self._told_leader
-        if not changed and not (leads and heads.endpoints() != self._told_heads):
+        changed = known != self._announced_leader
+        if not changed and not (leads and heads.endpoints() != self._announced_heads):
             return
-        self._told_leader, self._told_heads = known, heads.endpoints()
+        self._announced_leader, self._announced_heads = known, heads.endpoints()
         if changed and leads:
             self.serving.forget_waits()  # clients resend their reads: a leader can report absent keys
         role = self._role()
         for link in self._links:
             if link.peer is not None:
                 link.send(role)
-                if leads and link.peer.watcher.unsure:
-                    self._when_sure(link, None)
+                if leads and link.peer.watcher.unconfirmed_keys:
+                    self._when_confirmed(link, None)
 
     def _flush(self) -> None:
         try:
@@ -405,7 +405,7 @@ class GcsServer:
                 link.close("the GCS failed")
                 self._forget(link)
 
-    def _lead_or_not(self) -> None:
+    def _update_leadership(self) -> None:
         leads = self.replica.is_leader
         self.watchers.follows = not leads
         if leads and self._leader is None:
@@ -415,7 +415,7 @@ class GcsServer:
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:
-                self._tell_clients()  # before the managers send anything: raylets drop a follower's requests
+                self._notify_clients()  # before the managers send anything: raylets drop a follower's requests
         elif not leads:
             self._end_leader()
             if self.heads is not None:
@@ -431,18 +431,18 @@ class GcsServer:
         self._tick_timer = None
         if self._closed:
             return
-        if self.serving.is_as_far(0):
+        if self.serving.has_caught_up(0):
             self.watchers.catch_up(self.replica.state)
-        if self._turn_due:
+        if self._iteration_due:
             return
         if self._leader is not None and self._is_idle(self._leader) and self.heads is not None and self.heads.beat():
             self._schedule_tick()
         else:
-            self._turn()  # timers come last in a batch, so this is its end
+            self._iterate()  # timers come last in a batch, so this is its end
 
     def _is_idle(self, leader: Leader) -> bool:
         """Whether no pending work needs a turn."""
-        return not self._reads and not self.watchers.any_behind and self.reactor.now_ms() < leader.next_wake_ms()
+        return not self._reads and not self.watchers.has_lagging and self.reactor.now_ms() < leader.next_wake_ms()
 
     def _schedule_tick(self) -> None:
         if self._closed:
@@ -452,7 +452,7 @@ class GcsServer:
         due_ms = min(due_ms, self.replica.next_wake_ms())
         if self._leader is not None:
             due_ms = min(due_ms, self._leader.next_wake_ms())
-        if self.watchers.any_behind:
+        if self.watchers.has_lagging:
             due_ms = min(due_ms, now_ms + CATCH_UP_MS)
         if self._tick_timer is not None:
             if self._tick_due_ms <= due_ms:
@@ -487,7 +487,7 @@ class GcsServer:
         self.serving.reset()
 
 
-def _says_goodbye(payload: bytes | bytearray, node_id: bytes) -> bool:
+def _is_own_death(payload: bytes | bytearray, node_id: bytes) -> bool:
     """Whether the command marks the sending raylet's own node as dead."""
     if node_id not in payload:
         return False

@@ -6,8 +6,8 @@ that wait for a key.
 Rules
 - Reads are monotonic. A request is held (`held.py`) until the state, and the changes published to watchers, reach the
   revision that the client has seen.
-- Only a confirmed leader (`when_sure`) reports a key as absent, since a follower may lack an old write. On a follower
-  such a read waits until the key appears; so does the first notification for a watched key.
+- Only a confirmed leader (`when_confirmed`) reports a key as absent, since a follower may lack an old write. On a
+  follower such a read waits until the key appears; so does the first notification for a watched key.
 - A read with `seen` -1 is for an immutable record: any head that has it may reply.
 """
 
@@ -18,14 +18,14 @@ from typing import Any
 
 from ftray.exceptions import ProtocolError
 from ftray.gcs.codec import encode_changes
-from ftray.gcs.deferred_requests import HELD_MAX, Held
+from ftray.gcs.deferred_requests import DEFERRED_MAX, DeferredRequests
 from ftray.gcs.replica import Replica
 from ftray.gcs.state.tables import Change, Code, Table
 from ftray.gcs.watchers import Item, Watcher, WatchHub
 from ftray.wire.messages import GcsRead, GcsResult, GcsUnwatch, GcsWatch
 from ftray.wire.reactor import Link, Reactor
 
-WhenSure = Callable[[Link, "GcsRead | None"], None]
+WhenConfirmed = Callable[[Link, "GcsRead | None"], None]
 
 
 class Client:
@@ -43,25 +43,25 @@ class Client:
         """Keys that reads of this link wait for."""
 
 
-class Serving:
+class ReadService:
     """Answers reads and watches. `bytes_max` limits a reply's size.
 
-    `when_sure(link, read)` answers the read once leadership is confirmed; with None, it reports absent keys to the
+    `when_confirmed(link, read)` answers the read once leadership is confirmed; with None, it reports absent keys to the
     link's watcher.
     """
 
     def __init__(
-        self, reactor: Reactor, replica: Replica, bytes_max: Callable[[], int], one_of_several: bool,
-        when_sure: WhenSure,
+        self, reactor: Reactor, replica: Replica, bytes_max: Callable[[], int], replicated: bool,
+        when_confirmed: WhenConfirmed,
     ) -> None:  # fmt: skip
-        self.watchers = WatchHub(reactor, bytes_max() // 4, one_of_several)
+        self.watchers = WatchHub(reactor, bytes_max() // 4, replicated)
         self.reads_following = 0
         """Reads that were answered while this head did not lead."""
         self._replica = replica
         self._bytes_max = bytes_max
-        self._one_of_several = one_of_several
-        self._when_sure = when_sure
-        self._held: Held[Link, GcsRead | GcsWatch | GcsUnwatch] = Held()
+        self._replicated = replicated
+        self._when_confirmed = when_confirmed
+        self._deferred: DeferredRequests[Link, GcsRead | GcsWatch | GcsUnwatch] = DeferredRequests()
         self._published = replica.state.revision
         """The last revision published to watchers. The state may be ahead while the disk is full."""
         self._waits: dict[Item, list[tuple[Link, int]]] = {}
@@ -69,7 +69,7 @@ class Serving:
     def status(self) -> dict[str, Any]:
         """For the CLI: the number of held requests, and of notifications and reads served as a follower."""
         return {
-            "held": len(self._held),
+            "held": len(self._deferred),
             "tellings_following": self.watchers.tellings_following,
             "reads_following": self.reads_following,
         }
@@ -79,25 +79,25 @@ class Serving:
     @property
     def waiting_count(self) -> int:
         """For leak checks: the number of waiting and deferred reads."""
-        return len(self._waits) + len(self._held)
+        return len(self._waits) + len(self._deferred)
 
-    def is_as_far(self, seen: int) -> bool:
+    def has_caught_up(self, seen: int) -> bool:
         """Whether this head is recent enough for a client that has seen that revision."""
-        if not self._one_of_several:
+        if not self._replicated:
             return True  # even if a single head's disk lost writes, there is no newer state
         revision = self._replica.state.revision
         if not revision and not self._replica.is_leader:
             return False  # it has received no state yet
         return seen <= revision == self._published
 
-    def _hold(self, link: Link, seen: int, message: GcsRead | GcsWatch | GcsUnwatch) -> None:
-        if not self._held.add(seen, link, message):
-            raise ProtocolError(f"more than {HELD_MAX} questions wait for this head to get as far as their client")
+    def _defer(self, link: Link, seen: int, message: GcsRead | GcsWatch | GcsUnwatch) -> None:
+        if not self._deferred.add(seen, link, message):
+            raise ProtocolError(f"more than {DEFERRED_MAX} questions wait for this head to get as far as their client")
 
-    def take_held(self) -> None:
+    def answer_deferred(self) -> None:
         """Answers the held requests that the state has caught up with."""
-        if self._held and self.is_as_far(0):
-            for link, message in self._held.take(self._replica.state.revision):
+        if self._deferred and self.has_caught_up(0):
+            for link, message in self._deferred.take(self._replica.state.revision):
                 if isinstance(message, GcsWatch):
                     self.watch(link, link.peer, message)
                 elif isinstance(message, GcsUnwatch):
@@ -112,31 +112,31 @@ class Serving:
         tables = [table_of(name) for name in message.tables]
         keys = [(table_of(name), key) for name, key in message.keys]
         seen = max(message.seen, message.since_revision)
-        if not self.is_as_far(seen):
-            self._hold(link, seen, message)
+        if not self.has_caught_up(seen):
+            self._defer(link, seen, message)
             return
         self.watchers.add(self._replica.state, client.watcher, tables, keys, message.since_revision)
-        if client.watcher.unsure and self._replica.is_leader:
-            self._when_sure(link, None)
+        if client.watcher.unconfirmed_keys and self._replica.is_leader:
+            self._when_confirmed(link, None)
 
     def unwatch(self, link: Link, client: Client, message: GcsUnwatch) -> None:
         """Ends watches of keys; the watch may still be held. Raises ProtocolError."""
         keys = [(table_of(name), key) for name, key in message.keys]
-        if self.is_as_far(message.seen):
+        if self.has_caught_up(message.seen):
             self.watchers.drop(client.watcher, keys)
         else:
-            self._hold(link, message.seen, message)
+            self._defer(link, message.seen, message)
 
     def read_cached(self, link: Link, client: Client, read: GcsRead) -> None:
         """Answers a read by key, or of a whole table, without asking the other heads. Raises ProtocolError."""
         leads, table = self._replica.is_leader, table_of(read.table)
-        if read.seen >= 0 and not self.is_as_far(read.seen):
-            self._hold(link, read.seen, read)
+        if read.seen >= 0 and not self.has_caught_up(read.seen):
+            self._defer(link, read.seen, read)
         elif read.all or read.key in self._replica.state.store.rows(table):
             self.reads_following += not leads
             self.answer(link, read)
         elif leads:
-            self._when_sure(link, read)
+            self._when_confirmed(link, read)
         else:
             self._wait_for(link, client, (table, read.key), read.request)
 
@@ -228,7 +228,7 @@ class Serving:
 
     def forget(self, link: Link, client: Client | None) -> None:
         """The link has closed."""
-        self._held.forget(link)
+        self._deferred.forget(link)
         if client is None:
             return
         self.watchers.remove(client.watcher)

@@ -35,7 +35,7 @@ Item = tuple[Table, bytes]
 class Watcher:
     """One link's watches, and the revision sent to it."""
 
-    __slots__ = ("behind", "keys", "link", "new_keys", "new_tables", "sent_revision", "tables", "unsure")
+    __slots__ = ("behind", "keys", "link", "new_keys", "new_tables", "sent_revision", "tables", "unconfirmed_keys")
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -44,7 +44,7 @@ class Watcher:
         self.new_tables: set[Table] = set()
         """Watched, but the initial snapshot is not sent yet; likewise `new_keys`."""
         self.new_keys: set[Item] = set()
-        self.unsure: set[Item] = set()
+        self.unconfirmed_keys: set[Item] = set()
         """Keys that are absent locally and not yet reported as absent."""
         self.sent_revision = 0
         self.behind = False
@@ -57,13 +57,13 @@ class WatchHub:
     """All watchers of one replica. Used under the reactor's lock."""
 
     __slots__ = (
-        "_behind", "_by_key", "_by_table", "_one_of_several", "_reactor", "backlog_bytes_max", "follows", "snapshots",
+        "_behind", "_by_key", "_by_table", "_replicated", "_reactor", "backlog_bytes_max", "follows", "snapshots",
         "tellings_following",
     )  # fmt: skip
 
-    def __init__(self, reactor: Reactor, backlog_bytes_max: int, one_of_several: bool = False) -> None:
+    def __init__(self, reactor: Reactor, backlog_bytes_max: int, replicated: bool = False) -> None:
         self._reactor = reactor
-        self._one_of_several = one_of_several
+        self._replicated = replicated
         self.backlog_bytes_max = backlog_bytes_max
         self.follows = False
         """This head does not lead."""
@@ -82,8 +82,8 @@ class WatchHub:
         concerned = {*tables, *(table for table, _ in keys)}
         missed = state.changes_since(since, concerned) if 0 <= since <= state.revision else COMPACTED
         self._index(watcher, tables, keys)
-        if self._one_of_several and since < 0:
-            watcher.unsure.update(keys)
+        if self._replicated and since < 0:
+            watcher.unconfirmed_keys.update(keys)
         if missed is COMPACTED or watcher.behind:
             watcher.new_tables.update(tables)
             watcher.new_keys.update(keys)
@@ -93,10 +93,10 @@ class WatchHub:
         told = [change for change in missed if change.table in whole or (change.table, change.key) in wanted]
         self._send(watcher, [encode_change(change) for change in told], state.revision)
 
-    def tell_absent(self, state: GcsState, watcher: Watcher) -> None:
+    def notify_absent(self, state: GcsState, watcher: Watcher) -> None:
         """Reports absent keys. The state must be confirmed to include every acknowledged write."""
-        watcher.new_keys |= watcher.unsure
-        watcher.unsure.clear()
+        watcher.new_keys |= watcher.unconfirmed_keys
+        watcher.unconfirmed_keys.clear()
         if watcher.new_keys:
             self._catch_up(state, watcher)
 
@@ -106,7 +106,7 @@ class WatchHub:
         for some in (*self._by_table.values(), *self._by_key.values()):
             watchers.update(some)
         for watcher in watchers:
-            self._leave_behind(watcher)
+            self._mark_lagging(watcher)
             self._catch_up(state, watcher)
 
     def _index(self, watcher: Watcher, tables: Iterable[Table], items: Iterable[Item]) -> None:
@@ -122,7 +122,7 @@ class WatchHub:
         for item in items:
             watcher.keys.discard(item)
             watcher.new_keys.discard(item)
-            watcher.unsure.discard(item)
+            watcher.unconfirmed_keys.discard(item)
             self._unindex(watcher, item)
 
     def remove(self, watcher: Watcher) -> None:
@@ -132,7 +132,7 @@ class WatchHub:
         for item in watcher.keys:
             self._unindex(watcher, item)
         watcher.tables, watcher.keys = set(), set()
-        watcher.unsure.clear()
+        watcher.unconfirmed_keys.clear()
         self._behind.pop(watcher, None)
 
     def _unindex(self, watcher: Watcher, item: Item) -> None:
@@ -156,15 +156,15 @@ class WatchHub:
             for watcher in by_table:
                 parts.setdefault(watcher, []).append(encoded)
             for watcher in by_key or ():
-                if watcher.unsure:
-                    watcher.unsure.discard((change.table, change.key))
+                if watcher.unconfirmed_keys:
+                    watcher.unconfirmed_keys.discard((change.table, change.key))
                 if watcher not in by_table:
                     parts.setdefault(watcher, []).append(encoded)
         for watcher, encoded_changes in parts.items():
             if watcher.behind:
                 continue
             if len(watcher.link.out) > self.backlog_bytes_max:
-                self._leave_behind(watcher)
+                self._mark_lagging(watcher)
             else:
                 self._send(watcher, encoded_changes, revision)
 
@@ -175,7 +175,7 @@ class WatchHub:
         self.tellings_following += self.follows
         watcher.link.send(GcsChanges(revision, snapshot), join_changes(encoded, whole))
 
-    def _leave_behind(self, watcher: Watcher) -> None:
+    def _mark_lagging(self, watcher: Watcher) -> None:
         watcher.behind = True
         self._behind[watcher] = None
 
@@ -190,12 +190,12 @@ class WatchHub:
         return len(self._by_key)
 
     @property
-    def any_behind(self) -> bool:
+    def has_lagging(self) -> bool:
         return bool(self._behind)
 
     def _catch_up(self, state: GcsState, watcher: Watcher) -> None:
         if len(watcher.link.out) > self.backlog_bytes_max:
-            self._leave_behind(watcher)
+            self._mark_lagging(watcher)
             return
         if watcher.behind:
             watcher.behind = False
@@ -205,7 +205,7 @@ class WatchHub:
                 watcher.new_tables |= watcher.tables
                 watcher.new_keys |= watcher.keys
             elif not self._send_missed(watcher, missed, state.revision):
-                self._leave_behind(watcher)
+                self._mark_lagging(watcher)
                 return
         if watcher.new_tables or watcher.new_keys:
             self._send_snapshot(state, watcher)
@@ -234,8 +234,8 @@ class WatchHub:
         for table, key in keys:
             record = state.store.rows(table).get(key)
             if record is not None:
-                watcher.unsure.discard((table, key))
-            elif (table, key) in watcher.unsure:
+                watcher.unconfirmed_keys.discard((table, key))
+            elif (table, key) in watcher.unconfirmed_keys:
                 continue
             if table not in tables:
                 rows.append(Change(state.revision, table, key, record))

@@ -59,9 +59,9 @@ class Lease:
     """A worker that this owner may push tasks of one class to."""
 
     __slots__ = (
-        "blocked", "closing", "cls", "done_count", "doomed", "ending", "endpoint", "idle_ticks", "in_room", "inflight",
-        "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks", "solo",
-        "worker_id",
+        "blocked", "closing", "cls", "done_count", "doomed", "ending", "endpoint", "idle_ticks", "has_free_slot",
+        "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
+        "solo", "worker_id",
     )  # fmt: skip
 
     def __init__(
@@ -84,7 +84,7 @@ class Lease:
         self.ending = False
         """Its worker is about to be killed on purpose. The lease takes no tasks, and ends with the worker."""
         self.solo = False
-        self.in_room = False
+        self.has_free_slot = False
         self.done_count = 0
         self.seen_count = -1
         self.slow_ticks = 0
@@ -279,7 +279,7 @@ class TaskDispatcher:
         if cls.room:
             self.pump(cls)
         if cls.queue:
-            self._ask(cls)
+            self._raise_demand(cls)
 
     def enqueue_first(self, task: TaskRecord) -> None:
         """A backup, whose task has already waited its turn."""
@@ -288,7 +288,7 @@ class TaskDispatcher:
         cls.index.clear()
         self.pump(cls)
         if cls.queue:
-            self._ask(cls)
+            self._raise_demand(cls)
 
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
         """Puts returned tasks at the front, in order, except cancelled ones."""
@@ -305,9 +305,9 @@ class TaskDispatcher:
         for cls in touched.values():
             self.pump(cls)
             if cls.queue:
-                self._ask(cls)
+                self._raise_demand(cls)
 
-    def _ask(self, cls: ClassQueue) -> None:
+    def _raise_demand(self, cls: ClassQueue) -> None:
         """Raises the demand when the queue has outgrown it. Only doublings are sent at once, so a burst needs few
         messages. The rest is sent when the caller blocks, or at the next tick.
         """
@@ -333,9 +333,9 @@ class TaskDispatcher:
         while queue and room:
             lease = room[0]
             inflight = lease.inflight
-            if not lease.in_room or lease.load_us >= work_us or len(inflight) >= depth:
+            if not lease.has_free_slot or lease.load_us >= work_us or len(inflight) >= depth:
                 room.popleft()
-                lease.in_room = False
+                lease.has_free_slot = False
                 continue
             task = queue[0]
             if lease.only is not None and task.function is not lease.only:
@@ -351,7 +351,7 @@ class TaskDispatcher:
                 lease.solo = True
             queue.popleft()
             if cancelled:
-                cancelled = self._pass_over(cls)
+                cancelled = self._skip_cancelled(cls)
             passed = 0
             inflight[task.task_id] = task
             mean_us = task.function.mean_us
@@ -360,11 +360,11 @@ class TaskDispatcher:
             pushes.append((lease, task))
             if lease.solo or lease.load_us >= work_us or len(inflight) >= depth:
                 room.popleft()
-                lease.in_room = False
+                lease.has_free_slot = False
             elif len(room) > 1:
                 room.rotate(-1)
 
-    def _pass_over(self, cls: ClassQueue) -> int:
+    def _skip_cancelled(self, cls: ClassQueue) -> int:
         """Drops cancelled tasks from the front of a queue; returns how many are left behind it."""
         queue = cls.queue
         while queue and queue[0].cancelled:
@@ -403,7 +403,7 @@ class TaskDispatcher:
         cls: ClassQueue = task.cls
         task.cancelled = True
         cls.cancelled += 1
-        self._pass_over(cls)
+        self._skip_cancelled(cls)
         if cls.cancelled > 32 and cls.cancelled * 2 > len(cls.queue):
             live = [each for each in cls.queue if not each.cancelled]
             cls.queue.clear()
@@ -417,7 +417,7 @@ class TaskDispatcher:
     def end_worker(self, lease: Lease) -> None:
         """Marks a lease whose worker is about to be killed on purpose."""
         lease.ending = True
-        self._leave_room(lease)
+        self._mark_full(lease)
 
     def spare_worker(self, lease: Lease) -> None:
         """Undoes `end_worker`."""
@@ -427,8 +427,8 @@ class TaskDispatcher:
         if lease.closing:
             if not lease.inflight:
                 self.give_back(lease)
-        elif not lease.in_room and not lease.blocked and lease.load_us < self.pipeline_work_us:
-            lease.in_room = True
+        elif not lease.has_free_slot and not lease.blocked and lease.load_us < self.pipeline_work_us:
+            lease.has_free_slot = True
             lease.cls.room.append(lease)
             self.pump(lease.cls)
 
@@ -455,8 +455,8 @@ class TaskDispatcher:
         if lease.closing or lease.ending:
             if not lease.inflight and not lease.ending:
                 self.give_back(lease)
-        elif not lease.in_room and lease.load_us < self.pipeline_work_us:
-            lease.in_room = True
+        elif not lease.has_free_slot and lease.load_us < self.pipeline_work_us:
+            lease.has_free_slot = True
             cls.room.append(lease)
         if cls.queue and cls.room:
             self.pump(cls)
@@ -477,8 +477,8 @@ class TaskDispatcher:
                 pass
             elif lease.closing:
                 self.give_back(lease)
-            elif not lease.in_room:
-                lease.in_room = True
+            elif not lease.has_free_slot:
+                lease.has_free_slot = True
                 lease.cls.room.append(lease)
         self.requeue(tasks)
 
@@ -493,10 +493,10 @@ class TaskDispatcher:
 
     def _block(self, lease: Lease) -> None:
         lease.blocked = True
-        self._leave_room(lease)
+        self._mark_full(lease)
 
-    def _leave_room(self, lease: Lease) -> None:
-        lease.in_room = False
+    def _mark_full(self, lease: Lease) -> None:
+        lease.has_free_slot = False
         if lease in lease.cls.room:
             lease.cls.room.remove(lease)
 
@@ -517,7 +517,7 @@ class TaskDispatcher:
         if not cls.queue and (early or len(cls.leases) > cls.want):
             self.give_back(lease)
             return
-        lease.in_room = True
+        lease.has_free_slot = True
         cls.room.append(lease)
         self.pump(cls)
 
@@ -539,7 +539,7 @@ class TaskDispatcher:
     def close(self, lease: Lease) -> None:
         """Returns the lease once its running tasks are done."""
         lease.closing = True
-        self._leave_room(lease)
+        self._mark_full(lease)
         if not lease.inflight and not lease.ending:
             self.give_back(lease)
 
@@ -556,8 +556,8 @@ class TaskDispatcher:
     def _remove(self, lease: Lease) -> None:
         self.leases.pop(lease.lease_id, None)
         lease.cls.leases.pop(lease.lease_id, None)
-        if lease.in_room:
-            lease.in_room = False
+        if lease.has_free_slot:
+            lease.has_free_slot = False
             if lease in lease.cls.room:
                 lease.cls.room.remove(lease)
 
@@ -579,10 +579,10 @@ class TaskDispatcher:
         The lease is not returned: it ends with the worker, which must not be leased again meanwhile.
         """
         task = lease.inflight.pop(task_id, None)
-        unbegun = list(lease.inflight.values())
+        unstarted = list(lease.inflight.values())
         lease.inflight.clear()
         self._remove(lease)
-        self.requeue(unbegun)
+        self.requeue(unstarted)
         return task
 
     def reclaim(self, lease_id: int) -> None:

@@ -73,7 +73,7 @@ class Died(NamedTuple):
 Effect: TypeAlias = AskNode | AskService | TryAgain | Died
 
 
-class _Doubt:
+class _Suspect:
     __slots__ = ("endpoint", "node_id", "refusals", "why", "word")
 
     def __init__(self, endpoint: str) -> None:
@@ -87,12 +87,12 @@ class _Doubt:
 class Lives:
     """Decides which peers are dead, from connection failures and the reports of the node and the GCS."""
 
-    __slots__ = ("_doubts", "dead", "effects")
+    __slots__ = ("_suspects", "dead", "effects")
 
     def __init__(self) -> None:
         self.dead: dict[bytes, str] = {}
         """The cause of death, by worker id."""
-        self._doubts: dict[bytes, _Doubt] = {}
+        self._suspects: dict[bytes, _Suspect] = {}
         self.effects: list[Effect] = []
 
     def take_effects(self) -> list[Effect]:
@@ -104,66 +104,66 @@ class Lives:
         """Reports a broken or failed connection to the process; `refused`: nothing listens there."""
         if worker_id in self.dead:
             return
-        doubt = self._doubts.get(worker_id)
-        if doubt is None:
-            doubt = self._doubts[worker_id] = _Doubt(endpoint)
+        suspect = self._suspects.get(worker_id)
+        if suspect is None:
+            suspect = self._suspects[worker_id] = _Suspect(endpoint)
             self.effects.append(AskNode(worker_id, endpoint))
-        doubt.why = why
-        doubt.node_id = node_id or doubt.node_id
-        doubt.refusals = doubt.refusals + 1 if refused else 0
-        self._judge(worker_id, doubt)
+        suspect.why = why
+        suspect.node_id = node_id or suspect.node_id
+        suspect.refusals = suspect.refusals + 1 if refused else 0
+        self._decide(worker_id, suspect)
 
     def found(self, worker_id: bytes) -> None:
         """Reports a connection, so the process is alive. Other lost connections are redialled now, since the node's
         answer would be ignored.
         """
-        doubt = self._doubts.pop(worker_id, None)
-        if doubt is not None and doubt.word is None:
+        suspect = self._suspects.pop(worker_id, None)
+        if suspect is not None and suspect.word is None:
             self.effects.append(TryAgain(worker_id))
 
     def moved(self, worker_id: bytes, endpoint: str) -> None:
         """The process's successor is at this endpoint. The node that was asked may have exited without answering."""
-        doubt = self._doubts.get(worker_id)
-        if doubt is not None and doubt.endpoint != endpoint:
-            doubt.endpoint, doubt.refusals = endpoint, 0
+        suspect = self._suspects.get(worker_id)
+        if suspect is not None and suspect.endpoint != endpoint:
+            suspect.endpoint, suspect.refusals = endpoint, 0
             self.effects.append(AskNode(worker_id, endpoint))
 
     def doubted(self, there: Callable[[str], bool]) -> set[bytes]:
         """The suspected processes whose endpoint matches `there`."""
-        return {worker_id for worker_id, doubt in self._doubts.items() if there(doubt.endpoint)}
+        return {worker_id for worker_id, suspect in self._suspects.items() if there(suspect.endpoint)}
 
     def node_says(self, worker_id: bytes, word: Word, why: str = "") -> None:
         """Handles this node's answer or update."""
         if word is Word.GONE:
-            self._bury(worker_id, why)
+            self._declare_dead(worker_id, why)
             return
-        doubt = self._doubts.get(worker_id)
-        if doubt is not None:
-            doubt.word = word
-            self._judge(worker_id, doubt)
+        suspect = self._suspects.get(worker_id)
+        if suspect is not None:
+            suspect.word = word
+            self._decide(worker_id, suspect)
             if word is Word.UNKNOWN and worker_id not in self.dead:
-                self.effects.append(AskService(worker_id, doubt.node_id))
+                self.effects.append(AskService(worker_id, suspect.node_id))
 
     def service_says(self, worker_id: bytes, why: str) -> None:
         """Handles the GCS's report that the process or its node is dead."""
-        self._bury(worker_id, why)
+        self._declare_dead(worker_id, why)
 
-    def _judge(self, worker_id: bytes, doubt: _Doubt) -> None:
-        if doubt.refusals and doubt.word is Word.UNKNOWN:
-            self._bury(worker_id, f"its process is gone ({doubt.why})")
-        elif doubt.refusals > REFUSALS_MAX and doubt.word is Word.HERE:
-            self._bury(worker_id, "its process is there, but takes no connections any more")
-        elif doubt.word is not None:
+    def _decide(self, worker_id: bytes, suspect: _Suspect) -> None:
+        if suspect.refusals and suspect.word is Word.UNKNOWN:
+            self._declare_dead(worker_id, f"its process is gone ({suspect.why})")
+        elif suspect.refusals > REFUSALS_MAX and suspect.word is Word.HERE:
+            self._declare_dead(worker_id, "its process is there, but takes no connections any more")
+        elif suspect.word is not None:
             self.effects.append(TryAgain(worker_id))
 
-    def _bury(self, worker_id: bytes, why: str) -> None:
+    def _declare_dead(self, worker_id: bytes, why: str) -> None:
         if worker_id in self.dead:
             return
-        doubt = self._doubts.pop(worker_id, None)
+        suspect = self._suspects.pop(worker_id, None)
         self.dead[worker_id] = why
         if len(self.dead) > DEAD_MAX:
             del self.dead[next(iter(self.dead))]
-        self.effects.append(Died(worker_id, doubt.endpoint if doubt is not None else "", why))
+        self.effects.append(Died(worker_id, suspect.endpoint if suspect is not None else "", why))
 
 
 def pause_ms(tries: int) -> float:

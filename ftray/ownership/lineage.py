@@ -20,7 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-FORGOTTEN_MAX = 100_000
+EVICTED_MAX = 100_000
 """How many evicted task ids are remembered."""
 
 
@@ -36,7 +36,7 @@ ALL_RETURNS = Yielded()
 """For a task with a fixed number of returns."""
 
 
-class Remembered:
+class LineageEntry:
     """A finished task in the lineage."""
 
     __slots__ = ("held", "needed_by", "needs", "runs", "size", "task", "task_id", "yielded")
@@ -59,42 +59,42 @@ class Remembered:
 class Lineage:
     """The graph of one owner's finished tasks. An object id has 20 bytes; the first 16 are its task's id."""
 
-    __slots__ = ("_bytes", "_forgotten", "bytes_max", "tasks")
+    __slots__ = ("_bytes", "_evicted", "bytes_max", "tasks")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.tasks: OrderedDict[bytes, Remembered] = OrderedDict()
+        self.tasks: OrderedDict[bytes, LineageEntry] = OrderedDict()
         self._bytes = 0
-        self._forgotten: OrderedDict[bytes, None] = OrderedDict()
+        self._evicted: OrderedDict[bytes, None] = OrderedDict()
 
-    def of(self, object_id: bytes) -> Remembered | None:
+    def of(self, object_id: bytes) -> LineageEntry | None:
         """The task that produced an object, if it is in the lineage."""
         return self.tasks.get(object_id[:16])
 
-    def maker(self, object_id: bytes) -> Remembered | None:
+    def producer(self, object_id: bytes) -> LineageEntry | None:
         """Like `of`, for a referenced object, but only if a rerun would produce it."""
         found = self.tasks.get(object_id[:16])
         return found if found is not None and object_id in found.held else None
 
-    def was_forgotten(self, object_id: bytes) -> bool:
+    def was_evicted(self, object_id: bytes) -> bool:
         """Whether the object's lineage was evicted for lack of space."""
-        return object_id[:16] in self._forgotten
+        return object_id[:16] in self._evicted
 
     def keep(
         self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes],
         yielded: Yielded = ALL_RETURNS,
-    ) -> list[Remembered]:  # fmt: skip
+    ) -> list[LineageEntry]:  # fmt: skip
         """Records a finished task or rerun, and its stored, referenced results. `needs` must be results of tasks in the
         lineage. Returns the tasks removed as a result.
         """
         wanted = tuple(needs)
         former = self.tasks.pop(task_id, None)
-        made = self.tasks[task_id] = Remembered(task_id, task, size, wanted, yielded)
+        made = self.tasks[task_id] = LineageEntry(task_id, task, size, wanted, yielded)
         made.held.update(results)
         self._bytes += size
         for object_id in wanted:
             self.tasks[object_id[:16]].needed_by.add(task_id)
-        gone: list[Remembered] = []
+        gone: list[LineageEntry] = []
         if former is not None:
             self._bytes -= former.size
             made.needed_by = former.needed_by
@@ -105,13 +105,13 @@ class Lineage:
                     self._unneeded(task_id, object_id, gone)
         while self._bytes > self.bytes_max and self.tasks:
             oldest = next(iter(self.tasks.values()))
-            self._forgotten[oldest.task_id] = None
-            if len(self._forgotten) > FORGOTTEN_MAX:
-                self._forgotten.popitem(last=False)
+            self._evicted[oldest.task_id] = None
+            if len(self._evicted) > EVICTED_MAX:
+                self._evicted.popitem(last=False)
             self._forget(oldest, gone)
         return gone
 
-    def restore(self, tasks: Iterable[Remembered]) -> None:
+    def restore(self, tasks: Iterable[LineageEntry]) -> None:
         """Fills an empty lineage with that of a former process."""
         self.tasks.update((found.task_id, found) for found in tasks)
         for found in self.tasks.values():
@@ -119,38 +119,38 @@ class Lineage:
             for object_id in found.needs:
                 self.tasks[object_id[:16]].needed_by.add(found.task_id)
 
-    def evict(self, found: Remembered) -> list[Remembered]:
+    def evict(self, found: LineageEntry) -> list[LineageEntry]:
         """Evicts a task. Returns all tasks removed with it."""
-        gone: list[Remembered] = []
+        gone: list[LineageEntry] = []
         self._forget(found, gone)
         return gone
 
-    def freed(self, object_id: bytes) -> list[Remembered]:
+    def freed(self, object_id: bytes) -> list[LineageEntry]:
         """Records that a result was freed. Returns the tasks removed as a result."""
         found = self.tasks.get(object_id[:16])
-        gone: list[Remembered] = []
+        gone: list[LineageEntry] = []
         if found is not None:
             found.held.discard(object_id)
             self._look(found, gone)
         return gone
 
-    def ran(self, task_id: bytes) -> list[Remembered]:
+    def ran(self, task_id: bytes) -> list[LineageEntry]:
         """Records the end of a rerun. Returns the tasks removed as a result."""
         found = self.tasks.get(task_id)
-        gone: list[Remembered] = []
+        gone: list[LineageEntry] = []
         if found is not None:
             found.runs = False
             self._look(found, gone)
         return gone
 
-    def plan(self, object_id: bytes, is_there: Callable[[bytes], bool]) -> list[Remembered]:
+    def plan(self, object_id: bytes, is_there: Callable[[bytes], bool]) -> list[LineageEntry]:
         """The tasks to rerun for a lost result: those of missing arguments first, its own last.
 
         Empty if it is already being reconstructed. Raises KeyError if the task is not in the lineage.
         """
-        order: list[Remembered] = []
+        order: list[LineageEntry] = []
         seen: set[bytes] = set()
-        stack: list[tuple[Remembered, bool]] = [(self.tasks[object_id[:16]], False)]
+        stack: list[tuple[LineageEntry, bool]] = [(self.tasks[object_id[:16]], False)]
         while stack:
             found, ready = stack.pop()
             if ready:
@@ -165,9 +165,9 @@ class Lineage:
                     stack.append((self.tasks[each[:16]], False))
         return order
 
-    def inputs_at_risk(self, lost: Iterable[bytes]) -> dict[bytes, list[tuple[bytes, Remembered]]]:
+    def inputs_at_risk(self, lost: Iterable[bytes]) -> dict[bytes, list[tuple[bytes, LineageEntry]]]:
         """The inputs that reconstructing these results may need, each with its consumer, by the task that made it."""
-        inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
+        inputs: dict[bytes, list[tuple[bytes, LineageEntry]]] = {}
         seen = {found.task_id: found for object_id in lost if (found := self.of(object_id)) is not None}
         left = list(seen.values())
         while left:
@@ -182,17 +182,17 @@ class Lineage:
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
-    def _look(self, found: Remembered, gone: list[Remembered]) -> None:
+    def _look(self, found: LineageEntry, gone: list[LineageEntry]) -> None:
         if not found.held and not found.needed_by and not found.runs:
             self._forget(found, gone)
 
-    def _unneeded(self, task_id: bytes, object_id: bytes, gone: list[Remembered]) -> None:
+    def _unneeded(self, task_id: bytes, object_id: bytes, gone: list[LineageEntry]) -> None:
         found = self.tasks.get(object_id[:16])
         if found is not None:
             found.needed_by.discard(task_id)
             self._look(found, gone)
 
-    def _forget(self, first: Remembered, gone: list[Remembered]) -> None:
+    def _forget(self, first: LineageEntry, gone: list[LineageEntry]) -> None:
         """Removes a task, the tasks kept only for it, and the tasks that need it and so cannot rerun."""
         left = [first]
         while left:
@@ -203,7 +203,7 @@ class Lineage:
             gone.append(found)
             for task_id in sorted(found.needed_by):
                 if task_id in self.tasks:
-                    self._forgotten[task_id] = None
+                    self._evicted[task_id] = None
                     left.append(self.tasks[task_id])
             for object_id in found.needs:
                 other = self.tasks.get(object_id[:16])

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
-from ftray.ownership.lineage import Lineage, Remembered, Yielded
+from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
 from ftray.ownership.objects import Resolution
 from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.references import Entry, ReferenceTable
@@ -36,7 +36,7 @@ class Rerun:
 
     __slots__ = ("closed", "error", "last_needed", "passed", "provisional", "staged", "submitted", "task", "yielded")
 
-    def __init__(self, task: TaskRecord, found: Remembered, provisional: bytes | None) -> None:
+    def __init__(self, task: TaskRecord, found: LineageEntry, provisional: bytes | None) -> None:
         self.task = task
         self.provisional = provisional
         """The suspect node for whose objects it was started, until that node is dead."""
@@ -67,15 +67,15 @@ class Loss:
     def __init__(self) -> None:
         self.objects: set[bytes] = set()
         """The objects that were on the node and have not been freed."""
-        self.inputs: dict[bytes, list[tuple[bytes, Remembered]]] = {}
+        self.inputs: dict[bytes, list[tuple[bytes, LineageEntry]]] = {}
         """See `Lineage.inputs_at_risk`."""
-        self.retained: dict[Remembered, list[bytes]] = {}
+        self.retained: dict[LineageEntry, list[bytes]] = {}
         """The inputs that each consumer holds because of this loss."""
         self.failed: dict[bytes, object] = {}
         """The errors of reruns, by task. These are not tried again for this loss, unless a suspect node then dies."""
 
 
-class Rebuilds:
+class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
     __slots__ = ("_lineage", "_on_revived", "_table", "losses", "runs")
@@ -95,7 +95,7 @@ class Rebuilds:
         kept: list[bytes] = []
         repeatable = may_rerun(record := task.for_lineage(()))
         for object_id in task.holds if repeatable else ():
-            if self._can_rebuild(object_id):
+            if self._can_reconstruct(object_id):
                 needs[object_id] = None
             else:
                 kept.append(object_id)
@@ -109,11 +109,11 @@ class Rebuilds:
         self.forget(gone if former is None else (former, *gone))
         return len(needs)
 
-    def _can_rebuild(self, object_id: bytes) -> bool:
-        found, run = self._lineage.maker(object_id), self.runs.get(object_id[:16])
+    def _can_reconstruct(self, object_id: bytes) -> bool:
+        found, run = self._lineage.producer(object_id), self.runs.get(object_id[:16])
         return found is not None and may_rerun(found.task if run is None else run.task)
 
-    def forget(self, gone: Iterable[Remembered]) -> None:
+    def forget(self, gone: Iterable[LineageEntry]) -> None:
         """Releases the arguments of tasks that have left the lineage."""
         for each in gone:
             holds, each.task.holds = each.task.holds, ()
@@ -121,7 +121,7 @@ class Rebuilds:
 
     # --- reruns ------------------------------------------------------------------------------------------------------
 
-    def begin(self, found: Remembered, provisional: bytes | None) -> TaskRecord:
+    def begin(self, found: LineageEntry, provisional: bytes | None) -> TaskRecord:
         """Returns the record to submit. The producers of its freed arguments must be running."""
         task: TaskRecord = replace(found.task, holds=(*found.task.holds, *found.needs), rerun=True)
         task.spend_node_retry()
@@ -162,7 +162,7 @@ class Rebuilds:
         loss = self.losses.setdefault(node_id, Loss())
         loss.objects, loss.failed = set(object_ids), {}
         loss.inputs = {}
-        present: list[tuple[bytes, Remembered]] = []
+        present: list[tuple[bytes, LineageEntry]] = []
         for task_id, inputs in self._lineage.inputs_at_risk(object_ids).items():
             for pair in inputs:
                 if task_id in self.runs or pair[0] in self._table.entries:
@@ -176,8 +176,8 @@ class Rebuilds:
         for loss in self.losses.values():
             self._retain(loss, [pair for task_id in task_ids for pair in loss.inputs.pop(task_id, ())])
 
-    def _retain(self, loss: Loss, inputs: Iterable[tuple[bytes, Remembered]]) -> None:
-        wanted: dict[Remembered, list[bytes]] = {}
+    def _retain(self, loss: Loss, inputs: Iterable[tuple[bytes, LineageEntry]]) -> None:
+        wanted: dict[LineageEntry, list[bytes]] = {}
         for object_id, consumer in inputs:
             if self._is_current(consumer) and not consumer.runs:
                 wanted.setdefault(consumer, []).append(object_id)
@@ -193,5 +193,5 @@ class Rebuilds:
                 consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(inputs)).elements())
                 self._table.remove_submitted(inputs)
 
-    def _is_current(self, found: Remembered) -> bool:
+    def _is_current(self, found: LineageEntry) -> bool:
         return self._lineage.tasks.get(found.task_id) is found

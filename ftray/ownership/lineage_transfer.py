@@ -14,7 +14,7 @@ import msgspec
 
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
-from ftray.ownership.lineage import Lineage, Remembered, Yielded
+from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.placement import Where
 
@@ -125,7 +125,7 @@ def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int,
 
 def make_tasks(
     packed: PackedLineage, classes: Mapping[int, ClassQueue], actor: Callable[[bytes, str], ActorCalls]
-) -> Iterable[Remembered]:
+) -> Iterable[LineageEntry]:
     """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
     functions: dict[_Function, FunctionInfo] = {}
     for each in packed.tasks:
@@ -139,6 +139,6 @@ def make_tasks(
             actor=actor(*each.actor) if each.actor is not None else None,
             **{name: getattr(each, name) for name in _COPIED},
         )  # fmt: skip
-        found = Remembered(each.task_id, task, each.size, each.needs, each.yielded)
+        found = LineageEntry(each.task_id, task, each.size, each.needs, each.yielded)
         found.held.update(each.held)
         yield found

@@ -25,10 +25,10 @@ M = TypeVar("M")
 class Outbox(Generic[M]):
     """The resend buffer for one peer."""
 
-    __slots__ = ("_first", "_marks", "_told")
+    __slots__ = ("_first", "_marks", "_buffered")
 
     def __init__(self) -> None:
-        self._told: deque[M] = deque()
+        self._buffered: deque[M] = deque()
         self._first = 0
         """How many were dropped from the front."""
         self._marks: deque[int] = deque()
@@ -36,12 +36,12 @@ class Outbox(Generic[M]):
 
     def tell(self, message: M) -> bool:
         """Buffers a message. Returns whether a request is due, so that its reply can trim the buffer."""
-        self._told.append(message)
-        return len(self._told) >= ASK_EVERY and not self._marks
+        self._buffered.append(message)
+        return len(self._buffered) >= ASK_EVERY and not self._marks
 
     def asked(self) -> None:
         """Records that a request was sent."""
-        self._marks.append(self._first + len(self._told))
+        self._marks.append(self._first + len(self._buffered))
 
     def answered(self) -> None:
         """Drops the messages that precede the oldest request, now answered."""
@@ -49,13 +49,13 @@ class Outbox(Generic[M]):
             arrived = self._marks.popleft() - self._first
             self._first += arrived
             for _ in range(arrived):
-                self._told.popleft()
+                self._buffered.popleft()
 
     def restore(self, told: deque[M]) -> None:
         """Takes over the buffer of the process that this one succeeds."""
-        self._told = told
+        self._buffered = told
 
     def again(self) -> list[M]:
         """The messages to send first on a new connection. The caller must resend unanswered requests."""
         self._marks.clear()
-        return list(self._told)
+        return list(self._buffered)

@@ -37,15 +37,17 @@ class Need(enum.IntEnum):
     SURE = 2
 
 
-def is_needed(worker_id: bytes, wills: Mapping[bytes, Collection[bytes]], fate: Callable[[bytes], Need]) -> Need:
-    """Whether a process needs a successor. `wills` has the holders of each exited process without one; `fate` covers
-    all other processes. Exited processes that hold only each other's objects need none.
+def is_needed(
+    worker_id: bytes, holders_of: Mapping[bytes, Collection[bytes]], need_of: Callable[[bytes], Need]
+) -> Need:
+    """Whether a process needs a successor. `holders_of` has the holders of each exited process without one; `need_of`
+    covers all other processes. Exited processes that hold only each other's objects need none.
     """
     found, seen, ahead = Need.NONE, {worker_id}, [worker_id]
     while ahead:
-        for holder in wills[ahead.pop()]:
-            if holder not in wills:
-                found = max(found, fate(holder))
+        for holder in holders_of[ahead.pop()]:
+            if holder not in holders_of:
+                found = max(found, need_of(holder))
                 if found is Need.SURE:
                     return found
             elif holder not in seen:

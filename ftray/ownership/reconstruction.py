@@ -13,8 +13,8 @@ Rules
   object returns to its old location. Actor calls are not repeated for that.
 - An object on a dead node is *stranded*. It is reconstructed when a `get` or a task needs it.
 - A reconstructed object gets a spare copy on the owner's node. Otherwise a job would repeat the same work for ever
-  where nodes live for less time than it takes. For `WARY_MS` after a loss so does a result that was made from several
-  others: in a shuffle, the whole previous stage would run again for it.
+  where nodes live for less time than it takes. For `PRECAUTION_MS` after a loss so does a result that was made from
+  several others: in a shuffle, the whole previous stage would run again for it.
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
   object that it has not delivered fails or is recovered anew. So no object stays pending for ever.
 - The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
@@ -32,7 +32,7 @@ from typing import NamedTuple
 from ftray.exceptions import FtrayError
 from ftray.ids import short
 from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
-from ftray.ownership.lineage_references import Rebuilds, Rerun
+from ftray.ownership.lineage_references import LineageReferences, Rerun
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
 from ftray.ownership.recovery_effects import (
     Abandon,
@@ -51,7 +51,7 @@ from ftray.ownership.references import ReferenceTable
 from ftray.ownership.streams import item_id, item_index
 from ftray.ownership.tasks import TaskRecord
 
-WARY_MS = 60_000.0
+PRECAUTION_MS = 60_000.0
 
 
 class Missing(NamedTuple):
@@ -85,8 +85,8 @@ class Reconstruction:
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
         """By unfinished task: results that moved before they were reported, each with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
-        self._rebuilds = Rebuilds(self.lineage, table, self._on_revived)
-        self._wary_until_ms = 0.0
+        self._references = LineageReferences(self.lineage, table, self._on_revived)
+        self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
         """Starts to record lineage."""
@@ -98,17 +98,17 @@ class Reconstruction:
         nodes whose objects are lost, and why.
         """
         lost = {**self.stranded, **{x: each for x, each in self._missing.items() if self.is_lost(x)}}
-        for run in list(self._rebuilds.runs.values()):
+        for run in list(self._references.runs.values()):
             self._undo(run)
-        for node_id in list(self._rebuilds.losses):
-            self._rebuilds.on_reachable(node_id)
+        for node_id in list(self._references.losses):
+            self._references.on_reachable(node_id)
         for object_id in filter(self.is_lost, lost):
             self._states.resolve(object_id, self._entries[object_id], lost[object_id].location, wake=False)
         self.awaited.clear()
         self._to_search.clear()
         for found in list(self.lineage.tasks.values()):
             if not can_transfer(found.task):
-                self._rebuilds.forget(self.lineage.evict(found))
+                self._references.forget(self.lineage.evict(found))
         self.suspects = frozenset()
         return {missing.location.node_id: missing.why for missing in self.stranded.values()}
 
@@ -125,7 +125,7 @@ class Reconstruction:
 
     def _run_of(self, task: TaskRecord) -> Rerun | None:
         """None for a first run, and for a rerun that was abandoned."""
-        run = self._rebuilds.runs.get(task.task_id)
+        run = self._references.runs.get(task.task_id)
         return run if run is not None and run.task is (task.original or task) else None
 
     def may_be_on(self, object_id: bytes, node_id: bytes) -> bool:
@@ -211,7 +211,7 @@ class Reconstruction:
 
     def _end_first_run(self, task: TaskRecord, now_ms: float, yielded: Yielded) -> None:
         results = self._results(task, yielded.items) if self.enabled and not task.cancelled else []
-        if results and self._rebuilds.remember(task, results, yielded) > 1 and now_ms < self._wary_until_ms:
+        if results and self._references.remember(task, results, yielded) > 1 and now_ms < self._precaution_until_ms:
             self.effects.append(CopyToOwner(tuple(results)))
         for object_id in self._take_awaited(task.task_id):
             self._recover(object_id)
@@ -228,17 +228,17 @@ class Reconstruction:
             error = self._end_replay(run, items, error)
         if error is None:
             results = self._results(task, run.yielded.items)
-            self._rebuilds.remember(task, results, run.yielded)
+            self._references.remember(task, results, run.yielded)
             self.effects.append(CopyToOwner(tuple(results)))
         elif not task.cancelled and not run.passed:
-            for loss in self._rebuilds.losses.values():
+            for loss in self._references.losses.values():
                 loss.failed[task.task_id] = error
-        self._rebuilds.end(run)
+        self._references.end(run)
         for object_id in self._take_awaited(task.task_id):
             if error is None or item_index(object_id, task.num_returns) < run.passed:
                 self._recover(object_id)  # it was needed only after the task had passed it
             else:
-                self._give_up(object_id, error)
+                self._on_not_reproduced(object_id, error)
         if run.provisional is not None:
             holds, task.holds = task.holds, ()
             self._table.remove_submitted(holds)
@@ -279,7 +279,7 @@ class Reconstruction:
         left = list(task_ids)
         while left:
             task_id = left.pop()
-            run = self._rebuilds.runs.get(task_id)
+            run = self._references.runs.get(task_id)
             if run is None or run.provisional is None:
                 continue
             if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
@@ -289,7 +289,7 @@ class Reconstruction:
 
     def _undo(self, run: Rerun) -> None:
         self._discard_staged(run)
-        self._rebuilds.undo(run)
+        self._references.undo(run)
         self._apply_early_moves(run.task.task_id)
         if run.submitted:
             self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
@@ -299,7 +299,7 @@ class Reconstruction:
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         """An object that was stored on this node, or is in `moved`, has no references left."""
         self.effects.append(FreeCopies(object_id, None if object_id in self.moved else node_id))
-        if self._rebuilds.runs and (run := self._rebuilds.runs.get(object_id[:16])) is not None:
+        if self._references.runs and (run := self._references.runs.get(object_id[:16])) is not None:
             run.staged.pop(object_id, None)
         if object_id in self._entries:
             return  # it has been revived since
@@ -307,12 +307,12 @@ class Reconstruction:
             self.moved.discard(object_id)
             self.stranded.pop(object_id, None)
             self._missing.pop(object_id, None)
-            for lost_node, loss in list(self._rebuilds.losses.items()):
+            for lost_node, loss in list(self._references.losses.items()):
                 loss.objects.discard(object_id)
                 if not loss.objects and lost_node not in self.suspects:
-                    del self._rebuilds.losses[lost_node]
+                    del self._references.losses[lost_node]
         if self.enabled:
-            self._rebuilds.forget(self.lineage.freed(object_id))
+            self._references.forget(self.lineage.freed(object_id))
 
     def _on_revived(self, object_id: bytes) -> None:
         self.stranded.pop(object_id, None)
@@ -388,7 +388,7 @@ class Reconstruction:
         self._states.fail(object_id, entry, error, wake=False)
         self.effects.append(Wake(object_id, entry))
 
-    def _give_up(self, object_id: bytes, error: object) -> None:
+    def _on_not_reproduced(self, object_id: bytes, error: object) -> None:
         """A rerun has not made the object. It fails unless its node may come back."""
         missing = self._missing.get(object_id)
         if missing is not None and missing.location.node_id in self.suspects:
@@ -401,13 +401,13 @@ class Reconstruction:
     def on_node_dead(self, node_id: bytes, why: str, now_ms: float) -> int:
         """Returns the number of owned objects that were on the node."""
         self.suspects -= {node_id}
-        for run in self._rebuilds.runs.values():
+        for run in self._references.runs.values():
             if run.provisional == node_id:
                 run.provisional = None
         count = self._strand(node_id, why)
         self._prune_losses()
         if count:
-            self._wary_until_ms = now_ms + WARY_MS
+            self._precaution_until_ms = now_ms + PRECAUTION_MS
         return count
 
     def on_suspects(self, suspects: frozenset[bytes]) -> bool:
@@ -424,26 +424,26 @@ class Reconstruction:
                 self.stranded[object_id] = Missing(entry.value, why)
                 self.moved.add(object_id)
                 there.append(object_id)
-        self._rebuilds.on_lost(node_id, there)
+        self._references.on_lost(node_id, there)
         return len(there)
 
     def _prune_losses(self) -> None:
         """Forgets the dead nodes whose objects have all been reconstructed or freed."""
-        for node_id, loss in list(self._rebuilds.losses.items()):
+        for node_id, loss in list(self._references.losses.items()):
             if node_id not in self.suspects and not any(x in self.stranded or self.is_lost(x) for x in loss.objects):
-                del self._rebuilds.losses[node_id]
+                del self._references.losses[node_id]
 
     def _on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back, with its objects."""
         self.stranded = {x: each for x, each in self.stranded.items() if each.location.node_id != node_id}
-        self._rebuilds.on_reachable(node_id)
+        self._references.on_reachable(node_id)
         for task_id, object_ids in self.awaited.items():
             for object_id in filter(self.is_lost, object_ids):
                 if self._is_missing_on(object_id, node_id):
                     self._restore(object_id)
-                elif task_id not in self._rebuilds.runs:
+                elif task_id not in self._references.runs:
                     self._recover(object_id)  # the generator's backup, which was to yield it, may have lost its race
-        self._abandon_unneeded(self._rebuilds.runs)
+        self._abandon_unneeded(self._references.runs)
 
     # --- searching for copies ----------------------------------------------------------------------------------------
 
@@ -474,7 +474,7 @@ class Reconstruction:
     def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
         """A copy may be from another attempt. That is as good as a rerun's result, except for an item of a generator
         that has divided its data differently."""
-        run = self._rebuilds.runs.get(object_id[:16])
+        run = self._references.runs.get(object_id[:16])
         if run is not None and run.is_staging and copy != old:
             return False  # it may be an item of the replay, which does not count yet
         if copy.size != old.size:
@@ -500,24 +500,24 @@ class Reconstruction:
 
     def _reconstruct(self, object_id: bytes, node_id: bytes, why: str, provisional: bool = False) -> object:
         """Starts the reconstruction of a pending object, or returns the error why it is impossible."""
-        if object_id[:16] not in self._rebuilds.runs:
-            if self.lineage.maker(object_id) is None:
+        if object_id[:16] not in self._references.runs:
+            if self.lineage.producer(object_id) is None:
                 return self._await_item(object_id, node_id, why)
             plan = self.lineage.plan(object_id, self._entries.__contains__)
-            failed = loss.failed if (loss := self._rebuilds.losses.get(node_id)) is not None else {}
+            failed = loss.failed if (loss := self._references.losses.get(node_id)) is not None else {}
             for found in plan:
                 error = failed.get(found.task_id, retry_error(object_id, found.task, node_id, why))
                 if error is not None:
                     return error
             for found in plan:
-                self.effects.append(Resubmit(self._rebuilds.begin(found, node_id if provisional else None)))
-            self._rebuilds.retain_results([found.task_id for found in plan])
+                self.effects.append(Resubmit(self._references.begin(found, node_id if provisional else None)))
+            self._references.retain_results([found.task_id for found in plan])
         self._await(object_id)
         return None
 
     def _reconstruct_provisionally(self, object_id: bytes, node_id: bytes, why: str) -> bool:
         """Starts to reconstruct an object whose node may be alive. False if its readers have to wait for that node."""
-        found = self.lineage.maker(object_id)
+        found = self.lineage.producer(object_id)
         if found is None or node_id not in self.suspects:
             return False
         tasks = (found, *self.lineage.plan(object_id, self._entries.__contains__))

@@ -27,7 +27,7 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
         return ObjectLostError(name, why, node_id=node)
     if object_id[16:] == PUT_INDEX:
         return ObjectLostError(name, f"{why}; objects from ftray.put cannot be reconstructed", node_id=node)
-    if lineage.was_forgotten(object_id):
+    if lineage.was_evicted(object_id):
         limit = lineage.bytes_max
         text = f"{why}; its lineage was evicted because all lineage took more than {limit:,} bytes (lineage_bytes_max)"
         return ObjectReconstructionFailedLineageEvictedError(name, text, node_id=node)

@@ -200,7 +200,7 @@ class ReferenceTable:
         if not entry.pinned:
             entry.pinned = True
             if entry.owner is not None and entry.registration != LOST:
-                self._say(PinAtOwner, entry, object_id)
+                self._queue_to_owner(PinAtOwner, entry, object_id)
         return True
 
     # Borrowing: running tasks
@@ -463,7 +463,7 @@ class ReferenceTable:
         """Starts a registration, or joins the pending one; `cover` is released when it is answered."""
         if entry.registration == COVERED:
             entry.registration = REGISTERING
-            self._say(AddBorrower, entry, object_id)
+            self._queue_to_owner(AddBorrower, entry, object_id)
         if cover is not None:
             if isinstance(cover, Wait):
                 cover.remaining += 1
@@ -487,7 +487,9 @@ class ReferenceTable:
                 outer.covering -= 1
                 self.release(cover, outer)
 
-    def _say(self, kind: type[AddBorrower | RemoveBorrower | PinAtOwner], entry: Entry, object_id: bytes) -> None:
+    def _queue_to_owner(
+        self, kind: type[AddBorrower | RemoveBorrower | PinAtOwner], entry: Entry, object_id: bytes
+    ) -> None:
         """Queues a message to the owner, merged into the newest one if that has the same kind and owner."""
         owner = entry.owner
         assert owner is not None
@@ -517,7 +519,7 @@ class ReferenceTable:
 
     def release(self, object_id: bytes, entry: Entry) -> None:
         """Call after dropping a hold. If it was the last, releases the object and its contents."""
-        if self._let_go(object_id, entry) and entry.contains is not None:
+        if self._remove_entry(object_id, entry) and entry.contains is not None:
             self._release_contained(entry.contains)
 
     def _release_contained(self, object_ids: tuple[bytes, ...]) -> None:
@@ -527,10 +529,10 @@ class ReferenceTable:
             for object_id in batches.pop():
                 entry = self.entries[object_id]
                 entry.contained -= 1
-                if not entry.contained and self._let_go(object_id, entry) and entry.contains is not None:
+                if not entry.contained and self._remove_entry(object_id, entry) and entry.contains is not None:
                     batches.append(entry.contains)
 
-    def _let_go(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
         if (
             entry.local
             or entry.submitted
@@ -554,6 +556,6 @@ class ReferenceTable:
         if not ids:
             del self._borrowed_from[owner]
         if entry.registration == REGISTERED:
-            self._say(RemoveBorrower, entry, object_id)
+            self._queue_to_owner(RemoveBorrower, entry, object_id)
         self.effects.append(Forgot(object_id, entry))
         return True

@@ -28,7 +28,7 @@ DROPPED: Final = -1
 """In `StreamRead`: the stream has no reader."""
 FREE: Final = -2
 """In `StreamRead`: items count as read on arrival, and the configured limit replaces the task's own."""
-TELL_SHARE: Final = 8
+REPORT_SHARE: Final = 8
 """Reads are reported when they reach 1/TELL_SHARE of the window."""
 
 
@@ -61,7 +61,7 @@ class Window:
     """The worker's end, for one attempt. `told` may be called by any thread, the rest by the one that runs the
     generator: each field has one writer."""
 
-    __slots__ = ("_bytes", "_free_max", "_read", "_sizes", "_told", "bytes_max", "closed", "items_max", "sent")
+    __slots__ = ("_bytes", "_free_max", "_read", "_sizes", "_reported", "bytes_max", "closed", "items_max", "sent")
 
     def __init__(self, items_max: int, free_max: int, bytes_max: int) -> None:
         self.items_max = items_max
@@ -70,7 +70,7 @@ class Window:
         self.closed = False
         """There is no reader: close the generator."""
         self._free_max = free_max
-        self._told = 0
+        self._reported = 0
         self._read = 0
         self._sizes: deque[int] = deque()
         self._bytes = 0
@@ -78,7 +78,7 @@ class Window:
     def told(self, read: int) -> None:
         """Applies the owner's count of items read, or DROPPED, or FREE."""
         if read >= 0:
-            self._told = max(read, self._told)
+            self._reported = max(read, self._reported)
         elif read == FREE:
             self.items_max = max(self.items_max, self._free_max)
         else:
@@ -93,7 +93,7 @@ class Window:
 
     def has_room(self) -> bool:
         """Whether the generator may be resumed."""
-        told = self._told
+        told = self._reported
         if told != self._read:
             for _ in range(min(told, self.sent) - self._read):
                 self._bytes -= self._sizes.popleft()
@@ -105,7 +105,7 @@ class Stream:
     """The owner's end, over all attempts."""
 
     __slots__ = (
-        "_bytes_max", "_due", "_free_max", "_items_max", "_sizes", "_special", "_told", "_untold_bytes",
+        "_bytes_max", "_due", "_free_max", "_items_max", "_sizes", "_special", "_reported", "_unreported_bytes",
         "arrived", "attempt", "bounded", "dropped", "failed", "free", "left", "over", "read",
     )  # fmt: skip
 
@@ -128,8 +128,8 @@ class Stream:
         self._free_max = free_max
         self._bytes_max = bytes_max
         self._sizes: deque[int] = deque()
-        self._told = 0
-        self._untold_bytes = 0
+        self._reported = 0
+        self._unreported_bytes = 0
         self._special = 0
         self._due = False
 
@@ -141,7 +141,7 @@ class Stream:
             if attempt < self.attempt or self.over:
                 return SKIP
             self.attempt = attempt
-            self._told = 0
+            self._reported = 0
             self._special = 0
             self._due = attempt > 0
         if index < self.arrived or self.over:
@@ -151,11 +151,11 @@ class Stream:
         self.arrived += 1
         if self.left:
             self.read = self.arrived
-            self._untold_bytes += size
+            self._unreported_bytes += size
             return DISCARD
         self._sizes.append(size)
         if self.free:
-            self._untold_bytes += size
+            self._unreported_bytes += size
         return TAKE
 
     def end(self, yielded: int) -> bool:
@@ -182,14 +182,14 @@ class Stream:
         if self._sizes:  # an error has no size
             size = self._sizes.popleft()
             if not self.free:
-                self._untold_bytes += size
+                self._unreported_bytes += size
         return index
 
     def lift(self) -> None:
         """A caller waits for the end: from now on arrival counts as reading."""
         if not self.free:
             self.free = True
-            self._untold_bytes += sum(self._sizes)
+            self._unreported_bytes += sum(self._sizes)
             self._items_max = max(self._items_max, self._free_max)
 
     def leave(self) -> range:
@@ -207,8 +207,8 @@ class Stream:
 
     # --- to the worker -----------------------------------------------------------------------------------------------
 
-    def say(self, hungry: bool, keep_open: bool = False) -> int | None:
-        """The next `StreamRead` value for the current attempt's worker, or None. `hungry`: the reader is waiting.
+    def say(self, reader_waits: bool, keep_open: bool = False) -> int | None:
+        """The next `StreamRead` value for the current attempt's worker, or None. `reader_waits`: the reader is waiting.
         `keep_open`: do not close a dropped generator yet.
         """
         if self.over or self.attempt < 0:
@@ -224,15 +224,15 @@ class Stream:
                 self._special = FREE
                 return FREE
             count = self.arrived
-        untold = count - self._told
+        untold = count - self._reported
         if untold > 0 and (
-            hungry
+            reader_waits
             or self._due
-            or untold * TELL_SHARE >= self._items_max
-            or self._untold_bytes * TELL_SHARE >= self._bytes_max
+            or untold * REPORT_SHARE >= self._items_max
+            or self._unreported_bytes * REPORT_SHARE >= self._bytes_max
         ):
             self._due = False
-            self._told = count
-            self._untold_bytes = 0
+            self._reported = count
+            self._unreported_bytes = 0
             return count
         return None

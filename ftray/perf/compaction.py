@@ -78,10 +78,10 @@ def measure(state: GcsState, directory: str) -> None:
     Path("/proc/self/clear_refs").write_text("5", encoding="ascii")
     memory = memory_mb("VmRSS")
     began_s = last_s = time.perf_counter()
-    replica._compactor.begin()
+    replica.compactor.begin()
     meanwhile: list[float] = []
     gaps_ms: list[float] = []
-    while replica._compactor.running:
+    while replica.compactor.running:
         meanwhile.append(writer.write())
         time.sleep(PAUSE_S)
         now_s = time.perf_counter()

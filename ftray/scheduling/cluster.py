@@ -45,7 +45,7 @@ class _Node:
         self.store_used = 0.0
         self.silent = False
 
-    def could(self, request: ResourceSet) -> bool:
+    def is_feasible(self, request: ResourceSet) -> bool:
         total = self.total
         return all(total.get(name, 0) >= units for name, units in request.units.items())
 
@@ -124,7 +124,7 @@ class ClusterView:
 
     def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a reachable node could run the request."""
-        return any(not node.silent for node in self._able(request, where).values())
+        return any(not node.silent for node in self._feasible_nodes(request, where).values())
 
     def next_in_line(
         self, who: Hashable, request: ResourceSet, where: Where | None, excluded: Collection[bytes]
@@ -132,13 +132,13 @@ class ClusterView:
         """The nodes that have capacity for the request, or had it when `who` last asked them."""
         asked = {node_id for node_id, _, _ in self._promises.get(who, ())}
         return [
-            node_id for node_id, node in self._able(request, where, excluded).items()
+            node_id for node_id, node in self._feasible_nodes(request, where, excluded).items()
             if not node.silent and (node_id in asked or all(free >= units for free, _, units in node.left(request)))
         ]  # fmt: skip
 
     def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a node that is not draining could run the request."""
-        return not self._leaving.issuperset(self._able(request, where))
+        return not self._leaving.issuperset(self._feasible_nodes(request, where))
 
     def drop(self, node_id: bytes) -> None:
         """Removes a dead node."""
@@ -160,9 +160,9 @@ class ClusterView:
 
     def missing(self, request: ResourceSet, where: Where | None = None) -> str:
         """Why no node could ever run it, or '' if one could."""
-        if self._able(request, where):
+        if self._feasible_nodes(request, where):
             return ""
-        if where is not None and str(where) and any(node.could(request) for node in self._nodes.values()):
+        if where is not None and str(where) and any(node.is_feasible(request) for node in self._nodes.values()):
             allowed = [x for x in self._nodes if where.allows(x, self._labels[x])]
             if not allowed:
                 return f"it may only run where {where}, which is true of none of the {len(self._nodes)} nodes"
@@ -199,14 +199,14 @@ class ClusterView:
         if left <= 0 and not excluded:
             return asked
         left = max(left, 0)
-        able = self._able(request, where, excluded, failed_on)
+        able = self._feasible_nodes(request, where, excluded, failed_on)
         for node_id in excluded:
             if node_id not in able:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends
         open_ = {node_id: node for node_id, node in able.items() if not node.silent and node_id not in self._leaving}
         promised: dict[bytes, int] = {}
         if turns is not None:
-            self._go_round(request, left, open_ or able, asked, turns, promised)
+            self._round_robin(request, left, open_ or able, asked, turns, promised)
             left = 0
         else:
             last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
@@ -224,12 +224,12 @@ class ClusterView:
                 asked[node_id] = asked.get(node_id, 0) + left
         return asked
 
-    def _able(
+    def _feasible_nodes(
         self, request: ResourceSet, where: Where | None, excluded: Collection[bytes] = (),
         failed_on: Collection[bytes] = (),
     ) -> dict[bytes, _Node]:  # fmt: skip
         """The feasible nodes, narrowed to the preferred ones if there are any."""
-        able = {node_id: node for node_id, node in self._nodes.items() if node.could(request)}
+        able = {node_id: node for node_id, node in self._nodes.items() if node.is_feasible(request)}
         labels, leaving = self._labels, self._leaving
         if where is not None:
             able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
@@ -292,7 +292,7 @@ class ClusterView:
             offer(node_id)
         return left
 
-    def _go_round(
+    def _round_robin(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], held: Mapping[bytes, int],
         turns: Mapping[bytes, int], promised: dict[bytes, int],
     ) -> None:  # fmt: skip

@@ -37,8 +37,8 @@ class Level(NamedTuple):
 
 class _Demand:
     __slots__ = (
-        "excluded", "failed_on", "held", "hopeless", "last", "prefer", "request", "said", "starved_ms", "told", "turns",
-        "unfit", "want", "where",
+        "excluded", "failed_on", "held", "unsatisfiable", "last", "prefer", "request", "said", "starved_ms",
+        "sent_levels", "turns", "unfit", "want", "where",
     )  # fmt: skip
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
@@ -53,12 +53,12 @@ class _Demand:
         self.unfit: set[bytes] = set()
         """Nodes that could not set up its runtime environment."""
         self.starved_ms = 0.0
-        self.hopeless = False
+        self.unsatisfiable = False
         """No known node was feasible."""
         self.held: dict[bytes, int] = {}
         """Leases on other nodes."""
         self.said: dict[bytes, int] = {}
-        self.told: set[bytes] = set()
+        self.sent_levels: set[bytes] = set()
         """The nodes that know this class."""
         self.last = False
         """Delete it when it has no leases left on other nodes."""
@@ -233,9 +233,9 @@ class Demands:
             if demand.said.pop(node_id, None) is not None:
                 self._unmet[key] = None
             if dead:
-                demand.told.discard(node_id)
+                demand.sent_levels.discard(node_id)
             if dead and demand.where is not None and demand.where.node == node_id:
-                demand.hopeless = False  # report again: the last reason may have been only "unknown node"
+                demand.unsatisfiable = False  # report again: the last reason may have been only "unknown node"
 
     def linked(self, node_id: bytes) -> list[Level]:
         """The levels to send at once on a new link, so that the node keeps the leases that it granted."""
@@ -268,7 +268,7 @@ class Demands:
             demand = self._demands[key]
             if demand.last and not demand.held:
                 self._forget(key)
-                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.told})]
+                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.sent_levels})]
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
@@ -290,16 +290,16 @@ class Demands:
                     self.impossible[key] = self.awaiting[key] = awaited
                 elif where is None:
                     asked = {own: demand.want}  # the local scheduler reports the missing resources
-                elif not demand.hopeless:
+                elif not demand.unsatisfiable:
                     self.impossible[key] = self.view.missing(demand.request, where)
-                demand.hopeless = True
-            elif demand.hopeless:
-                demand.hopeless = False
+                demand.unsatisfiable = True
+            elif demand.unsatisfiable:
+                demand.unsatisfiable = False
                 self.awaiting.pop(key, None)
                 self.possible.append(key)
             said = demand.said
             levels += [Level(key, node_id, 0) for node_id in said if node_id not in asked]
             levels += [Level(key, node_id, count) for node_id, count in asked.items() if said.get(node_id) != count]
             demand.said = asked
-            demand.told.update(asked)
+            demand.sent_levels.update(asked)
         return levels

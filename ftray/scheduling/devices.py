@@ -23,13 +23,13 @@ Share: TypeAlias = tuple[tuple[int, int], ...]
 
 
 class Devices:
-    """An allocator of whole and fractional devices. `rooms`: the capacity of each device by number."""
+    """An allocator of whole and fractional devices. `capacities`: the capacity of each device by number."""
 
-    __slots__ = ("_free", "_rooms")
+    __slots__ = ("_free", "_capacities")
 
-    def __init__(self, rooms: Mapping[int, int]) -> None:
-        self._rooms = dict(rooms)
-        self._free = dict(rooms)
+    def __init__(self, capacities: Mapping[int, int]) -> None:
+        self._capacities = dict(capacities)
+        self._free = dict(capacities)
 
     @classmethod
     def counted(cls, units: int) -> Devices:
@@ -41,16 +41,16 @@ class Devices:
     def resize(self, units: int) -> None:
         """Changes the total capacity; existing allocations stay."""
         whole, part = divmod(units, ONE)
-        rooms = dict.fromkeys(range(whole), ONE)
+        capacities = dict.fromkeys(range(whole), ONE)
         if part:
-            rooms[whole] = part
-        for number in self._free.keys() | rooms.keys():
-            free = self._free.get(number, 0) + rooms.get(number, 0) - self._rooms.get(number, 0)
-            if free or number in rooms:
+            capacities[whole] = part
+        for number in self._free.keys() | capacities.keys():
+            free = self._free.get(number, 0) + capacities.get(number, 0) - self._capacities.get(number, 0)
+            if free or number in capacities:
                 self._free[number] = free
             else:
                 self._free.pop(number, None)
-        self._rooms = rooms
+        self._capacities = capacities
 
     def fits(self, units: int, reserved: int = 0) -> bool:
         """Whether the units could be taken now, after setting `reserved` units aside."""
@@ -66,18 +66,18 @@ class Devices:
             self._free[number] += amount
         return fits
 
-    def lacking(self, units: int) -> int:
+    def shortfall(self, units: int) -> int:
         """The fewest units that must be freed before the request fits."""
         whole, part = divmod(units, ONE)
-        rooms = sorted((max(0, room) for room in self._free.values()), reverse=True)
-        lack = sum(ONE - min(room, ONE) for room in rooms[:whole])
-        return max(1, lack + (part - min(part, rooms[whole]) if part and len(rooms) > whole else 0))
+        capacities = sorted((max(0, capacity) for capacity in self._free.values()), reverse=True)
+        lack = sum(ONE - min(capacity, ONE) for capacity in capacities[:whole])
+        return max(1, lack + (part - min(part, capacities[whole]) if part and len(capacities) > whole else 0))
 
-    def take(self, units: int, rather: Sequence[int] = ()) -> Share:
-        """Allocates units, preferring the devices in `rather`. If they do not fit, which the caller has accepted, the
-        emptiest devices are oversubscribed.
+    def take(self, units: int, preferred: Sequence[int] = ()) -> Share:
+        """Allocates units, preferring the devices in `preferred`. If they do not fit, which the caller has accepted,
+        the emptiest devices are oversubscribed.
         """
-        share = Devices({number: self._free.get(number, 0) for number in rather}).choose(units) or self.choose(units)
+        share = Devices({number: self._free.get(number, 0) for number in preferred}).choose(units) or self.choose(units)
         if share is None:
             share = self._overfill(units)
         for number, amount in share:
@@ -88,7 +88,7 @@ class Devices:
         """Releases a lease's share."""
         for number, amount in share:
             free = self._free.get(number, 0) + amount
-            if free or number in self._rooms:
+            if free or number in self._capacities:
                 self._free[number] = free
             else:
                 del self._free[number]  # the last share of a removed device
@@ -96,37 +96,39 @@ class Devices:
     def add(self, share: Share, sign: int = 1) -> None:
         """Adds (`sign` 1) or removes (-1) capacity of these devices."""
         for number, amount in share:
-            room = self._rooms.get(number, 0) + sign * amount
+            capacity = self._capacities.get(number, 0) + sign * amount
             free = self._free.get(number, 0) + sign * amount
-            if room:
-                self._rooms[number] = room
+            if capacity:
+                self._capacities[number] = capacity
             else:
-                self._rooms.pop(number, None)
-            if room or free:
+                self._capacities.pop(number, None)
+            if capacity or free:
                 self._free[number] = free
             else:
                 self._free.pop(number, None)
 
     def __bool__(self) -> bool:
-        return bool(self._rooms)
+        return bool(self._capacities)
 
     def choose(self, units: int) -> Share | None:
         whole, part = divmod(units, ONE)
         free = self._free
-        found = sorted(number for number, room in free.items() if room >= ONE)
+        found = sorted(number for number, capacity in free.items() if capacity >= ONE)
         if len(found) < whole:
             return None
         share = [(number, ONE) for number in found[:whole]]
         if part:
             taken = found[:whole]
-            others = [(room, number) for number, room in free.items() if room >= part and number not in taken]
+            others = [
+                (capacity, number) for number, capacity in free.items() if capacity >= part and number not in taken
+            ]
             if not others:
                 return None
             share.append((min(others)[1], part))
         return tuple(share)
 
     def _overfill(self, units: int) -> Share:
-        order = sorted(self._rooms, key=lambda number: (-self._free[number], number))
+        order = sorted(self._capacities, key=lambda number: (-self._free[number], number))
         share = []
         for number in order:
             if units <= 0:

@@ -230,16 +230,16 @@ class Fairness:
         client = waiter.client if isinstance(waiter, DemandClass) else None
         from_others = reserves or client is None or client.recall_after_ms < now_ms
         left = RECALLS_AT_ONCE_MAX
-        deserves = False
+        is_entitled = False
         for name, units in short.items():
             holders = self._holders.get(name)
             if holders is None or not holders.clients:  # all already recalled, or not reclaimable
-                deserves = deserves or isinstance(waiter, Dedicated) or not waiter.held
+                is_entitled = is_entitled or isinstance(waiter, Dedicated) or not waiter.held
             while units > 0 and left and holders is not None:
                 victim = self._victim(waiter, holders)
                 if victim is None:
                     break
-                deserves = True
+                is_entitled = True
                 if client is not None and victim is not client:
                     if not from_others:
                         break
@@ -251,7 +251,7 @@ class Fairness:
                 found.append(Reclaim(victim.client_id, lease.demand.class_id, lease.lease_id))
                 units -= lease.shape.request.units[name]
                 left -= 1
-        return deserves
+        return is_entitled
 
     def _victim(self, waiter: DemandClass | Dedicated, holders: Holders) -> Client | None:
         """The client whose oldest lease on the resource may be recalled for the waiter."""
@@ -283,7 +283,7 @@ class Fairness:
         waiter = next(iter(self._claims))
         del self._claims[waiter]
         short = self._node.short(waiter.shape.request)
-        if not short or not self._node.feasible(waiter.shape.request, besides=self._dedicated_units):
+        if not short or not self._node.feasible(waiter.shape.request, excluding=self._dedicated_units):
             return
         self._recall(waiter, short, now_ms, found, reserves=True)
         self.reserved = waiter

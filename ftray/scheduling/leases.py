@@ -531,11 +531,11 @@ class LeaseScheduler:
             client.waiting[demand.class_id] = demand
             demand.turn = self._turns.last()
             shape.enqueue(demand, self._turns.last())
-            self._begins_to_wait(shape)
+            self._start_waiting(shape)
         else:
             del client.waiting[demand.class_id]
             shape.dequeue(demand)
-            self._waits_no_more(demand)
+            self._stop_waiting(demand)
 
     def _refresh_dedicated(self, dedicated: Dedicated) -> None:
         shape = dedicated.shape
@@ -547,11 +547,11 @@ class LeaseScheduler:
         dedicated.waiting = waiting
         if waiting:
             shape.dedicated[dedicated.token] = dedicated
-            self._begins_to_wait(shape)
+            self._start_waiting(shape)
             self._fairness.begins(dedicated)
         else:
             del shape.dedicated[dedicated.token]
-            self._waits_no_more(dedicated)
+            self._stop_waiting(dedicated)
 
     def _report(self, entry: DemandClass | Dedicated, due: bool) -> None:
         if due and not entry.reported:
@@ -559,11 +559,11 @@ class LeaseScheduler:
         elif self._reports and not due:
             self._reports.pop(entry, None)
 
-    def _begins_to_wait(self, shape: Shape) -> None:
+    def _start_waiting(self, shape: Shape) -> None:
         self._waiting[shape] = None
         self._fairness.ask_again(shape)
 
-    def _waits_no_more(self, waiter: DemandClass | Dedicated) -> None:
+    def _stop_waiting(self, waiter: DemandClass | Dedicated) -> None:
         self._fairness.settled(waiter)
         if not waiter.shape.is_waiting():
             del self._waiting[waiter.shape]

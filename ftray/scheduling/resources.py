@@ -206,10 +206,10 @@ class NodeResources:
                 return False
         return GPU not in request.units or self.gpus.fits(request.units[GPU])
 
-    def feasible(self, request: ResourceSet, besides: Mapping[str, int] | None = None) -> bool:
-        """Whether the request could ever be allocated, with nothing else held but the units of `besides`."""
+    def feasible(self, request: ResourceSet, excluding: Mapping[str, int] | None = None) -> bool:
+        """Whether the request could ever be allocated, with nothing else held but the units of `excluding`."""
         total = self._total
-        taken = besides or {}
+        taken = excluding or {}
         return all(total.get(name, 0) - taken.get(name, 0) >= units for name, units in request.units.items())
 
     def fits_beside(self, request: ResourceSet, reserved: ResourceSet) -> bool:
@@ -229,7 +229,7 @@ class NodeResources:
             if available.get(name, 0) < units
         }
         if GPU in request.units and GPU not in short and not self.gpus.fits(request.units[GPU]):
-            short[GPU] = self.gpus.lacking(request.units[GPU])  # enough in total, but split across devices
+            short[GPU] = self.gpus.shortfall(request.units[GPU])  # enough in total, but split across devices
         return short
 
     def allocate(self, request: ResourceSet) -> None:

@@ -34,7 +34,7 @@ from ftray import system
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.sources import learn, source_of
 
-_arrived: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
+_received_classes: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 """Classes that were not defined in this process, and whether their attributes have been set."""
 _making = system.RLock()
 """Held while a class is created."""
@@ -160,7 +160,7 @@ def make_class(make: Callable[..., type], arguments: tuple[Any, ...]) -> type:
         finally:
             for base, hook in hooks:
                 setattr(base, "__init_subclass__", hook)  # noqa: B010
-    _arrived.setdefault(made, False)
+    _received_classes.setdefault(made, False)
     return made
 
 
@@ -177,7 +177,7 @@ def set_class_state(made: type, state: Any) -> None:
 
     With shared globals, an existing class's variables keep their values in this process.
     """
-    complete = _arrived.get(made)
+    complete = _received_classes.get(made)
     if complete is None:
         return
     attributes, slots = state
@@ -192,7 +192,7 @@ def set_class_state(made: type, state: Any) -> None:
     for name, own in slots.items():
         member: Any = made[name]  # type: ignore[index]
         member.__dict__.update(own)
-    _arrived[made] = True
+    _received_classes[made] = True
 
 
 # --- functions --------------------------------------------------------------------------------------------------------
@@ -236,14 +236,14 @@ def set_function_state(function: Any, state: Any) -> None:
 # --- other objects named in the main program --------------------------------------------------------------------------
 
 
-def _has_a_name(thing: Any) -> bool:
+def _is_importable(thing: Any) -> bool:
     """Whether every process can find the object by name."""
     found = cloudpickle._lookup_module_and_qualname(thing, getattr(thing, "__qualname__", None) or thing.__name__)
     return found is not None and not cloudpickle._is_registered_pickle_by_value(found[0])
 
 
 def _reduce_cached_function(function: Any) -> Any:
-    if _has_a_name(function):
+    if _is_importable(function):
         return function.__reduce__()
     kept = function.cache_parameters()
     return make_cached_function, (function.__wrapped__, kept["maxsize"], kept["typed"]), vars(function).copy()
@@ -261,17 +261,17 @@ def _reduce_cached_property(cached: Any) -> Any:
 
 
 def _reduce_new_type(kind: Any) -> Any:
-    if _has_a_name(kind):
+    if _is_importable(kind):
         return kind.__reduce__()
     return typing.NewType, (kind.__name__, kind.__supertype__), {"__module__": kind.__module__}
 
 
 def _reduce_type_parameter(parameter: Any) -> Any:
-    return parameter.__name__ if _has_a_name(parameter) else (type(parameter), (parameter.__name__,))
+    return parameter.__name__ if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
 
 
 def _reduce_type_alias(alias: Any) -> Any:
-    if _has_a_name(alias):
+    if _is_importable(alias):
         return alias.__name__
     return make_type_alias, (alias.__name__, alias.__value__, alias.__type_params__)
 

@@ -21,7 +21,7 @@ _OPCODES: dict[type, bytes] = {bytes: b"\x80\x05\x8e", bytearray: b"\x80\x05\x96
 """Protocol 5, then BINBYTES8 or BYTEARRAY8. An eight-byte length and the data follow."""
 
 
-class _Pieces:
+class _ChunkReader:
     """A read-once file over several buffers. No read crosses the end of a buffer."""
 
     def __init__(self, *pieces: Any) -> None:
@@ -61,5 +61,5 @@ def loads_gently(data: bytes | bytearray | memoryview, *, buffers: Sequence[memo
     if len(buffers) == 1 and len(data) < SMALL_BYTES and (kind := _kinds().get(bytes(data))) is not None:
         # The type's constructor would copy in one step; an unpickler copies in chunks.
         contents = buffers[0]
-        return Unpickler(_Pieces(_OPCODES[kind] + contents.nbytes.to_bytes(8, "little"), contents, b".")).load()
-    return Unpickler(_Pieces(data), buffers=buffers).load()
+        return Unpickler(_ChunkReader(_OPCODES[kind] + contents.nbytes.to_bytes(8, "little"), contents, b".")).load()
+    return Unpickler(_ChunkReader(data), buffers=buffers).load()

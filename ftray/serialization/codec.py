@@ -183,7 +183,7 @@ def dump_inband(value: Any) -> bytes:
         context.refs = outer
 
 
-class _Nowhere:
+class _CountingSink:
     """A file that only counts, for finding out what can't be pickled."""
 
     __slots__ = ("written",)
@@ -199,7 +199,7 @@ class _Nowhere:
 def attempt(value: Any) -> tuple[Exception | None, int]:
     """The error from pickling a value, or None; and the number of bytes produced."""
     outer, context.refs = context.refs, {}
-    file = _Nowhere()
+    file = _CountingSink()
     try:
         Pickler(file, buffer_callback=lambda buffer: None).dump(value)
         return None, file.written
@@ -216,7 +216,7 @@ _numpy_scalars: set[type] = set()
 _numpy_trailer = b""
 
 
-def _learn_numpy(kind: type) -> None:
+def _cache_numpy_types(kind: type) -> None:
     """Caches numpy's array and scalar types. Called for a type from the numpy module."""
     global _ndarray, _numpy_trailer
     numpy = sys.modules.get("numpy")
@@ -247,7 +247,7 @@ def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
             value.dtype.kind in _NUMBER_KINDS and (flags.c_contiguous or flags.f_contiguous) and kind not in registered
         )
     elif kind.__module__ == "numpy" and _ndarray is not kind:
-        _learn_numpy(kind)
+        _cache_numpy_types(kind)
         return (kind is _ndarray or kind in _numpy_scalars) and _is_plain(value, kind)
     else:
         return False
@@ -452,7 +452,7 @@ def serialize_args(
             payload = _serialize_plain(whole)
             if payload.size <= inline_bytes_max or not unknown:
                 return ArgsPayload(deps, payload, large)
-        return ArgsPayload(deps, _one_by_one(positional, named, unknown, inline_bytes_max, large), large)
+        return ArgsPayload(deps, _serialize_separately(positional, named, unknown, inline_bytes_max, large), large)
     except (FtrayError, MemoryError):
         raise
     except Exception as error:
@@ -461,7 +461,7 @@ def serialize_args(
         raise explain(parts, error, attempt) from error
 
 
-def _one_by_one(
+def _serialize_separately(
     positional: list[Any], named: dict[str, Any], unknown: list[tuple[Any, int | str]], inline_bytes_max: int,
     large: list[tuple[int | str, Serialized]],
 ) -> Serialized:  # fmt: skip

@@ -60,7 +60,7 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
     trail: Trail = ((names, None),)
     try:
         trail, error = search.among(parts, (), 0) or (trail, error)
-    except _GaveUp:
+    except _SearchLimitError:
         trail, error = search.best or (trail, error)
     except Exception:  # a search must not replace the error it is to explain
         trail = search.best[0] if search.best else trail
@@ -83,7 +83,7 @@ def culprits(value: Any, name: str, attempt: Attempt, depth_max: int) -> list[tu
         try:
             for part in list(islice(parts_of(value), ITEMS_MAX)):
                 found += filter(None, [search.among([part], trail, 1)])
-        except _GaveUp:
+        except _SearchLimitError:
             found += filter(None, [search.best])
         except Exception:
             pass  # what was found so far is right
@@ -110,7 +110,7 @@ def said(error: BaseException) -> str:
     return type(error).__name__ + (f": {text}" if text else "")
 
 
-class _GaveUp(Exception):
+class _SearchLimitError(Exception):
     """The bounds are reached."""
 
 
@@ -127,7 +127,7 @@ class _Search:
 
     def _why(self, value: Any) -> Exception | None:
         if self._tries <= 0 or self._bytes <= 0:
-            raise _GaveUp
+            raise _SearchLimitError
         error, size = self._attempt(value)
         self._tries -= 1
         self._bytes -= size

@@ -118,7 +118,7 @@ def _pickled(exc: BaseException) -> tuple[bytes | None, str]:
 def _format(exc: BaseException) -> str:
     captured = TracebackException(type(exc), exc, exc.__traceback__, compact=True)
     if any(not _is_own(frame) for frame in captured.stack):
-        _leave_out_own_frames(captured, exc, set())
+        _drop_own_frames(captured, exc, set())
     text = "".join(captured.format())
     if len(text) > TRACEBACK_CHARS_MAX:
         half = TRACEBACK_CHARS_MAX // 2
@@ -130,7 +130,7 @@ def _is_own(frame: FrameSummary) -> bool:
     return frame.filename.startswith(_OWN_FILES)
 
 
-def _leave_out_own_frames(captured: TracebackException, exc: BaseException, seen: set[int]) -> None:
+def _drop_own_frames(captured: TracebackException, exc: BaseException, seen: set[int]) -> None:
     if id(exc) in seen or len(seen) > 100:
         return
     seen.add(id(exc))
@@ -143,9 +143,9 @@ def _leave_out_own_frames(captured: TracebackException, exc: BaseException, seen
         return
     for below, inner in ((captured.__cause__, exc.__cause__), (captured.__context__, exc.__context__)):
         if below is not None and inner is not None:
-            _leave_out_own_frames(below, inner, seen)
+            _drop_own_frames(below, inner, seen)
     for below, inner in zip(captured.exceptions or (), getattr(exc, "exceptions", ())):
-        _leave_out_own_frames(below, inner, seen)
+        _drop_own_frames(below, inner, seen)
 
 
 # --- loading --------------------------------------------------------------------------------------------------------

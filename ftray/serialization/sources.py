@@ -19,7 +19,7 @@ from types import CodeType
 
 TEXT_CHARS_MAX = 200_000
 """Longer text is not sent: it would accompany every function passed as an argument."""
-ANYBODYS, COMMAND = "<string>", "<python -c>"
+GENERIC_NAMES, COMMAND = "<string>", "<python -c>"
 
 Source = tuple[str, str]
 """The name of a nonexistent file, and its text."""
@@ -28,7 +28,7 @@ _files: set[str] = set()
 """Names of real files."""
 _texts: dict[str, tuple[list[str], str]] = {}
 """The lines from `linecache`, and their joined text."""
-_learnt: dict[str, str] = {}
+_received: dict[str, str] = {}
 
 
 def source_of(code: CodeType) -> Source | None:
@@ -41,7 +41,7 @@ def source_of(code: CodeType) -> Source | None:
     if not name.startswith("<") and os.path.exists(name):
         _files.add(name)
         return None
-    lines = [] if name == ANYBODYS else linecache.getlines(name)
+    lines = [] if name == GENERIC_NAMES else linecache.getlines(name)
     if not lines:
         return None
     held = _texts.get(name)
@@ -53,7 +53,7 @@ def source_of(code: CodeType) -> Source | None:
 def file_of(code: CodeType) -> str:
     """The code's file name as other processes should see it."""
     name = code.co_filename
-    return COMMAND if name == ANYBODYS and _position(code) in _command()[1] else name
+    return COMMAND if name == GENERIC_NAMES and _position(code) in _command()[1] else name
 
 
 def learn(source: Source | None) -> None:
@@ -61,9 +61,9 @@ def learn(source: Source | None) -> None:
     if source is None:
         return
     name, text = source
-    if _learnt.get(name) == text or (name not in _learnt and name in linecache.cache):
+    if _received.get(name) == text or (name not in _received and name in linecache.cache):
         return  # already known, or defined here
-    _learnt[name] = text
+    _received[name] = text
     # Without an mtime, `linecache` does not check the disk.
     linecache.cache[name] = len(text), None, text.splitlines(keepends=True), name
 
@@ -75,7 +75,7 @@ def _command() -> tuple[str, frozenset[object]]:
         return "", frozenset()
     texts = [text for option, text in itertools.pairwise(sys.orig_argv) if option[:1] == "-" and option[-1:] == "c"]
     try:
-        ahead = [compile(texts[0], ANYBODYS, "exec", dont_inherit=True)]
+        ahead = [compile(texts[0], GENERIC_NAMES, "exec", dont_inherit=True)]
     except (IndexError, SyntaxError, ValueError):
         return "", frozenset()
     positions = set()

@@ -154,7 +154,7 @@ class _Pool:
                 self._start(number + 1 if self._twice else None)
             while any(worker.seed is not None for worker in self._workers):
                 for key, _ in self._selector.select():
-                    if not self._heard(key.data):
+                    if not self._on_reply(key.data):
                         return
         finally:
             for worker in self._workers:
@@ -180,7 +180,7 @@ class _Pool:
             worker.ask(seed, self._search, self._shrink, self._keep_log)
             self._listener.begun(seed)
 
-    def _heard(self, worker: _Worker) -> bool:
+    def _on_reply(self, worker: _Worker) -> bool:
         """Handles a worker's reply. Returns whether to go on."""
         answer = worker.answer()
         if answer is None:
@@ -229,7 +229,7 @@ class _Pool:
 # --- the worker's side ------------------------------------------------------------------------------------------------
 
 
-class _Answers:
+class _ForwardingListener:
     """A worker's listener: forwards events to the parent."""
 
     def __init__(self, pipe: _Pipe) -> None:
@@ -260,7 +260,7 @@ def work() -> None:
     os.dup2(2, 1)
     questions = os.fdopen(os.dup(0), "rb", buffering=0)
     keep_hypothesis_out_of_the_way()
-    listener = _Answers(answers)
+    listener = _ForwardingListener(answers)
     try:
         while True:
             question = _read(questions)

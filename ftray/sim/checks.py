@@ -43,7 +43,7 @@ class Checks:
         self.last_applied = 0
         self.undecided = 0
         self.heads: Sequence[Head] = ()
-        self._told: dict[bytes, tuple[int, str | None]] = {}
+        self._announced: dict[bytes, tuple[int, str | None]] = {}
         """By replica: the term and vote that it has announced."""
         self._matched: dict[tuple[bytes, bytes], tuple[int, int]] = {}
         """By leader and peer: the term and match index last checked."""
@@ -76,7 +76,7 @@ class Checks:
         """A head has read its disk: it must know its term and its vote."""
         replica = head.replica
         assert replica is not None
-        term, vote = self._told.get(head.replica_id, (0, None))
+        term, vote = self._announced.get(head.replica_id, (0, None))
         log = replica.raft_log
         if log.term < term or (log.term == term and vote is not None and log.vote != vote):
             self.problem(
@@ -89,7 +89,7 @@ class Checks:
             return
         log = head.replica.raft_log
         if not log.dirty:  # otherwise not durable, so not announced
-            self._told[head.replica_id] = (log.term, log.vote)
+            self._announced[head.replica_id] = (log.term, log.vote)
         if not engine.leads:
             return
         self._matches(head)

@@ -29,7 +29,7 @@ from ftray.sim.process import Process, SimReactor
 KEYS = (b"a", b"b", b"c", b"d")
 NAMES = ("one", "two")
 JOB, NODE, DRIVER = b"job1", b"n" * 16, b"d" * 16
-NEVER_ROOM = {"nowhere": 1.0}
+NEVER_FITS = {"nowhere": 1.0}
 """No node has this resource, so these actors stay pending."""
 
 
@@ -99,9 +99,9 @@ class Client(Process):
     def _pause(self) -> None:
         self.busy = False
         if self.reactor is not None:
-            self.reactor.call_later(self.rng.expovariate(1 / self.pause_ms), self._go_on)
+            self.reactor.call_later(self.rng.expovariate(1 / self.pause_ms), self._resume)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         if not self.stopped:
             self.busy = True
             self._number += 1
@@ -171,7 +171,7 @@ class TableClient(_Recording):
             value = f"{self.who}-{self._number}"
             self._invoke(what, name, value)
             command = c.KvPut("table", key, value.encode(), what == "put")
-        self.gcs.command(command, lambda result: self._told(what, result))
+        self.gcs.command(command, lambda result: self._on_result(what, result))
 
     def _read(self, key: bytes, done: Callable[[Value], None]) -> None:
         def told(record: Record | None) -> None:
@@ -179,7 +179,7 @@ class TableClient(_Recording):
 
         self.gcs.read(Table.KV, kv_key("table", key), told, on_error=self._refused)
 
-    def _told(self, what: str, result: Result) -> None:
+    def _on_result(self, what: str, result: Result) -> None:
         if result.ok:
             self._end({"put": result.value == 0, "put_new": True, "delete": result.value == 1}[what])
         elif result.code is Code.EXISTS and what == "put_new":
@@ -264,7 +264,7 @@ class NamesClient(_Recording):
         actor = self.rng.randbytes(16)
         self._invoke("create", name, actor.hex())
         command = c.RegisterActor(
-            actor, JOB, None, NODE, "Thing", name=name, namespace="sim", detached=True, resources=NEVER_ROOM
+            actor, JOB, None, NODE, "Thing", name=name, namespace="sim", detached=True, resources=NEVER_FITS
         )
         self.gcs.command(command, lambda result: self._created(name, actor, result))
 

@@ -82,7 +82,7 @@ class Machine(Process):
             self.waits_since_ms = self.sim.now_ms
         life = self.life
 
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             if self.life != life:
                 return
             self.waits_since_ms = self.sim.now_ms if self.gcs.pending_commands else 0.0
@@ -92,7 +92,7 @@ class Machine(Process):
             elif then is not None:
                 then(result)
 
-        self.gcs.command(command, told)
+        self.gcs.command(command, on_result)
 
     def excused(self, code: Code) -> bool:
         """Whether this error code is acceptable for any command."""
@@ -161,11 +161,11 @@ class Node(Machine):
             self.gcs.send(BundlesHeld(tuple(self.held)))
 
     def _about_group(self, command: c.BundlesPrepared | c.BundlesCommitted | c.BundlesReturned) -> None:
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             if not result.ok:  # not wanted any more
                 self.held.pop((command.group_id, command.attempt), None)
 
-        self.do(command, told, may_fail=True)
+        self.do(command, on_result, may_fail=True)
 
     def _started(self, message: StartActor) -> None:
         here = self.actors.get(message.actor_id)
@@ -175,13 +175,13 @@ class Node(Machine):
             self._lose(message.actor_id)
             return
 
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             if not result.ok and self.actors.get(message.actor_id) == here:
                 del self.actors[message.actor_id]
                 self._died(message.actor_id, message.incarnation, "not wanted")
 
         alive = c.ActorAlive(message.actor_id, message.incarnation, here[1], "tcp:worker:1", self.node_id, 7)
-        self.do(alive, told, may_fail=True)
+        self.do(alive, on_result, may_fail=True)
 
     def lose_one(self) -> None:
         """The process of an actor dies."""
@@ -250,7 +250,7 @@ class Driver(Machine):
         self.do(c.JobKvPut(self.job_id, "functions", data[:16], data))
 
     @property
-    def housed(self) -> bool:
+    def node_alive(self) -> bool:
         """Whether the node that it started on still runs."""
         return self.node is not None and self.node.running and self.node.life == self.node_life
 
@@ -299,7 +299,7 @@ class Driver(Machine):
 
     def excused(self, code: Code) -> bool:
         """When its node has died, so has its job."""
-        return not self.housed and code in (Code.ENDED, Code.OWNER_DIED, Code.SESSION_EXPIRED)
+        return not self.node_alive and code in (Code.ENDED, Code.OWNER_DIED, Code.SESSION_EXPIRED)
 
     def _make_actor(self) -> None:
         actor_id = self.rng.randbytes(16)
@@ -365,7 +365,7 @@ class Driver(Machine):
         if self.rng.random() < 0.3:
             cause = c.DeathCauseRecord(what="driver", pid=9, signal=9, reason="killed by signal 9 (SIGKILL)")
         node = self.node
-        if node is not None and self.housed:
+        if node is not None and self.node_alive:
             node.do(c.FinishJob(self.job_id, cause))
             if cause is not None:
                 node.do(c.WorkerDied(self.client_id, node.node_id, cause))
@@ -474,7 +474,7 @@ class Life:
         """Whether any client waits for a result."""
         return any(each.running and each.gcs.pending_commands for each in self.machines)
 
-    def questions(self) -> int:
+    def tracked_count(self) -> int:
         """The number of items that all clients hold in memory."""
         running = [each.gcs for each in self.machines if each.running]
         return sum(gcs.tracked_count + len(gcs.failures) + len(gcs.endpoints) for gcs in running)
@@ -504,8 +504,8 @@ class Life:
             return
         self._turn += 1
         if self._turn % ROUNDS == 0:
-            self._something_else()
-            self._look_for_late()
+            self._other_action()
+            self._check_overdue()
             return
         what = self.rng.random()
         if what < 0.45:
@@ -515,33 +515,33 @@ class Life:
         else:
             self._of_driver(self.rng.choice(self.drivers))
 
-    def _housing(self) -> Node | None:
+    def _pick_node(self) -> Node | None:
         """A uniformly chosen ready node, including the first, which never dies."""
         ready = [node for node in self.nodes if node.running and node.ready]
         return self.rng.choice(ready) if ready else None
 
     def _worker(self) -> None:
         idle = [worker for worker in self.workers if not worker.running]
-        jobs = [driver.job_id for driver in self.drivers if driver.running and driver.ready and driver.housed]
-        node = self._housing()
+        jobs = [driver.job_id for driver in self.drivers if driver.running and driver.ready and driver.node_alive]
+        node = self._pick_node()
         if idle and jobs and node is not None:
             worker = idle[0]
             worker.node, worker.job_id = node, self.rng.choice(jobs)
             self._start(worker, "workers")
 
     def _of_driver(self, driver: Driver) -> None:
-        if driver.running and not driver.housed:
+        if driver.running and not driver.node_alive:
             driver.crash(why="its node is gone")
         if driver.running:
             if driver.ready and not driver.gcs.pending_commands:
                 driver.handle(driver.step)
             return
-        node = self.nodes[0] if driver.service else self._housing()
+        node = self.nodes[0] if driver.service else self._pick_node()
         if node is not None and node.ready:
             driver.node = node
             self._start(driver, "drivers")
 
-    def _something_else(self) -> None:
+    def _other_action(self) -> None:
         what = self._turn // ROUNDS % 7
         if what in (0, 2, 4):
             node = self.rng.choice(self.nodes[1:])
@@ -561,7 +561,7 @@ class Life:
         elif self._turn // ROUNDS % 64 == 7:
             self.quiet.handle(lambda: self.quiet.do(c.KvPut("user", b"quiet", b"%d" % self._turn)))
 
-    def _look_for_late(self) -> None:
+    def _check_overdue(self) -> None:
         for machine in self.machines:
             since_ms = machine.waits_since_ms
             if machine.running and since_ms and self.sim.now_ms - since_ms > LATE_MS:

@@ -29,7 +29,7 @@ FAULT_EVERY_MS = 1_500.0
 """The mean time between two faults of nodes."""
 FROZEN_MS = (50.0, 5_000.0)
 RESTART_MS = (10.0, 1_000.0)
-LOST_FOR_GOOD = 0.3
+PERMANENT_LOSS = 0.3
 """The share of runs in which a node is killed at the end and does not return."""
 
 
@@ -120,7 +120,7 @@ class MemberFaults:
     def end(self) -> None:
         for node in self._nodes:
             self._restart(node)
-        if len(self._nodes) > 1 and "crash" in self._world.options.faults and self._rng.random() < LOST_FOR_GOOD:
+        if len(self._nodes) > 1 and "crash" in self._world.options.faults and self._rng.random() < PERMANENT_LOSS:
             self._lost = self._rng.choice(self._nodes[1:])
             self._lost.crash(power=False)
 

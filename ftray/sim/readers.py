@@ -47,7 +47,7 @@ class ReaderClient(Client):
         elif what == "fresh":
             self._read_fresh(self.rng.choice(keys))
         elif what == "all":
-            self.gcs.read_all(Table.KV, self._told_all, on_error=self._refused, cached=True)
+            self.gcs.read_all(Table.KV, self._on_table, on_error=self._refused, cached=True)
             return
         else:
             key, wait = self.rng.choice(keys), self.rng.random() < 0.3
@@ -65,14 +65,14 @@ class ReaderClient(Client):
         self._written += 1
         number, key = self._written, kv_key(SPACE, self._mine)
 
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             self._writing = False
             if result.ok:
                 if number == 1:
                     self.histories.read_keys.append(key)
                 self._learn(key, number, "its own write")
 
-        self.gcs.command(c.KvPut(SPACE, self._mine, b"%d" % number), told)
+        self.gcs.command(c.KvPut(SPACE, self._mine, b"%d" % number), on_result)
 
     def _read_fresh(self, key: bytes) -> None:
         if not self._reading:
@@ -95,15 +95,15 @@ class ReaderClient(Client):
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def _reader(self, key: bytes, how: str, then: Callable[[], None]) -> Callable[[Record | None], None]:
-        def told(record: Record | None) -> None:
+        def on_result(record: Record | None) -> None:
             if how != "a fresh read" and not self.gcs.connected:
                 self.histories.reads_following += 1
             self._learn(key, _number(record), how)
             then()
 
-        return told
+        return on_result
 
-    def _told_all(self, rows: dict[bytes, Record]) -> None:
+    def _on_table(self, rows: dict[bytes, Record]) -> None:
         if not self.gcs.connected:
             self.histories.reads_following += 1
         for key in sorted(self.known.keys() | {key for key, row in rows.items() if _number(row) is not None}):

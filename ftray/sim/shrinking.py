@@ -67,7 +67,7 @@ class Shrinker:
         """What could not be done, and why."""
         self._failed = failed
         self._hooks_kind = hooks_kind
-        self._told = told
+        self._on_progress = told
         self._runs_max = RUNS_MAX if runs_max is None else runs_max
         self._cpu_s_max = cpu_s_max
         self._known: dict[tuple[object, ...], Outcome | None] = {}
@@ -77,7 +77,7 @@ class Shrinker:
     def run(self) -> Outcome:
         """Shrinks until done, or until the budget is spent. Returns `best`."""
         try:
-            self._leave_out()
+            self._remove_faults()
             self._simplify()
         except _SpentError:
             self.note = f"the search ended after {self.runs} runs and {self.cpu_s:.0f} s of CPU time"
@@ -91,7 +91,7 @@ class Shrinker:
 
     # --- leaving out --------------------------------------------------------------------------------------------------
 
-    def _leave_out(self) -> None:
+    def _remove_faults(self) -> None:
         kept = list(self._failed.faults)
         size = max(1, len(kept) // 2)
         while kept:
@@ -170,5 +170,7 @@ class Shrinker:
             self._known[key] = outcome if alike(outcome, self._failed) else None
             if self._known[key] is not None:
                 self.best = outcome
-            self._told(f"shrinking: {len(self._failed.faults)} faults -> {len(self.best.faults)}, {self.runs} runs")
+            self._on_progress(
+                f"shrinking: {len(self._failed.faults)} faults -> {len(self.best.faults)}, {self.runs} runs"
+            )
         return self._known[key] is not None

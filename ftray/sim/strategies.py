@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from ftray.sim.faults import KINDS, LEADER, Fault
 from ftray.sim.world import Options
 
-AS_IT_WAS = (1 << 16) - 1
+UNCHANGED = (1 << 16) - 1
 """The upper bound of each draw."""
 
 
@@ -110,14 +110,14 @@ def simpler(draw: st.DrawFn, failed: Options) -> Options:
 
     def one_of(usual: float, choices: Sequence[float]) -> float:
         distinct = [each for number, each in enumerate(choices) if each != usual and each not in choices[:number]]
-        drawn = draw(st.integers(0, AS_IT_WAS))
+        drawn = draw(st.integers(0, UNCHANGED))
         return distinct[drawn] if drawn < len(distinct) else usual
 
     old = failed.schedule or ()
     clients = int(one_of(failed.clients, [each for each in (0, 1, 2, 3, 5) if each < failed.clients]))
     changed = []
     for fault in old:
-        kept = draw(st.integers(0, AS_IT_WAS)) > 0
+        kept = draw(st.integers(0, UNCHANGED)) > 0
         new = replace(
             fault,
             target=int(one_of(fault.target, [0])),

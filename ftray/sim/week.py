@@ -53,7 +53,7 @@ TIMING = Timing(election_min_ms=30_000.0, election_max_ms=60_000.0, append_ms=9_
 CONFIG = {"heartbeat_late_ms": 600_000, "heartbeat_timeout_ms": 600_000, "infeasible_timeout_ms": 10**9}
 CALM: tuple[tuple[Any, str, float], ...] = (
     (leader_search, "SILENCE_MS", 100_000.0),
-    (raft_host, "LOOK_MS", 5_000.0),
+    (raft_host, "DIAL_CHECK_MS", 5_000.0),
     (sim_heads, "OPERATOR_MS", 1e9),
 )
 """Times that are longer than in production."""
@@ -311,7 +311,7 @@ class Week:
             host = head.host
             if head.leads and host is not None:
                 self.transfers += 1
-                head.handle(host.replica.hand_over)
+                head.handle(host.replica.transfer_leadership)
                 head.handle(host.server.wake)
 
     # --- measuring ----------------------------------------------------------------------------------------------------
@@ -322,7 +322,7 @@ class Week:
             if head.host is not None:
                 for name, value in measure(head).items():
                     self._most(name, value)
-        self._most("clients' memory", self.life.questions())
+        self._most("clients' memory", self.life.tracked_count())
         self._most("process", _resident_bytes())
 
     def _most(self, name: str, value: float) -> None:

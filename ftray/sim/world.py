@@ -266,7 +266,7 @@ class World:
         if not self._run(FORM_MS, lambda: self.home.registered):
             return "" if self.problems else f"the first node did not come to join: {self.show()}"
         done: list[str] = []
-        setter = _Setter(self, done)
+        setter = _JobRegistrar(self, done)
         setter.start(self.heads[0].config)
         if self._run(FORM_MS, lambda: len(done) == 1):
             setter.crash(why="done")
@@ -332,7 +332,7 @@ class World:
         """Acts as init system and operator: restarts ended processes, and replaces lost heads."""
         now_ms = self.sim.now_ms
         for head in self.heads:
-            self._look_at_stop(head)
+            self._check_stop(head)
             if head.running:
                 continue
             due_ms = self._restarts.setdefault(head.name, now_ms + self.rng.uniform(*RESTART_MS))
@@ -352,7 +352,7 @@ class World:
             self.damaged = None
         self.sim.later(STEP_MS, self._supervise)
 
-    def _look_at_stop(self, head: Head) -> None:
+    def _check_stop(self, head: Head) -> None:
         """Checks that a head which stopped by itself had a valid reason."""
         while head.stops:
             error = head.stops.pop()
@@ -374,7 +374,7 @@ class World:
         return newest is not None and find(newest.members, head.replica_id) is not None
 
 
-class _Setter(Process):
+class _JobRegistrar(Process):
     """Registers the job that the clients need."""
 
     def __init__(self, world: World, done: list[str]) -> None:
@@ -384,9 +384,9 @@ class _Setter(Process):
 
     def boot(self, reactor: object) -> None:
         gcs = GcsClient(reactor, self._heads, b"setter")  # type: ignore[arg-type]
-        gcs.command(c.AddJob(JOB, DRIVER, 1, NODE, "sim", ""), self._told)
+        gcs.command(c.AddJob(JOB, DRIVER, 1, NODE, "sim", ""), self._on_result)
 
-    def _told(self, result: object) -> None:
+    def _on_result(self, result: object) -> None:
         self._done.append(str(result))
 
 
@@ -403,7 +403,7 @@ def _tuned(tuning: dict[tuple[ModuleType, str], int]) -> Iterator[None]:
             setattr(module, name, value)
 
 
-class _Lines(logging.Handler):
+class _EventLogHandler(logging.Handler):
     def __init__(self, sim: Simulation) -> None:
         super().__init__(logging.WARNING)
         self._sim = sim
@@ -419,7 +419,7 @@ class _Lines(logging.Handler):
 def _log_to(sim: Simulation) -> Iterator[None]:
     """Redirects the production log into the event log."""
     logger = logging.getLogger("ftray")
-    lines = _Lines(sim)
+    lines = _EventLogHandler(sim)
     level, propagate = logger.level, logger.propagate
     logger.addHandler(lines)
     logger.setLevel(logging.WARNING)

@@ -81,14 +81,14 @@ def _memfd_create(name: str, flags: int) -> int:
 def _unnamed_file(name: str, size_bytes: int, refusal: OSError) -> int:
     import tempfile
 
-    whys = [f"memfd_create: {refusal.strerror}"]
+    reasons = [f"memfd_create: {refusal.strerror}"]
     for folder in ("/dev/shm", ""):
         try:
             folder = folder or tempfile.gettempdir()
             about = os.statvfs(folder)
             free = about.f_bavail * about.f_frsize
             if free < size_bytes:
-                whys.append(f"{folder} has room for {free:,} bytes")
+                reasons.append(f"{folder} has room for {free:,} bytes")
                 continue
             fd, path = tempfile.mkstemp(prefix=f"{name}-", dir=folder)
             os.unlink(path)
@@ -100,9 +100,9 @@ def _unnamed_file(name: str, size_bytes: int, refusal: OSError) -> int:
                 raise
             return fd
         except OSError as error:
-            whys.append(f"{folder or 'TMPDIR'}: {error.strerror}")
+            reasons.append(f"{folder or 'TMPDIR'}: {error.strerror}")
     raise OSError(
-        f"there is no shared memory of {size_bytes:,} bytes to be had ({'; '.join(whys)}): allow the system call "
+        f"there is no shared memory of {size_bytes:,} bytes to be had ({'; '.join(reasons)}): allow the system call "
         "memfd_create, enlarge /dev/shm, or set object_store_memory to less"
     )
 

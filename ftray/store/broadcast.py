@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection
 
 SPREAD_BYTES = 4 << 20
 """A smaller object is sent faster than a redirect."""
-SENT_ON_MAX = 4
+REDIRECTS_MAX = 4
 """After this many unsuccessful redirects the origin serves a node directly."""
 
 
@@ -55,7 +55,7 @@ class Takers:
 
     def instead(self, node_id: bytes, tried: Collection[bytes], lives: Callable[[bytes], bool]) -> bytes | None:
         """The redirect target: the nearest earlier live node that the requester has not tried, or None."""
-        if not self.sends or len(tried) >= SENT_ON_MAX:
+        if not self.sends or len(tried) >= REDIRECTS_MAX:
             return None
         for at in range(self.enter(node_id) - 2, -1, -1):
             other = self._order[at]

@@ -161,19 +161,19 @@ class StoredObject:
     """One generation of an object. Compared by identity."""
 
     __slots__ = (
-        "attempt", "busy", "checksum", "creator", "doomed", "file", "lost", "object_id", "offset", "owner", "pins",
-        "primary", "room", "sealed", "size",
+        "attempt", "busy", "checksum", "creator", "freed", "file", "lost", "object_id", "offset", "owner", "pins",
+        "primary", "allocated_bytes", "sealed", "size",
     )  # fmt: skip
 
     def __init__(
-        self, object_id: bytes, offset: int, size: int, room: int, owner: bytes, creator: bytes, primary: bool,
-        attempt: int = 0,
+        self, object_id: bytes, offset: int, size: int, allocated_bytes: int, owner: bytes, creator: bytes,
+        primary: bool, attempt: int = 0,
     ) -> None:  # fmt: skip
         self.object_id = object_id
         self.offset = offset
         """NOWHERE if it is not in memory."""
         self.size = size
-        self.room = room
+        self.allocated_bytes = allocated_bytes
         """Bytes allocated in memory, in whole pages; 0 for an empty object."""
         self.owner = owner
         self.creator = creator
@@ -181,7 +181,7 @@ class StoredObject:
         self.attempt = attempt
         """The task attempt that created it."""
         self.sealed = False
-        self.doomed = False
+        self.freed = False
         """Freed or superseded: deleted when its last pin is released."""
         self.pins: dict[bytes, int] = {}
         self.busy = IDLE
@@ -197,7 +197,7 @@ class StoredObject:
         return self.file != 0 and self.offset == NOWHERE
 
     def row(self) -> ObjectRow:
-        if self.doomed:
+        if self.freed:
             state = "freed"
         elif self.lost:
             state = "lost"

@@ -17,7 +17,7 @@ Rules:
 - A creation that does not fit on disk either is stuck. Others that fit may overtake it, and it is refused after
   `room_wait_ms`. Nothing is refused while spilling makes progress. An object that can never fit is refused at once.
 - Clients keep pins on objects that they may read again. Before refusing a request or sending it to a file, the store
-  asks them to release unused pins, and waits up to `ASK_PATIENCE_MS`.
+  asks them to release unused pins, and waits up to `ASK_TIMEOUT_MS`.
 - After a failed write the object stays in memory, and the store does not rely on spilling until a write succeeds. It
   retries one write at a time, with exponential backoff, and only while space is needed.
 
@@ -50,13 +50,13 @@ from ftray.store.table import (
 WRITES_MAX: Final = 4
 """Concurrent jobs per lane: enough to keep it busy, few enough that decisions do not go stale."""
 READS_MAX: Final = 4
-ASK_PATIENCE_MS: Final = 100.0
+ASK_TIMEOUT_MS: Final = 100.0
 """How long the store waits for pin holders to answer."""
 ASK_PAUSE_MS: Final = 50.0
 """The pause after a request to pin holders that freed nothing."""
 ASK_AHEAD_MS: Final = 1_000.0
 """The interval between requests to pin holders while nothing waits for space."""
-WRITERS_PATIENCE_MS: Final = 100.0
+WRITERS_TIMEOUT_MS: Final = 100.0
 """How long a creation waits for unsealed objects, which can be spilled once sealed."""
 RETRY_MS: Final = 100.0
 RETRY_MS_MAX: Final = 30_000.0
@@ -203,9 +203,9 @@ class SpillingStore:
         self._asked_until_ms = 0.0
         self._next_ask_ms = 0.0
         self._next_ask_ahead_ms = 0.0
-        self._loose_when_asked = 0
+        self._reclaimable_when_asked = 0
         """Free or reclaimable bytes when the holders were asked."""
-        self._in_vain = False
+        self._futile = False
         """The last request to holders has freed nothing so far."""
 
     # --- client events -----------------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class SpillingStore:
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None and size > self.table.capacity_bytes:
                 outcome = self._try_file(creation, now_ms)
-                if outcome is None and self._is_hopeless(full := self._full_for(size)):
+                if outcome is None and self._can_never_fit(full := self._full_for(size)):
                     outcome = self._refuse(full)
             if outcome is not None:
                 self._answer_creation(creation, outcome)
@@ -294,7 +294,7 @@ class SpillingStore:
     def write_failed(self, number: int, disk_full: bool, text: str, now_ms: float) -> None:
         """A write failed and left no file."""
         self._writes -= 1
-        self.table.not_spilled(number)
+        self.table.spill_failed(number)
         self._failed(disk_full, text, now_ms)
 
     def read(self, number: int) -> None:
@@ -306,7 +306,7 @@ class SpillingStore:
     def read_failed(self, number: int, lost: str) -> None:
         """A restore failed. `lost` says why the file is unusable; if it is empty, readers try the file directly."""
         object_id = self._reading.pop(number)
-        self.table.not_restored(number, lost)
+        self.table.restore_failed(number, lost)
         if lost:
             self._wake(object_id)
         else:
@@ -396,7 +396,7 @@ class SpillingStore:
                 full = self._full_for(creation.size)
                 if full.needed <= full.capacity:
                     self._short = True
-                    if self._is_coming(full):
+                    if self._spilling_suffices(full):
                         creation.stuck_ms = self._stalled_ms = None
                         return _Lane.BLOCKED
                 if creation.stuck_ms is None:
@@ -409,7 +409,7 @@ class SpillingStore:
                 if (
                     full.needed <= full.capacity
                     and waited_ms < self.limits.room_wait_ms
-                    and (self._may_ask(now_ms) or (self.table.creating_bytes and waited_ms < WRITERS_PATIENCE_MS))
+                    and (self._may_ask(now_ms) or (self.table.creating_bytes and waited_ms < WRITERS_TIMEOUT_MS))
                 ):
                     return _Lane.BLOCKED
                 outcome = self._try_file(creation, now_ms)
@@ -437,7 +437,7 @@ class SpillingStore:
             return Refused(Refusal.DISK_FULL, full, _over(most))
         return Refused(Refusal.DISK_FULL if self._disk_full else Refusal.FULL, full, self._disk_text)
 
-    def _is_hopeless(self, full: Full) -> bool:
+    def _can_never_fit(self, full: Full) -> bool:
         """Whether the object cannot fit, whatever is released."""
         most = self.limits.file_bytes_max
         return full.needed > full.capacity and (not self.table.file_bytes or 0 < most < full.needed)
@@ -451,7 +451,7 @@ class SpillingStore:
                 job = self.table.begin_restore(object_id)
                 if isinstance(job, Full) and job.needed <= job.capacity:
                     self._short = True
-                    if self._is_coming(job) or self._may_ask(now_ms):
+                    if self._spilling_suffices(job) or self._may_ask(now_ms):
                         return _Lane.BLOCKED
             self._restore_bytes -= self._restores.pop(object_id)
             if isinstance(job, Job):
@@ -466,11 +466,11 @@ class SpillingStore:
 
     def _full_for(self, size: int) -> Full:
         stats = self.table.stats()
-        room = self.table.rounded(size)
+        allocated_bytes = self.table.rounded(size)
         free = stats.capacity_bytes - stats.used_bytes
-        return Full(room, free, stats.biggest_free_bytes, stats.evictable_bytes, stats.capacity_bytes)
+        return Full(allocated_bytes, free, stats.biggest_free_bytes, stats.evictable_bytes, stats.capacity_bytes)
 
-    def _is_coming(self, full: Full) -> bool:
+    def _spilling_suffices(self, full: Full) -> bool:
         """Whether spilling alone will free enough space."""
         moving = self.table.spillable_bytes + self.table.spilling_bytes
         return moving > 0 and not self._failures and full.needed <= full.free + full.evictable + moving
@@ -513,26 +513,26 @@ class SpillingStore:
             if now_ms < self._asked_until_ms:
                 return True
             self._asked.clear()
-        if self._in_vain:
-            self._in_vain = False
+        if self._futile:
+            self._futile = False
             self._next_ask_ms = now_ms + ASK_PAUSE_MS
         holders = self.table.holders() if now_ms >= self._next_ask_ms else ()
         if not holders:
             return False
-        self._in_vain = True
-        self._loose_when_asked = self._loose()
+        self._futile = True
+        self._reclaimable_when_asked = self._reclaimable_bytes()
         self._asked.update(holders)
         self._ask_number += 1
-        self._asked_until_ms = now_ms + ASK_PATIENCE_MS
+        self._asked_until_ms = now_ms + ASK_TIMEOUT_MS
         self._effects.append(AskHolders(self._ask_number, tuple(holders)))
         return True
 
     def _answered(self, client: bytes) -> None:
         self._asked.discard(client)
-        if not self._asked and self._loose() > self._loose_when_asked:
-            self._in_vain = False
+        if not self._asked and self._reclaimable_bytes() > self._reclaimable_when_asked:
+            self._futile = False
 
-    def _loose(self) -> int:
+    def _reclaimable_bytes(self) -> int:
         """Free or reclaimable bytes."""
         return self.table.capacity_bytes - self.table.solid_bytes + self.table.spillable_bytes
 
@@ -558,7 +558,7 @@ class SpillingStore:
             self._restore_bytes += size
         return False
 
-    def _got(self, request: _PinRequest) -> None:
+    def _set_result(self, request: _PinRequest) -> None:
         request.left -= 1
         if not request.left:
             pending = self._pending[request.client]
@@ -571,7 +571,7 @@ class SpillingStore:
         """Retries the requests that wait for an object whose state changed."""
         for request, position in self._waiters.pop(object_id, ()):
             if not request.dead and self._try_pin(request, position, object_id):
-                self._got(request)
+                self._set_result(request)
 
     def _send_to_file(self, object_id: bytes) -> None:
         """Tells the waiters to read the object's file, since memory is full."""
@@ -582,6 +582,6 @@ class SpillingStore:
             if place is not None:
                 self.read_direct_bytes_total += place.size
                 request.results[position] = place
-                self._got(request)
+                self._set_result(request)
             elif self._try_pin(request, position, object_id):
-                self._got(request)
+                self._set_result(request)

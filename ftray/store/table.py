@@ -73,7 +73,7 @@ class ObjectTable:
     """
 
     __slots__ = (
-        "_allocator", "_cached", "_clients", "_creating_bytes", "_doomed", "_evictable_bytes", "_evicted_total",
+        "_allocator", "_cached", "_clients", "_creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
         "_file_bytes", "_files",
         "_freed_count", "_jobs", "_jobs_total", "_objects", "_owned", "_released", "_restored_total", "_spillable",
         "_spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "_spilling_bytes", "_unlinks",
@@ -83,7 +83,7 @@ class ObjectTable:
         self._allocator = Allocator(capacity_bytes, PAGE_BYTES)
         self._objects: dict[bytes, StoredObject] = {}
         """The current generation, by id."""
-        self._doomed: dict[bytes, list[StoredObject]] = {}
+        self._freed: dict[bytes, list[StoredObject]] = {}
         """Freed or superseded generations that are still pinned."""
         self._freed_count = 0
         self._creating_bytes = 0
@@ -131,19 +131,19 @@ class ObjectTable:
                 if primary:
                     self.promote(object_id)
                 return Exists(found.offset, found.size)
-            self._doom(found)  # at once: the new object may need its space
+            self._mark_freed(found)  # at once: the new object may need its space
             found = None
         mine = self._writing(object_id, client)
         if mine is not None:
             self._undo(mine)
             found = self._objects.get(object_id)
-        room = self._allocator.rounded(size)
+        allocated_bytes = self._allocator.rounded(size)
         evicted: list[bytes] = []
-        offset = self._take(room, evicted)
+        offset = self._take(allocated_bytes, evicted)
         if offset is None:
-            return self._full(room, evicted)
-        self._creating_bytes += room
-        self._enter(StoredObject(object_id, offset, size, room, owner, client, primary, attempt))
+            return self._full(allocated_bytes, evicted)
+        self._creating_bytes += allocated_bytes
+        self._enter(StoredObject(object_id, offset, size, allocated_bytes, owner, client, primary, attempt))
         return Created(offset, tuple(evicted))
 
     def promote(self, object_id: bytes) -> bool:
@@ -154,7 +154,7 @@ class ObjectTable:
         if not entry.primary:
             self._uncache(entry)
             entry.primary = True
-            self._settle(entry)
+            self._queue_unpinned(entry)
         return True
 
     def demote(self, object_id: bytes) -> None:
@@ -163,7 +163,7 @@ class ObjectTable:
         if entry is not None and entry.sealed and entry.primary:
             self._uncache(entry)
             entry.primary = False
-            self._settle(entry)
+            self._queue_unpinned(entry)
 
     def create_file(
         self, object_id: bytes, size: int, client: bytes, owner: bytes, attempt: int = 0, primary: bool = True
@@ -183,7 +183,7 @@ class ObjectTable:
         """Adds a new generation, pinned by its creator."""
         found = self._objects.get(entry.object_id)
         if found is not None:
-            self._doom(found)
+            self._mark_freed(found)
         self._objects[entry.object_id] = entry
         self._owned.setdefault(entry.owner, {})[entry.object_id] = None
         self._add_pin(entry, entry.creator)
@@ -201,7 +201,7 @@ class ObjectTable:
             entry.checksum = checksum
             self._spilled_total += entry.size
         else:
-            self._creating_bytes -= entry.room
+            self._creating_bytes -= entry.allocated_bytes
 
     def abort(self, object_id: bytes, client: bytes) -> None:
         """Aborts a creation, so the object may be created again. Raises StoreError if the client is not writing it."""
@@ -221,7 +221,7 @@ class ObjectTable:
             return
         if owner is not None and owner != entry.owner:
             raise StoreError(f"object {object_id.hex()} can only be freed by its owner, {entry.owner.hex()}")
-        self._doom(entry)
+        self._mark_freed(entry)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class ObjectTable:
         """
         if n < 1:
             raise StoreError(f"can't release {n} pins")
-        if object_id in self._doomed:
+        if object_id in self._freed:
             return self._release_of_several(object_id, client, n)
         entry = self._objects.get(object_id)
         held = entry.pins.get(client, 0) if entry is not None else 0
@@ -288,38 +288,38 @@ class ObjectTable:
         self._spillable.move_to_end(next(iter(self._spillable)))
 
     def begin_spill(self) -> Job | None:
-        """Starts spilling the least recently released primary without a file. End with `spilled` or `not_spilled`."""
+        """Starts spilling the least recently released primary without a file. End with `spilled` or `spill_failed`."""
         if not self._spillable:
             return None
         entry = next(iter(self._spillable.values()))
-        self._spilling_bytes += entry.room
+        self._spilling_bytes += entry.allocated_bytes
         return self._begin(entry, SPILLING)
 
     def spilled(self, number: int, checksum: int) -> None:
         """Records a completed spill. Raises StoreError for an unknown job."""
         entry = self._end(number, SPILLING)
-        self._spilling_bytes -= entry.room
+        self._spilling_bytes -= entry.allocated_bytes
         entry.file, entry.checksum = number, checksum
         self._files += 1
         self._file_bytes += entry.size
         self._spilled_total += entry.size
         self._drop_pins(entry, DISK)
 
-    def not_spilled(self, number: int) -> None:
+    def spill_failed(self, number: int) -> None:
         """Records a failed spill; other objects are tried first. Raises StoreError."""
         entry = self._end(number, SPILLING)
-        self._spilling_bytes -= entry.room
+        self._spilling_bytes -= entry.allocated_bytes
         self._drop_pins(entry, DISK)
 
     def begin_restore(self, object_id: bytes) -> Job | Full | None:
-        """Allocates space for an object that is only on disk, else None. End with `restored` or `not_restored`."""
+        """Allocates space for an object that is only on disk, else None. End with `restored` or `restore_failed`."""
         entry = self._objects.get(object_id)
         if entry is None or not entry.is_spilled or not entry.sealed:
             return None
         evicted: list[bytes] = []
-        offset = self._take(entry.room, evicted)
+        offset = self._take(entry.allocated_bytes, evicted)
         if offset is None:
-            return self._full(entry.room, evicted)
+            return self._full(entry.allocated_bytes, evicted)
         self._spilled_count -= 1
         self._spilled_bytes -= entry.size
         entry.offset = offset
@@ -331,7 +331,7 @@ class ObjectTable:
         self._restored_total += entry.size
         self._drop_pins(entry, DISK)
 
-    def not_restored(self, number: int, lost: str = "") -> None:
+    def restore_failed(self, number: int, lost: str = "") -> None:
         """Records a failed restore; `lost` is the reason if the file is damaged. Raises StoreError."""
         entry = self._end(number, RESTORING)
         self._leave_memory(entry)
@@ -453,19 +453,19 @@ class ObjectTable:
         """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
         self._allocator.check()
         entries = list(self._all())
-        here = [entry for entry in entries if entry.room and entry.offset != NOWHERE]
-        places = {entry.offset: entry.room for entry in here}
+        here = [entry for entry in entries if entry.allocated_bytes and entry.offset != NOWHERE]
+        places = {entry.offset: entry.allocated_bytes for entry in here}
         assert dict(self._allocator.blocks()) == places
         assert len(places) == len(here), "two objects in one place"
         pinned: dict[bytes, set[StoredObject]] = {}
         for entry in entries:
-            assert entry.room >= entry.size >= 0
+            assert entry.allocated_bytes >= entry.size >= 0
             assert all(count > 0 for count in entry.pins.values())
-            assert entry.pins or not entry.doomed, "a doomed object without pins"
+            assert entry.pins or not entry.freed, "a doomed object without pins"
             assert entry.sealed or entry.pins == {entry.creator: 1}, "a creation is its creator's alone"
             idle = entry.sealed and not entry.pins and entry.offset != NOWHERE
             assert (self._cached.get(entry.object_id) is entry) == (idle and (not entry.primary or entry.file > 0))
-            spillable = idle and entry.primary and not entry.file and entry.room > 0
+            spillable = idle and entry.primary and not entry.file and entry.allocated_bytes > 0
             assert (self._spillable.get(entry.object_id) is entry) == spillable
             assert (entry.offset == NOWHERE) == (entry.is_spilled or bool(entry.lost)), "neither in memory nor on disk"
             assert (entry.busy != IDLE) == (DISK in entry.pins) == (entry in self._jobs.values())
@@ -473,11 +473,13 @@ class ObjectTable:
             for client in entry.pins:
                 pinned.setdefault(client, set()).add(entry)
         assert {client: set(held) for client, held in self._clients.items()} == pinned
-        assert self._creating_bytes == sum(entry.room for entry in entries if not entry.sealed and not entry.file)
-        assert self._evictable_bytes == sum(entry.room for entry in self._cached.values())
-        assert self._freed_count == sum(entry.doomed for entry in entries)
-        assert self._spillable_bytes == sum(entry.room for entry in self._spillable.values())
-        assert self._spilling_bytes == sum(entry.room for entry in entries if entry.busy == SPILLING)
+        assert self._creating_bytes == sum(
+            entry.allocated_bytes for entry in entries if not entry.sealed and not entry.file
+        )
+        assert self._evictable_bytes == sum(entry.allocated_bytes for entry in self._cached.values())
+        assert self._freed_count == sum(entry.freed for entry in entries)
+        assert self._spillable_bytes == sum(entry.allocated_bytes for entry in self._spillable.values())
+        assert self._spilling_bytes == sum(entry.allocated_bytes for entry in entries if entry.busy == SPILLING)
         files = {entry.file: entry.size for entry in entries if entry.file}
         assert self._files == len(files) == sum(entry.file > 0 for entry in entries), "two objects in one file"
         assert self._file_bytes == sum(files.values())
@@ -489,19 +491,19 @@ class ObjectTable:
             owned.setdefault(entry.owner, set()).add(entry.object_id)
         assert {owner: set(ids) for owner, ids in self._owned.items()} == owned
         for client, object_id in self._released:
-            assert sum(client in entry.pins for entry in self._doomed.get(object_id, ())) >= 1
+            assert sum(client in entry.pins for entry in self._freed.get(object_id, ())) >= 1
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
     def _all(self) -> Iterator[StoredObject]:
         yield from self._objects.values()
-        for generations in self._doomed.values():
+        for generations in self._freed.values():
             yield from generations
 
     def _generations(self, object_id: bytes) -> list[StoredObject]:
         found = self._objects.get(object_id)
-        doomed = self._doomed.get(object_id, [])
-        return doomed if found is None else [found, *doomed]
+        freed = self._freed.get(object_id, [])
+        return freed if found is None else [found, *freed]
 
     def _writing(self, object_id: bytes, client: bytes) -> StoredObject | None:
         """The generation that the client is writing; there is one at most."""
@@ -510,10 +512,10 @@ class ObjectTable:
                 return entry
         return None
 
-    def _full(self, room: int, evicted: list[bytes]) -> Full:
+    def _full(self, allocated_bytes: int, evicted: list[bytes]) -> Full:
         a = self._allocator
         evictable = self._evictable_bytes
-        return Full(room, a.free_bytes, a.biggest_free_bytes, evictable, a.capacity_bytes, tuple(evicted))
+        return Full(allocated_bytes, a.free_bytes, a.biggest_free_bytes, evictable, a.capacity_bytes, tuple(evicted))
 
     def _not_released(self, object_id: bytes, client: bytes, held: int, n: int) -> StoreError:
         if held and self._writing(object_id, client) is not None:
@@ -556,37 +558,37 @@ class ObjectTable:
             del self._clients[client]
         if entry.pins:
             return False
-        if entry.doomed:
+        if entry.freed:
             self._dispose(entry)
             return True
-        return self._settle(entry)
+        return self._queue_unpinned(entry)
 
-    def _settle(self, entry: StoredObject) -> bool:
+    def _queue_unpinned(self, entry: StoredObject) -> bool:
         """Queues an unpinned object in memory for eviction or spilling. Returns whether it is evictable."""
         if entry.pins:
             return False
         if entry.offset == NOWHERE:
-            if not entry.primary and not entry.doomed and not entry.lost:
-                self._doom(entry)  # a cached copy on disk is kept only while it is read
+            if not entry.primary and not entry.freed and not entry.lost:
+                self._mark_freed(entry)  # a cached copy on disk is kept only while it is read
             return False
         if not entry.primary or entry.file:
             self._cached[entry.object_id] = entry
-            self._evictable_bytes += entry.room
+            self._evictable_bytes += entry.allocated_bytes
             return True
-        if entry.room:
+        if entry.allocated_bytes:
             self._spillable[entry.object_id] = entry
-            self._spillable_bytes += entry.room
+            self._spillable_bytes += entry.allocated_bytes
         return False
 
     def _undo(self, entry: StoredObject) -> None:
         """Aborts a creation, whose only pin is its creator's."""
         if not entry.file:
-            self._creating_bytes -= entry.room
-        if not entry.doomed:
-            self._doom(entry)
+            self._creating_bytes -= entry.allocated_bytes
+        if not entry.freed:
+            self._mark_freed(entry)
         self._drop_pins(entry, entry.creator)
 
-    def _doom(self, entry: StoredObject) -> None:
+    def _mark_freed(self, entry: StoredObject) -> None:
         """Hides a generation from lookups; it is deleted with its last pin."""
         self._uncache(entry)
         del self._objects[entry.object_id]
@@ -594,43 +596,43 @@ class ObjectTable:
         del ids[entry.object_id]
         if not ids:
             del self._owned[entry.owner]
-        entry.doomed = True
+        entry.freed = True
         entry.primary = False
-        self._doomed.setdefault(entry.object_id, []).append(entry)
+        self._freed.setdefault(entry.object_id, []).append(entry)
         self._freed_count += 1
         if not entry.pins:
             self._dispose(entry)
 
     def _dispose(self, entry: StoredObject) -> None:
-        generations = self._doomed[entry.object_id]
+        generations = self._freed[entry.object_id]
         generations.remove(entry)
         if not generations:
-            del self._doomed[entry.object_id]
+            del self._freed[entry.object_id]
         self._freed_count -= 1
         if entry.file:
             self._remove_file(entry)
-        if entry.room and entry.offset != NOWHERE:
+        if entry.allocated_bytes and entry.offset != NOWHERE:
             self._allocator.free(entry.offset)
 
     def _uncache(self, entry: StoredObject) -> None:
         """Removes an entry from the eviction and spill queues."""
         if self._cached.get(entry.object_id) is entry:
             del self._cached[entry.object_id]
-            self._evictable_bytes -= entry.room
+            self._evictable_bytes -= entry.allocated_bytes
         elif self._spillable.get(entry.object_id) is entry:
             del self._spillable[entry.object_id]
-            self._spillable_bytes -= entry.room
+            self._spillable_bytes -= entry.allocated_bytes
 
-    def _take(self, room: int, evicted: list[bytes]) -> int | None:
+    def _take(self, allocated_bytes: int, evicted: list[bytes]) -> int | None:
         """Allocates space, evicting if needed. Returns None, without evicting, if eviction cannot help."""
-        if not room:
+        if not allocated_bytes:
             return 0
-        if room > self._allocator.free_bytes + self._evictable_bytes:
+        if allocated_bytes > self._allocator.free_bytes + self._evictable_bytes:
             return None
-        offset = self._allocator.allocate(room)
+        offset = self._allocator.allocate(allocated_bytes)
         while offset is None and self._cached:
             evicted.append(self._evict())
-            offset = self._allocator.allocate(room)
+            offset = self._allocator.allocate(allocated_bytes)
         return offset
 
     def _evict(self) -> bytes:
@@ -640,7 +642,7 @@ class ObjectTable:
             self._uncache(entry)
             self._leave_memory(entry)
         else:
-            self._doom(entry)
+            self._mark_freed(entry)
         self._evicted_total += 1
         return object_id
 

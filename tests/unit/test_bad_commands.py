@@ -91,8 +91,8 @@ def served(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     heads = HeadsWorld(tmp_path, install_clock(monkeypatch))
     heads.start()
     host = heads.leader().host
-    assert host is not None and host.replica._leading is not None
-    host.replica._leading._value_bytes_max = 1000
+    assert host is not None and host.replica._leader_role is not None
+    host.replica._leader_role._value_bytes_max = 1000
 
     def still_right() -> bool:
         heads.settle(100)

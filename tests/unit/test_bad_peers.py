@@ -20,7 +20,7 @@ from wire_hosts import Clock, RawPeer, install_clock, make_reactor
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog
-from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, Memory
+from ftray.gcs.raft.rollback_detection import BOOTS_KEPT, RollbackDetector
 from ftray.wire import unauthenticated
 from ftray.wire.unauthenticated import UnauthenticatedLinks
 
@@ -88,7 +88,7 @@ def test_an_older_copy_of_the_leaders_directory_is_refused_by_those_who_followed
 
 
 def test_without_that_memory_an_older_copy_would_vote_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Memory, "why_not", lambda memory, hello: "")
+    monkeypatch.setattr(RollbackDetector, "rejection_reason", lambda detector, hello: "")
     world = made()
     world.run(100)
     head = a_follower(world)
@@ -130,41 +130,47 @@ def hello(boot: int, term: int = 0, last: int = 0, replica_id: bytes = b"x" * 16
 def test_what_a_head_remembers_of_another_ones_disk() -> None:
     log = RaftLog(MemoryJournal(Disk(b"a" * 16)))
     log.term = 5
-    memory = Memory(log)
-    assert memory.why_not(hello(1)) == ""
-    memory.greeted(hello(1))
-    memory.heard(b"x" * 16, m.Append(5, 0, 0, 10, 4, ((b"\x01", 11, 5),)))
-    assert memory.why_not(hello(1, 5, 3)) == ""  # the same process: said before, over another link
-    assert "11 entries" in memory.why_not(hello(2, 5, 10)) and memory.why_not(hello(2, 5, 11)) == ""
-    memory.heard(b"x" * 16, m.Ack(5, 0, 21, False, True))
-    assert "20 entries" in memory.why_not(hello(2, 5, 19)) and memory.why_not(hello(2, 5, 20)) == ""
-    memory.heard(b"x" * 16, m.Ack(5, 0, 90, True, False))  # it lacks entry 90
-    memory.heard(b"x" * 16, m.Ack(4, 0, 90, False, True))  # of an earlier term
-    assert memory.why_not(hello(2, 5, 20)) == ""
-    assert memory.why_not(hello(2, 6, 1)) == ""  # in a later term a leader may have taken back what was not committed
-    memory.heard(b"x" * 16, m.PreVote(7, 1, True))
-    assert "term 7" in memory.why_not(hello(2, 6, 99)) and memory.why_not(hello(2, 7, 0)) == ""
-    assert memory.why_not(hello(1, 0, 0, b"y" * 16)) == ""
-    memory.greeted(hello(2, 9, 30))
-    assert memory.why_not(hello(1, 5, 3)) == ""  # of the process before it, and held up on the way
-    assert "term 9" in memory.why_not(hello(3, 8, 99)) and memory.why_not(hello(3, 9, 7)) == ""
+    detector = RollbackDetector(log)
+    assert detector.rejection_reason(hello(1)) == ""
+    detector.on_hello(hello(1))
+    detector.on_message(b"x" * 16, m.Append(5, 0, 0, 10, 4, ((b"\x01", 11, 5),)))
+    assert detector.rejection_reason(hello(1, 5, 3)) == ""  # the same process: said before, over another link
+    assert (
+        "11 entries" in detector.rejection_reason(hello(2, 5, 10)) and detector.rejection_reason(hello(2, 5, 11)) == ""
+    )
+    detector.on_message(b"x" * 16, m.Ack(5, 0, 21, False, True))
+    assert (
+        "20 entries" in detector.rejection_reason(hello(2, 5, 19)) and detector.rejection_reason(hello(2, 5, 20)) == ""
+    )
+    detector.on_message(b"x" * 16, m.Ack(5, 0, 90, True, False))  # it lacks entry 90
+    detector.on_message(b"x" * 16, m.Ack(4, 0, 90, False, True))  # of an earlier term
+    assert detector.rejection_reason(hello(2, 5, 20)) == ""
+    assert (
+        detector.rejection_reason(hello(2, 6, 1)) == ""
+    )  # in a later term a leader may have taken back what was not committed
+    detector.on_message(b"x" * 16, m.PreVote(7, 1, True))
+    assert "term 7" in detector.rejection_reason(hello(2, 6, 99)) and detector.rejection_reason(hello(2, 7, 0)) == ""
+    assert detector.rejection_reason(hello(1, 0, 0, b"y" * 16)) == ""
+    detector.on_hello(hello(2, 9, 30))
+    assert detector.rejection_reason(hello(1, 5, 3)) == ""  # of the process before it, and held up on the way
+    assert "term 9" in detector.rejection_reason(hello(3, 8, 99)) and detector.rejection_reason(hello(3, 9, 7)) == ""
 
 
 def test_two_processes_that_take_turns_are_found_out_and_a_late_greeting_is_not() -> None:
-    memory = Memory(RaftLog(MemoryJournal(Disk(b"a" * 16))))
+    detector = RollbackDetector(RaftLog(MemoryJournal(Disk(b"a" * 16))))
     for boot in range(1, BOOTS_KEPT + 9):
-        assert memory.why_not(hello(boot)) == ""
-        memory.greeted(hello(boot))
+        assert detector.rejection_reason(hello(boot)) == ""
+        detector.on_hello(hello(boot))
     for _ in range(2):  # what the former process had said was held up
         for boot in (BOOTS_KEPT + 7, BOOTS_KEPT + 8):
-            assert memory.why_not(hello(boot)) == ""
-            memory.greeted(hello(boot))
+            assert detector.rejection_reason(hello(boot)) == ""
+            detector.on_hello(hello(boot))
     turns = 0
-    while not memory.why_not(hello(BOOTS_KEPT + 7 + turns % 2)):
-        memory.greeted(hello(BOOTS_KEPT + 7 + turns % 2))
+    while not detector.rejection_reason(hello(BOOTS_KEPT + 7 + turns % 2)):
+        detector.on_hello(hello(BOOTS_KEPT + 7 + turns % 2))
         turns += 1
-    assert turns <= 4 and "runs twice" in memory.why_not(hello(BOOTS_KEPT + 7 + turns % 2))
-    assert memory.why_not(hello(99)) == ""  # one that has just been started
+    assert turns <= 4 and "runs twice" in detector.rejection_reason(hello(BOOTS_KEPT + 7 + turns % 2))
+    assert detector.rejection_reason(hello(99)) == ""  # one that has just been started
 
 
 # --- peers that say what is none -------------------------------------------------------------------------------------

@@ -54,19 +54,19 @@ def filled(rows: int = 300) -> GcsState:
 def test_a_state_read_in_pieces_is_what_one_call_gives() -> None:
     state = filled()
     whole = state.snapshot()
-    body = whole[snapshot.Picture.head_bytes :]
+    body = whole[snapshot.StateSnapshot.head_bytes :]
     decoded = msgspec.msgpack.decode(body, type=snapshot._Body)
     assert msgspec.msgpack.encode(decoded) == body  # no other layout than that of the struct
     for limit in (7_000, 1 << 20, 1 << 30):
-        picture = state.picture()
+        picture = state.capture()
         parts = list(iter(lambda: picture.read(limit), b""))  # noqa: B023
         assert b"".join(parts) == body and all(len(part) <= limit for part in parts)
-        assert picture.head(len(body), zlib.crc32(body)) == whole[: snapshot.Picture.head_bytes]
+        assert picture.head(len(body), zlib.crc32(body)) == whole[: snapshot.StateSnapshot.head_bytes]
 
 
 def test_a_picture_does_not_change_with_the_state() -> None:
     state = filled()
-    before, picture = state.snapshot(), state.picture()
+    before, picture = state.snapshot(), state.capture()
     parts = [picture.read(500)]
     for number in range(0, 300, 3):
         state.apply(b"d%d" % number, 1, KvPut("n", b"k%d" % number, b"another"))
@@ -80,9 +80,9 @@ def test_one_read_encodes_a_bounded_number_of_records() -> None:
     for number in range(5_000):
         state.apply(b"", 0, KvPut("n", b"k%d" % number, b""))
     largest = max(len(snapshot._encode(record)) for record in state.store.kv.values())
-    picture = state.picture()
+    picture = state.capture()
     parts = list(iter(lambda: picture.read(1 << 20), b""))
-    assert len(parts) > 5 and max(map(len, parts)) <= snapshot.READ_PIECES * largest < 1 << 20
+    assert len(parts) > 5 and max(map(len, parts)) <= snapshot.READ_CHUNKS * largest < 1 << 20
 
 
 MEMBERS: Table = (Member(b"A" * 16, "a:1", True), Member(b"B" * 16, "b:1", True))
@@ -107,7 +107,7 @@ def test_a_journal_in_the_layout_of_former_versions_is_read(tmp_path: Path) -> N
         assert restored is not None and GcsState.restore(restored, CLUSTER).snapshot() == state.snapshot()
         assert (log.term, log.vote, log.members, log.snapshot_index) == (7, "aa", MEMBERS, 20)
         assert log[-1] == (b"\x00x", 21, 3)
-        log.begin_compaction(20, state.picture(), wait=True).finish()
+        log.begin_compaction(20, state.capture(), wait=True).finish()
         journal.close()
 
 
@@ -155,7 +155,7 @@ def test_what_is_cut_off_meanwhile_and_the_vote(tmp_path: Path, monkeypatch: pyt
         log.add(b"\x00%d" % index, index, 1)
     log.commit = 20
     log.sync()
-    running = log.begin_compaction(20, state.picture())
+    running = log.begin_compaction(20, state.capture())
     running.step()
     log.setCurrentTerm(5, "me")
     log.sync()
@@ -257,7 +257,7 @@ def test_a_snapshot_that_takes_the_place_of_everything_ends_it(tmp_path: Path, m
         log.add(b"\x00%d" % index, index, 1)
     log.commit = 9
     log.sync()
-    log.begin_compaction(9, filled(20).picture()).step()
+    log.begin_compaction(9, filled(20).capture()).step()
     other = filled(40).snapshot()
     data = msgspec.msgpack.encode(Snapshot(MEMBERS, 3, other))
     log.install(decode_snapshot_body(data), data, 50, 2)
@@ -352,47 +352,47 @@ def test_one_step_in_each_turn_when_the_journal_is_long() -> None:
     turns = Turns()
     compactor = turns.compactor
     turns.size = 999
-    compactor.turn()
+    compactor.advance()
     assert not turns.made
     turns.size = 1_500
-    compactor.turn(patience=2)
+    compactor.advance(limit_factor=2)
     assert not turns.made and not compactor.running
-    compactor.turn()
+    compactor.advance()
     compactor.begin()  # one is under way
     assert len(turns.made) == 1 and compactor.running and turns.made[0].steps == 1
-    compactor.turn()
-    compactor.turn()
+    compactor.advance()
+    compactor.advance()
     assert turns.done == 1 and not compactor.running
     turns.size = 1_399  # twice the snapshot is the limit now
-    compactor.turn()
+    compactor.advance()
     assert len(turns.made) == 1
     turns.size = 1_400
-    compactor.turn()
+    compactor.advance()
     assert len(turns.made) == 2
-    compactor.at_once()
+    compactor.run_blocking()
     assert turns.made[1].given_up and turns.done == 2 and len(turns.made) == 3
 
 
 def test_one_that_fails_is_put_off(caplog: pytest.LogCaptureFixture) -> None:
     turns = Turns()
     turns.size = 1_000
-    turns.compactor.turn()
+    turns.compactor.advance()
     turns.made[0].error = JournalWriteError("no room")
-    turns.compactor.turn()
+    turns.compactor.advance()
     assert turns.made[0].given_up and caplog.text.count("the old journal is kept") == 1
     turns.size = 1_999
-    turns.compactor.turn()
+    turns.compactor.advance()
     assert len(turns.made) == 1
     turns.size = 2_000
-    turns.compactor.turn()
+    turns.compactor.advance()
     assert len(turns.made) == 2
     turns.made[1].error = JournalFailedError("nobody knows")
     with pytest.raises(JournalFailedError):
-        turns.compactor.turn()
+        turns.compactor.advance()
     assert not turns.compactor.running
-    turns.compactor.hurry()
+    turns.compactor.make_due()
     turns.size = 0
-    turns.compactor.turn()
+    turns.compactor.advance()
     assert len(turns.made) == 3
 
 
@@ -407,7 +407,7 @@ def test_a_head_alone_compacts_in_its_turns(tmp_path: Path, monkeypatch: pytest.
     small(monkeypatch, piece=1_000, sync=4_000, finish=2_000)
     replica = SingleReplica(tmp_path, CLUSTER, compact_bytes=60_000)
     sequence = 0
-    while not replica._compactor.running:
+    while not replica.compactor.running:
         sequence += 1
         assert replica.submit(b"c", sequence, put(f"k{sequence}", bytes(300))).ok
     assert replica.next_wake_ms() == 0.0
@@ -431,7 +431,7 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
     small(monkeypatch, piece=1_000, sync=4_000, finish=2_000)
     replica = SingleReplica(tmp_path, CLUSTER, compact_bytes=60_000)
     sequence = 0
-    while not replica._compactor.running:
+    while not replica.compactor.running:
         sequence += 1
         replica.submit(b"c", sequence, put(f"k{sequence}", bytes(300)))
     new = tmp_path / (JOURNAL_NAME + ".new")
@@ -446,7 +446,7 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(os, "pwrite", full)
     with pytest.raises(JournalWriteError):
         replica.submit(b"c", sequence + 1, put("x"))
-    assert not new.exists() and not replica._compactor.running
+    assert not new.exists() and not replica.compactor.running
     assert replica.submit(b"c", sequence + 1, put("x")).ok
     replica.close()
 

@@ -14,7 +14,7 @@ from wire_hosts import Recorder, install_clock, make_reactor
 from ftray.gcs import deferred_requests as held_module
 from ftray.gcs.client import NO_LEADER_MS, GcsClient
 from ftray.gcs.codec import decode_changes
-from ftray.gcs.deferred_requests import Held
+from ftray.gcs.deferred_requests import DeferredRequests
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key
@@ -208,7 +208,7 @@ def test_a_follower_does_not_say_that_something_is_not_there(world: HeadsWorld) 
     world.until(lambda: follower.leads or other.leads)
     if other.leads:
         assert other.host is not None
-        other.host.replica.hand_over()
+        other.host.replica.transfer_leadership()
         other.host.server.wake()
         world.until(lambda: follower.leads)
     world.until(lambda: (key(b"no"), None) in raw.changes())
@@ -356,7 +356,7 @@ def test_what_a_client_sends_a_follower_wrongly_costs_its_link(world: HeadsWorld
 
 
 def test_too_many_questions_that_wait_cost_the_link(world: HeadsWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_module, "HELD_MAX", 10)
+    monkeypatch.setattr(held_module, "DEFERRED_MAX", 10)
     client, _, (follower, _) = begin(world)
     raw = Raw(world, follower)
     for number in range(11):
@@ -365,7 +365,7 @@ def test_too_many_questions_that_wait_cost_the_link(world: HeadsWorld, monkeypat
 
 
 def test_held_questions_are_taken_in_order_and_forgotten_with_their_link() -> None:
-    held: Held[str, int] = Held()
+    held: DeferredRequests[str, int] = DeferredRequests()
     for number, (seen, link) in enumerate([(5, "a"), (3, "b"), (5, "b"), (3, "a"), (9, "a")]):
         assert held.add(seen, link, number)
     assert held.take(2) == []

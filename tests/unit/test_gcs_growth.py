@@ -161,7 +161,7 @@ def test_an_actor_that_fails_for_ever_is_not_remembered_for_ever() -> None:
             manager.plan(gcs.state, now_s * 10_000.0)
             gcs.do(c.ActorDied(A, gcs.actor().incarnation, c.DeathCauseRecord(reason="its constructor crashed")))
     assert gcs.actor().restarts > 50
-    assert len(manager._watched[A].told) < 4
+    assert len(manager._tracked[A].sent) < 4
 
 
 def test_the_server_forgets_keys_that_are_not_watched_any_more(world: World) -> None:

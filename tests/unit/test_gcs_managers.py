@@ -6,7 +6,7 @@ from typing import Any
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
-from ftray.gcs.state.managers import SHORT_LIVES_FREE, ActorManager, JobManager
+from ftray.gcs.state.managers import QUICK_FAILURES_FREE, ActorManager, JobManager
 from ftray.gcs.state.placement import UNITS, Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Code, Result
@@ -280,7 +280,7 @@ def test_a_crash_loop_is_slowed_down() -> None:
     leader = Leader(2)
     leader.register(restarts=-1)
     delays = []
-    for incarnation in range(SHORT_LIVES_FREE + 7):
+    for incarnation in range(QUICK_FAILURES_FREE + 7):
         before_ms = leader.now_ms
         while not (effects := leader.plan()):
             wake_ms = leader.actors.next_wake_ms()
@@ -291,14 +291,14 @@ def test_a_crash_loop_is_slowed_down() -> None:
         assert isinstance(start.message, StartActor) and start.message.incarnation == incarnation
         delays.append(leader.now_ms - before_ms)
         leader.do(c.ActorDied(A, incarnation, CAUSE))
-    assert delays == [0] * (SHORT_LIVES_FREE + 1) + [50, 100, 200, 400, 800, 1000]
+    assert delays == [0] * (QUICK_FAILURES_FREE + 1) + [50, 100, 200, 400, 800, 1000]
     leader.plan()
     leader.now_ms += 10_000
     leader.plan()
     leader.start()
     leader.plan()
     leader.now_ms += 1_000  # A life of some length ends the series.
-    leader.do(c.ActorDied(A, SHORT_LIVES_FREE + 7, CAUSE))
+    leader.do(c.ActorDied(A, QUICK_FAILURES_FREE + 7, CAUSE))
     assert len(leader.plan()) == 1
 
 
@@ -354,7 +354,7 @@ def test_actors_that_are_gone_leave_nothing_behind() -> None:
     leader.plan()
     leader.do(c.WorkerDied(leader.start(), N1, CAUSE))
     leader.plan()
-    assert leader.actors._watched == {} and leader.actors._waiting == {} and leader.actors._dirty == {}
+    assert leader.actors._tracked == {} and leader.actors._waiting == {} and leader.actors._dirty == {}
     assert leader.actors._placement.used(N1) == {}
 
 

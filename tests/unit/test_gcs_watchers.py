@@ -142,7 +142,7 @@ def test_a_watcher_that_does_not_read_is_bounded_and_misses_only_states_in_betwe
     for number in range(40):
         assert world.run(writer, put(b"k", b"%d" % number + bytes(50_000))).ok
     [link] = [link for link in world.server._links if link.peer.client_id == b"watcher"]
-    assert world.server.watchers.any_behind
+    assert world.server.watchers.has_lagging
     assert len(link.out) < 200_000
     seen: list[bytes] = []
     for _ in range(20):
@@ -151,7 +151,7 @@ def test_a_watcher_that_does_not_read_is_bounded_and_misses_only_states_in_betwe
                 seen += [change.record.value for change in decode_changes(payload)[1]]  # type: ignore[union-attr]
         world.settle(30)
     assert seen[-1].startswith(b"39")
-    assert not world.server.watchers.any_behind
+    assert not world.server.watchers.has_lagging
     watcher.close()
 
 

@@ -41,14 +41,14 @@ def test_damaged_values_are_told() -> None:
 def test_no_step_is_large(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     data = serialize(value).to_bytes()
     steps: list[int] = []
-    read = chunked_load._Pieces.read
+    read = chunked_load._ChunkReader.read
 
-    def counted(self: chunked_load._Pieces, size: int, /) -> Any:
+    def counted(self: chunked_load._ChunkReader, size: int, /) -> Any:
         found = read(self, size)
         steps.append(len(found))
         return found
 
-    monkeypatch.setattr(chunked_load._Pieces, "read", counted)
+    monkeypatch.setattr(chunked_load._ChunkReader, "read", counted)
     deserialize(data, load=loads_gently)
     assert max(steps) <= MB
     assert sum(steps) >= len(data) - 200

@@ -11,7 +11,7 @@ from group_leader import G, H, Leader
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import group_manager
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
-from ftray.gcs.state.group_manager import LOOK_AGAIN_MS, RETRY_DELAY_MS
+from ftray.gcs.state.group_manager import RETRY_DELAY_MS, SEARCH_RETRY_MS
 from ftray.gcs.state.tables import Code, DeathKind, GroupRecord, GroupState
 from ftray.ids import group_resource
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
@@ -256,7 +256,7 @@ class Looks:
 @pytest.mark.parametrize("cpu", [1.0, 1_000.0])
 def test_few_of_many_different_groups_are_looked_at_in_one_plan(monkeypatch: pytest.MonkeyPatch, cpu: float) -> None:
     """Whether there is room for them or not, and however often something happens."""
-    monkeypatch.setattr(group_manager, "LOOK_COST_MAX", 10)
+    monkeypatch.setattr(group_manager, "SEARCH_COST_MAX", 10)
     looks = Looks(monkeypatch)
     leader = Leader(cpu)
     names = [ident(f"g{number}") for number in range(20)]
@@ -266,7 +266,7 @@ def test_few_of_many_different_groups_are_looked_at_in_one_plan(monkeypatch: pyt
     most = len(looks.groups)
     assert 1 <= most <= 5
     for _ in range(20):
-        assert leader.groups.next_wake_ms() == leader.now_ms + LOOK_AGAIN_MS
+        assert leader.groups.next_wake_ms() == leader.now_ms + SEARCH_RETRY_MS
         leader.node(N2, 0.5, life=len(looks.groups) + 1)  # something happens, and it is not yet time
         leader.plan()
         before = len(looks.groups)

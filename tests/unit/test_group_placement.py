@@ -160,14 +160,14 @@ def test_a_search_for_a_way_comes_to_an_end(monkeypatch: pytest.MonkeyPatch) -> 
     from ftray.gcs.state import group_placement
 
     looks = 0
-    real = group_placement._Room.holds
+    real = group_placement._Capacity.holds
 
-    def holds(room: group_placement._Room, asked: dict[str, int]) -> bool:
+    def holds(room: group_placement._Capacity, asked: dict[str, int]) -> bool:
         nonlocal looks
         looks += 1
         return real(room, asked)
 
-    monkeypatch.setattr(group_placement._Room, "holds", holds)
+    monkeypatch.setattr(group_placement._Capacity, "holds", holds)
     rng = random.Random(1)
     nodes = cpus(*(10.0 + rng.random().__round__(3) for _ in range(30)))
     bundles = cpus(*(3.4 + rng.random().__round__(3) / 10 for _ in range(60)), *[1.0] * 4)
@@ -260,14 +260,14 @@ def test_a_large_cluster_is_not_looked_through_for_each_bundle(monkeypatch: pyte
     from ftray.gcs.state import group_placement
 
     looks = 0
-    real = group_placement._Room.holds
+    real = group_placement._Capacity.holds
 
-    def holds(room: group_placement._Room, asked: dict[str, int]) -> bool:
+    def holds(room: group_placement._Capacity, asked: dict[str, int]) -> bool:
         nonlocal looks
         looks += 1
         return real(room, asked)
 
-    monkeypatch.setattr(group_placement._Room, "holds", holds)
+    monkeypatch.setattr(group_placement._Capacity, "holds", holds)
     placement = cluster(*[{"CPU": 16.0} for _ in range(1000)])
     for strategy in Strategy:
         looks = 0

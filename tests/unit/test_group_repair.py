@@ -117,14 +117,14 @@ def test_a_damaged_group_keeps_its_claim_while_its_next_attempt_is_delayed() -> 
     assert complete(leader) == {G}
 
 
-@pytest.mark.parametrize("budget", [1, group_manager.LOOK_COST_MAX])
+@pytest.mark.parametrize("budget", [1, group_manager.SEARCH_COST_MAX])
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_as_many_damaged_groups_as_fit_become_complete(
     count: int, budget: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups = [ident(f"g{number}") for number in range(count)]
     leader = spread(Leader(count, count), *groups)
-    monkeypatch.setattr(group_manager, "LOOK_COST_MAX", budget)
+    monkeypatch.setattr(group_manager, "SEARCH_COST_MAX", budget)
     leader.create(NEW, 1)
     kill(leader, N2)
     told = run(leader, 120_000)

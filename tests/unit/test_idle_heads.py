@@ -10,7 +10,7 @@ import pytest
 
 from ftray.config import Config
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.idle import ANSWER_EACH
+from ftray.gcs.raft.idle import ACK_EVERY
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.server import GcsServer
@@ -20,7 +20,7 @@ from ftray.sim.world import Options, World
 SECONDS = 10
 APPENDS = 34
 """A second, to each follower: one every 30 ms."""
-ANSWERS = APPENDS / ANSWER_EACH
+ANSWERS = APPENDS / ACK_EVERY
 
 
 class Cluster:
@@ -31,9 +31,9 @@ class Cluster:
         for head in self.world.heads:
             head.config = Config()
         self.counts: Counter[tuple[str, str]] = Counter()
-        self._count(patch, GcsServer, "_turn", lambda server: server.heads.endpoint)
+        self._count(patch, GcsServer, "_iterate", lambda server: server.heads.endpoint)
         self._count(patch, RaftHost, "on_message", lambda host: host.endpoint)
-        self._count(patch, RaftHost, "_look", lambda host: host.endpoint)
+        self._count(patch, RaftHost, "_check_dials", lambda host: host.endpoint)
         self._count(patch, Engine, "tick", lambda engine: engine._raft._ftray_owner.endpoint)
         for head in self.world.heads:
             head.run()
@@ -74,12 +74,15 @@ def test_idle_heads_do_next_to_nothing(cluster: Cluster) -> None:
     cluster.rest(SECONDS)
     assert leader.leads and leader.engine.term == term
     for head in cluster.world.heads:
-        done = {what: cluster.counts[what, head.name] / SECONDS for what in ("_turn", "tick", "on_message", "_look")}
+        done = {
+            what: cluster.counts[what, head.name] / SECONDS
+            for what in ("_iterate", "tick", "on_message", "_check_dials")
+        }
         messages = 2 * ANSWERS if head is leader else APPENDS
         assert messages * 0.9 <= done["on_message"] <= messages, (head.name, done)
         # The nodes are looked at five times a second; and a timer is not put off, so that some come too early.
-        assert done["_turn"] <= 9 and done["tick"] <= 9, (head.name, done)
-        assert done["_look"] <= 1.1, (head.name, done)
+        assert done["_iterate"] <= 9 and done["tick"] <= 9, (head.name, done)
+        assert done["_check_dials"] <= 1.1, (head.name, done)
         assert head.disk.syncs == 0, head.name
 
 
@@ -114,8 +117,8 @@ def test_only_what_is_known_already_takes_the_short_way(cluster: Cluster) -> Non
     term, last, last_term = engine.term, engine.last_index, engine.last_term
     same = m.Append(term, 0, last, last, last_term, ())
     answer = m.Ack(term, 0, last + 1, False, True)
-    answers = [idle.answer(hello, same) for _ in range(2 * ANSWER_EACH)]
-    assert answers.count(answer) == 2 and answers.count(True) == 2 * (ANSWER_EACH - 1)  # one of several
+    answers = [idle.answer(hello, same) for _ in range(2 * ACK_EVERY)]
+    assert answers.count(answer) == 2 and answers.count(True) == 2 * (ACK_EVERY - 1)  # one of several
     assert idle.answer(hello, m.Append(term, 1, last, last, last_term, ())) == m.Ack(term, 1, last + 1, False, True)
     assert idle.answer(hello, same) == answer  # nothing is as it was said last
     for other in (
@@ -151,7 +154,7 @@ def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluste
     same = m.encode(m.Append(engine.term, 0, last, last, engine.last_term, ()))
 
     def takes_a_turn() -> bool:
-        took = [follows.link_message(link, same) for _ in range(ANSWER_EACH)]
+        took = [follows.link_message(link, same) for _ in range(ACK_EVERY)]
         assert len(set(took)) == 1
         follows._inbound.clear()
         return took[0]
@@ -188,15 +191,15 @@ def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluste
     for wait in (
         lambda: replica.confirm(lambda fresh: None),
         lambda: replica.pending.wait(last, engine.term, lambda result: None),
-        lambda: replica.hand_over(), lambda: replica._saving.compactor.begin(),
+        lambda: replica.transfer_leadership(), lambda: replica._snapshot_writer.compactor.begin(),
     ):  # fmt: skip
         assert beats()
         wait()
         assert not beats()
         replica.pending.reads.clear()
         replica.pending._waiting.clear()
-        replica.pending.hand_overs.clear()
-    replica._saving.give_up()
+        replica.pending.transfer_requests.clear()
+    replica._snapshot_writer.abort()
     assert beats()
 
 

@@ -73,12 +73,12 @@ def test_only_the_terms_own_votes_count() -> None:
 def test_an_acknowledgement_says_no_more_than_it_can() -> None:
     world = made()
     leader, follower = world.leader(), followers(world)[0]
-    assert leader.replica is not None and leader.replica._leading is not None
+    assert leader.replica is not None and leader.replica._leader_role is not None
     term, last = leader.engine.term, leader.engine.last_index
     tell(leader, follower, m.Ack(term, 0, last + 1000, False, True))
     assert leader.engine.match_index(follower.disk.replica_id) == last
-    leader.replica._leading.on_ack(b"no member", m.Ack(term, 99, last, True, True), world.now_ms)
-    assert b"no member" not in leader.replica._leading._rounds
+    leader.replica._leader_role.on_ack(b"no member", m.Ack(term, 99, last, True, True), world.now_ms)
+    assert b"no member" not in leader.replica._leader_role._rounds
 
 
 def test_whoever_answers_is_there() -> None:
@@ -88,9 +88,9 @@ def test_whoever_answers_is_there() -> None:
     world.cut(leader.endpoint)
     world.run(200)
     peer = follower.disk.replica_id
-    assert leader.engine.heard_ms(peer) < world.now_ms - 150.0
+    assert leader.engine.last_contact_ms(peer) < world.now_ms - 150.0
     tell(leader, follower, m.Ack(leader.engine.term, 0, 0, False, False))
-    assert leader.engine.heard_ms(peer) == pytest.approx(world.now_ms)
+    assert leader.engine.last_contact_ms(peer) == pytest.approx(world.now_ms)
     said = tell(follower, leader, m.Ping(leader.engine.term, 12))
     assert m.Ack(leader.engine.term, 12, 0, False, False) in said
 
@@ -190,8 +190,8 @@ def test_promises_count_that_were_given_now_by_voters() -> None:
     for other in others[:2]:
         elections.on_answer(other.disk.replica_id, m.PreVote(term + 1, attempt, True), world.now_ms)
     assert elections._granted
-    elections.lost_leader(world.now_ms)
-    elections.heard_leader(world.now_ms, host.engine.term)
+    elections.on_leader_lost(world.now_ms)
+    elections.on_leader_contact(world.now_ms, host.engine.term)
     assert not elections._granted and elections.next_wake_ms() == float("inf")
 
 
@@ -235,7 +235,7 @@ def test_a_learner_votes_when_asked_and_never_campaigns() -> None:
     leader = world.leader()
     term = leader.engine.term
     tell(host, leader, m.TimeoutNow(term))
-    assert not host.engine.handing_over
+    assert not host.engine.transferring
     for each in list(world.hosts.values()):
         if each is not host:
             each.crash(silently=True)

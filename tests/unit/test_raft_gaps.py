@@ -325,9 +325,9 @@ def test_a_callback_that_fails_hurts_nobody(caplog: pytest.LogCaptureFixture) ->
 
 
 def desk() -> Any:
-    from ftray.gcs.raft.pending_requests import Desk
+    from ftray.gcs.raft.pending_requests import PendingRequests
 
-    return Desk(lambda: 7)
+    return PendingRequests(lambda: 7)
 
 
 def test_an_entry_that_took_anothers_place_is_not_its_success() -> None:
@@ -342,7 +342,7 @@ def test_an_entry_that_took_anothers_place_is_not_its_success() -> None:
 
 def test_who_was_not_answered_when_the_replica_ends_hears_that_the_outcome_is_not_known() -> None:
     box, results, reads = desk(), list[Result](), list[bool]()
-    box.give(results.append, Result(Code.OK, "", 7))
+    box.queue_result(results.append, Result(Code.OK, "", 7))
     box.wait(5, 2, results.append)
     box.wait_for_leader(results.append)
     box.reads.append(reads.append)

@@ -170,7 +170,7 @@ def test_leadership_is_handed_over_and_clients_follow(world: HeadsWorld) -> None
     assert world.run(raylet, c.RegisterNode(NODE, endpoint, {"CPU": 1.0}, {}, 1, "host", 1)).ok
     assert world.run(client, put(b"a")).ok
     assert leader.host is not None
-    leader.host.replica.hand_over()
+    leader.host.replica.transfer_leadership()
     leader.host.server.wake()
     world.until(lambda: not leader.leads)
     follower = world.leader()
@@ -209,7 +209,7 @@ def test_a_watch_resumes_at_a_head_that_got_its_state_as_a_snapshot(world: Heads
     next(head for head in world.heads if not head.leads and head is not late).kill()
     leader = world.leader()
     assert leader.host is not None
-    leader.host.replica.hand_over()
+    leader.host.replica.transfer_leadership()
     leader.host.server.wake()
     world.until(lambda: late.leads)
     told.clear()

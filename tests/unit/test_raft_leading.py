@@ -14,7 +14,7 @@ from ftray.gcs.raft import leadership_transfer as hand_over_module
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import ReplicaRemovedError
-from ftray.gcs.raft.leadership_transfer import HandOver
+from ftray.gcs.raft.leadership_transfer import LeadershipTransfer
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.membership import Member
 from ftray.gcs.raft.messages import MEMBERSHIP
@@ -206,7 +206,7 @@ def test_a_leader_that_is_replaced_lets_the_next_one_remove_it() -> None:
 def transfer(world: World, to: Host | None = None) -> list[Result]:
     leader, results = world.leader(), list[Result]()
     assert leader.replica is not None
-    leader.replica.hand_over(b"" if to is None else to.disk.replica_id, results.append)
+    leader.replica.transfer_leadership(b"" if to is None else to.disk.replica_id, results.append)
     leader.turn()
     return results
 
@@ -246,7 +246,7 @@ def test_a_head_that_cannot_lead_is_refused_with_the_reason() -> None:
     def refused(to: bytes) -> str:
         results: list[Result] = []
         assert leader.replica is not None
-        leader.replica.hand_over(to, results.append)
+        leader.replica.transfer_leadership(to, results.append)
         leader.turn()
         assert [result.code for result in results] == [Code.INVALID]
         assert leader.leads
@@ -273,12 +273,12 @@ def test_a_follower_refuses_to_give_away_what_it_has_not() -> None:
     results: list[Result] = []
     host = followers(world)[0]
     assert host.replica is not None
-    host.replica.hand_over(b"", results.append)
+    host.replica.transfer_leadership(b"", results.append)
     host.turn()
     assert [result.code for result in results] == [Code.NOT_LEADER]
     lonely = made(heads=1).leader()
     assert lonely.replica is not None
-    lonely.replica.hand_over(b"", results.append)
+    lonely.replica.transfer_leadership(b"", results.append)
     lonely.turn()
     assert results[1].code is Code.INVALID and "no other head" in results[1].message
 
@@ -287,9 +287,11 @@ def test_a_head_that_does_not_take_over_is_given_up(monkeypatch: pytest.MonkeyPa
     """It freezes at that moment. The leader goes on, and later it can be another one."""
     world = made()
     steps: list[str] = []
-    ask, end = Engine.hand_over, HandOver._end
-    monkeypatch.setattr(Engine, "hand_over", lambda engine, peer: (steps.append("asked"), ask(engine, peer))[1])
-    monkeypatch.setattr(HandOver, "_end", lambda each, *why: (steps.append("given up"), end(each, *why))[1])
+    ask, end = Engine.transfer_leadership, LeadershipTransfer._end
+    monkeypatch.setattr(
+        Engine, "transfer_leadership", lambda engine, peer: (steps.append("asked"), ask(engine, peer))[1]
+    )
+    monkeypatch.setattr(LeadershipTransfer, "_end", lambda each, *why: (steps.append("given up"), end(each, *why))[1])
     leader, target = world.leader(), followers(world)[0]
     target.freeze()
     began_ms = world.now_ms
@@ -311,7 +313,7 @@ def test_a_head_that_does_not_take_over_is_given_up(monkeypatch: pytest.MonkeyPa
 def transfer_at(host: Host) -> list[Result]:
     results: list[Result] = []
     assert host.replica is not None
-    host.replica.hand_over(b"", results.append)
+    host.replica.transfer_leadership(b"", results.append)
     host.turn()
     return results
 
@@ -351,8 +353,8 @@ def test_who_asked_is_answered_when_nobody_takes_the_lead() -> None:
     for other in followers(world):
         if other is not leader and other.replica is not None:
             other.crash(silently=True)
-    assert leader.replica is not None and leader.replica._leading is not None
-    assert world.now_ms < leader.replica._leading.next_wake_ms(world.now_ms) <= world.now_ms + 1000.0
+    assert leader.replica is not None and leader.replica._leader_role is not None
+    assert world.now_ms < leader.replica._leader_role.next_wake_ms(world.now_ms) <= world.now_ms + 1000.0
     world.run(1200)
     assert [result.code for result in results] == [Code.UNAVAILABLE] and "no other one leads yet" in results[0].message
     # And when the replica ends before.

@@ -20,7 +20,7 @@ from raft_world import World
 
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.errors import LibraryMovedError
+from ftray.gcs.raft.errors import UnsupportedLibraryError
 
 
 def test_the_range_that_is_installed_is_the_range_that_is_accepted() -> None:
@@ -31,13 +31,15 @@ def test_the_range_that_is_installed_is_the_range_that_is_accepted() -> None:
     for version in (lowest, "0.3.17", "0.3.99"):
         library.check_module(library._lib, version)
     for version in ("0.3.15", "0.4.0", "1.0"):
-        with pytest.raises(LibraryMovedError, match="out of the range"):
+        with pytest.raises(UnsupportedLibraryError, match="out of the range"):
             library.check_module(library._lib, version)
 
 
 def test_an_installed_version_that_was_not_tested_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "version", lambda name: "0.4.0")
-    with pytest.raises(LibraryMovedError, match=r"pysyncobj 0\.4\.0 is out of the range.*install version 0\.3\.17"):
+    with pytest.raises(
+        UnsupportedLibraryError, match=r"pysyncobj 0\.4\.0 is out of the range.*install version 0\.3\.17"
+    ):
         library._load()
 
 
@@ -56,7 +58,7 @@ def test_an_installed_library_whose_names_moved_is_refused(
     moved.write_text(source)
     spec = importlib.util.spec_from_file_location("pysyncobj.syncobj", moved)
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: spec)
-    with pytest.raises(LibraryMovedError, match=f"lacks {shown}"):
+    with pytest.raises(UnsupportedLibraryError, match=f"lacks {shown}"):
         library._load()
 
 
@@ -65,7 +67,7 @@ def test_an_instance_without_a_field_is_refused(monkeypatch: pytest.MonkeyPatch)
     world = World(1, 1)
     host = world.hosts["head0:1"]
     host.start()
-    assert isinstance(host.error, LibraryMovedError) and "no __gone" in str(host.error)
+    assert isinstance(host.error, UnsupportedLibraryError) and "no __gone" in str(host.error)
 
 
 def test_the_names_are_those_that_the_code_uses() -> None:
@@ -93,7 +95,7 @@ def test_importing_the_library_leaves_the_process_as_it_was() -> None:
 def test_the_library_neither_polls_nor_pickles() -> None:
     raft = made(heads=1).leader().engine._raft
     assert isinstance(raft._poller, library._NoPoller)
-    with pytest.raises(LibraryMovedError, match=r"pickle\.loads"):
+    with pytest.raises(UnsupportedLibraryError, match=r"pickle\.loads"):
         library._lib.pickle.loads(b"")
 
 
@@ -157,6 +159,6 @@ def test_the_library_never_cuts_or_compacts_the_log() -> None:
     said = tell(follower, leader, repeated)
     assert follower.replica is not None and follower.engine.last_index == last
     assert next(message for message in said if isinstance(message, m.Ack)).next_index == entry[1] + 1
-    with pytest.raises(LibraryMovedError, match="cuts the log"):
+    with pytest.raises(UnsupportedLibraryError, match="cuts the log"):
         follower.engine._raft._SyncObj__deleteEntriesFrom(2)
     assert follower.engine._raft._SyncObj__getEntries(0) == []

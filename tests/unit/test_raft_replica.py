@@ -16,7 +16,7 @@ from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, META, Record
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.errors import DivergedError, LibraryMovedError, NewerCommandError
+from ftray.gcs.raft.errors import DivergedError, NewerCommandError, UnsupportedLibraryError
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.messages import NO_OP, REGULAR
 from ftray.gcs.raft.replica import RaftReplica
@@ -50,16 +50,16 @@ def test_the_private_names_are_where_they_were() -> None:
 
 @pytest.mark.parametrize("version", ["0.3.15", "0.4.0"])
 def test_a_version_out_of_range_is_refused(version: str) -> None:
-    with pytest.raises(LibraryMovedError, match=version):
+    with pytest.raises(UnsupportedLibraryError, match=version):
         library.check_module(library._lib, version)
 
 
 def test_a_name_that_has_moved_is_named() -> None:
     names = {name: object() for name in library.MODULE_NAMES if name != "createJournal"}
-    with pytest.raises(LibraryMovedError, match="createJournal"):
+    with pytest.raises(UnsupportedLibraryError, match="createJournal"):
         library.check_module(SimpleNamespace(**names), "0.3.17")  # type: ignore[arg-type]
     fields = {"_SyncObj__" + name: None for name in library.FIELDS if name != "raftMatchIndex"}
-    with pytest.raises(LibraryMovedError, match="__raftMatchIndex"):
+    with pytest.raises(UnsupportedLibraryError, match="__raftMatchIndex"):
         library.check_names(SimpleNamespace(**fields))
 
 

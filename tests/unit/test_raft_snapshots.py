@@ -9,11 +9,11 @@ from raft_disk import MemoryJournal
 from raft_steps import made, raft_log
 from raft_world import Host, World
 
-from ftray.gcs.compaction import Whole
+from ftray.gcs.compaction import BytesSource
 from ftray.gcs.raft import snapshots
 from ftray.gcs.raft.messages import SnapshotAck, SnapshotPart
-from ftray.gcs.raft.snapshot_writer import Saving
-from ftray.gcs.raft.snapshots import REFUSED_MAX, RESEND_MS, Made, Receiver, Sender, part_of
+from ftray.gcs.raft.snapshot_writer import SnapshotWriter
+from ftray.gcs.raft.snapshots import REFUSED_MAX, RESEND_MS, ReadableSnapshot, Receiver, Sender, part_of
 from ftray.gcs.state.errors import JournalWriteError
 
 
@@ -45,7 +45,7 @@ class Leader:
         self.opened += 1
         return self.made
 
-    def send(self, peer: bytes, made: Made, offset: int) -> None:
+    def send(self, peer: bytes, made: ReadableSnapshot, offset: int) -> None:
         self.sent.append((peer, part_of(made, offset, 1, 0)))
 
     def spoilt(self) -> None:
@@ -159,7 +159,7 @@ def test_the_state_is_not_encoded_for_each_who_lags(monkeypatch: pytest.MonkeyPa
     host = late(world, monkeypatch)
     leader = world.leader().replica
     assert leader is not None
-    monkeypatch.setattr(type(leader.state), "picture", lambda state: 1 / 0)
+    monkeypatch.setattr(type(leader.state), "capture", lambda state: 1 / 0)
     host.start()
     world.run_until(lambda: world.has(host, b"k0"))
     world.converge()
@@ -209,8 +209,8 @@ def test_a_compaction_while_one_is_sent_waits_until_the_journal_is_twice_as_long
     leader = world.leader()
     replica = leader.replica
     assert replica is not None
-    replica._saving.compactor.at_once()
-    due = replica._saving.compactor._due_bytes
+    replica._snapshot_writer.compactor.run_blocking()
+    due = replica._snapshot_writer.compactor._due_bytes
     host.start()
     world.slow[(leader.endpoint, host.endpoint)] = 300.0
     world.run_until(lambda: replica._sender.busy)
@@ -218,8 +218,8 @@ def test_a_compaction_while_one_is_sent_waits_until_the_journal_is_twice_as_long
     while leader.disk.size < due + 300:
         number += 1
         world.write(b"more%d" % number)
-    assert replica._sender.busy and not replica._saving.compactor.running
-    while not replica._saving.compactor.running:
+    assert replica._sender.busy and not replica._snapshot_writer.compactor.running
+    while not replica._snapshot_writer.compactor.running:
         number += 1
         world.write(b"more%d" % number)
         assert leader.disk.size < 2 * due + 1_000
@@ -240,10 +240,10 @@ def test_one_that_somebody_waits_for_is_tried_again_after_a_while(monkeypatch: p
     monkeypatch.setattr(MemoryJournal, "begin_compaction", full)
     log = raft_log(5)
     log.sync()
-    saving = Saving(log, 1 << 30, 0, lambda: (5, Whole(b"state")), lambda *part: None)
+    saving = SnapshotWriter(log, 1 << 30, 0, lambda: (5, BytesSource(b"state")), lambda *part: None)
     saving.sender.needed(b"peer", 0.0, 1)
     for now_ms in (0.0, 10.0, 500.0, 999.0, 1000.0, 1001.0):
-        saving.turn(now_ms)
+        saving.advance(now_ms)
     assert tries == [0.0, 1000.0]
 
 
@@ -253,10 +253,10 @@ def test_a_full_disk_ends_the_one_of_a_head_among_several() -> None:
     leader = world.leader()
     assert leader.replica is not None
     leader.replica.begin_compaction()
-    assert leader.replica._saving.busy
+    assert leader.replica._snapshot_writer.busy
     leader.disk.full = True
     world.put(leader, b"k")
     leader.turn()
-    assert not leader.replica._saving.busy
+    assert not leader.replica._snapshot_writer.busy
     leader.disk.full = False
     world.converge()

@@ -297,7 +297,7 @@ def test_without_the_stamp_the_replica_would_lose_them_too(wires: Wires, monkeyp
         if leading._engine.leads and isinstance(ack, m.Ack) and (ack.success or ack.reset):
             real(leading._engine, peer, ack)
 
-    monkeypatch.setattr("ftray.gcs.raft.leading.Leading.on_ack", unstamped)
+    monkeypatch.setattr("ftray.gcs.raft.leading.LeaderRole.on_ack", unstamped)
     assert history(wires) == [b"y0", b"y1", b"y2"]
     leader = after_the_crash(wires)
     assert leader.leads and not any(leader.has(b"y%d" % number) for number in range(3))

@@ -121,7 +121,7 @@ def test_missing_says_what_and_how_much() -> None:
     assert node.missing(ResourceSet.of({"CPU": 1})) == "1 CPU asked, 0.25 of 1 free"
     assert not node.feasible(ResourceSet.of({"GPU": 1}))
     assert node.feasible(ResourceSet.of({"CPU": 1}))
-    assert not node.feasible(ResourceSet.of({"CPU": 1}), besides={"CPU": 1})
+    assert not node.feasible(ResourceSet.of({"CPU": 1}), excluding={"CPU": 1})
 
 
 def test_total_changes_keep_what_is_held() -> None:

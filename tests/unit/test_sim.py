@@ -341,7 +341,7 @@ def test_failures_are_classed(monkeypatch: pytest.MonkeyPatch) -> None:
         patch.setattr("ftray.sim.world.CONVERGE_MS", 200.0)
         assert run_seed(1, calm).kind == LIVENESS
     with monkeypatch.context() as patch:
-        patch.setattr("ftray.sim.clients.TableClient._told", lambda client, what, result: 1 / 0)
+        patch.setattr("ftray.sim.clients.TableClient._on_result", lambda client, what, result: 1 / 0)
         assert run_seed(1, calm).kind == CRASH
     with monkeypatch.context() as patch:
         patch.setitem(HANDLERS, KvDelete, lambda store, command: 1)

@@ -60,7 +60,7 @@ def keys_of_ended_jobs_stay(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_journal_is_not_compacted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Compactor, "turn", lambda compactor, patience=1: None)
+    patch.setattr(Compactor, "advance", lambda compactor, limit_factor=1: None)
 
 
 @pytest.mark.slow

@@ -197,7 +197,7 @@ def test_leadership_is_transferred_between_slow_heads() -> None:
     cluster.add_load()
     leader, results = cluster.leader, []
     successor = next(head for head in cluster.heads if head is not leader)
-    leader.replica.hand_over(successor.replica_id, results.append)
+    leader.replica.transfer_leadership(successor.replica_id, results.append)
     cluster.run(10_000.0, lambda: results)
     assert results[0].ok and cluster.leader is successor
 

@@ -22,7 +22,7 @@ TEXT = "def outer():\n    def inner(x):\n        return 1 / x  # here\n    retur
 def _forget() -> Iterator[None]:
     yield
     linecache.cache.pop(CELL, None)
-    sources._learnt.clear()
+    sources._received.clear()
 
 
 def defined(text: str, name: str = CELL) -> Any:

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from ftray.store.spilling import (
-    ASK_PATIENCE_MS,
     ASK_PAUSE_MS,
+    ASK_TIMEOUT_MS,
     READS_MAX,
     RETRY_MS,
-    WRITERS_PATIENCE_MS,
+    WRITERS_TIMEOUT_MS,
     WRITES_MAX,
     AskHolders,
     Limits,
@@ -246,7 +246,7 @@ def test_a_creation_waits_for_a_moment_for_others_that_are_being_written() -> No
     world = World(2)
     world.create("x", 2, A)
     world.create("y", 1, B)
-    assert world.settle(ASK_PATIENCE_MS / 2) == []
+    assert world.settle(ASK_TIMEOUT_MS / 2) == []
     world.store.seal(b"x", A)
     world.store.release(b"x", A)
     assert outcomes(world.spill(world.settle())) == [Created(0, (b"x",))]
@@ -258,7 +258,7 @@ def test_a_creation_waits_for_a_moment_for_others_that_are_being_written() -> No
             world.store.holder_answered(B, ask.request)
         effects = world.settle(10)
     assert outcomes(effects) == [CreatedFile(2)]
-    assert WRITERS_PATIENCE_MS <= world.now_ms - asked_ms <= WRITERS_PATIENCE_MS + 20
+    assert WRITERS_TIMEOUT_MS <= world.now_ms - asked_ms <= WRITERS_TIMEOUT_MS + 20
 
 
 def test_a_writer_that_dies_or_gives_up_leaves_no_file() -> None:
@@ -277,12 +277,12 @@ def test_what_fits_goes_before_what_is_stuck_and_the_stuck_one_is_refused_in_its
     world.put("x", 2, keep=True)
     world.create("large", 3, A)
     assert served(world.create("small", 1, B)) == []  # holders are asked first
-    world.settle(ASK_PATIENCE_MS)
+    world.settle(ASK_TIMEOUT_MS)
     assert served(world.seen) == ["x", "small"]
     assert not world.jobs(world.seen)
     world.store.seal(b"small", B)
     world.store.release(b"small", B)
-    world.settle(WAIT_MS - ASK_PATIENCE_MS - 1)
+    world.settle(WAIT_MS - ASK_TIMEOUT_MS - 1)
     assert world.store.waiting_creations == 1
     (refused,) = outcomes(world.settle(1))
     assert refused.why is Refusal.DISK_FULL
@@ -370,7 +370,7 @@ def test_a_request_for_more_than_fits_is_answered_without_waiting_for_itself() -
         jobs = world.jobs(effects)
         for job in jobs:
             world.store.read(job.number)
-        effects = world.settle(0 if jobs else ASK_PATIENCE_MS)
+        effects = world.settle(0 if jobs else ASK_TIMEOUT_MS)
     (answer,) = answers
     assert [type(found) for found in answer.results] == [Place, Place, FilePlace, FilePlace, FilePlace]
     # A file that is being read stays, even when it is freed.
@@ -537,7 +537,7 @@ def test_holders_that_keep_or_do_not_answer_are_waited_for_once() -> None:
     world.release("x")
     world.settle(ASK_PAUSE_MS)
     (ask,) = asks(world.pin("x", B))
-    assert world.settle(ASK_PATIENCE_MS - 1) == []
+    assert world.settle(ASK_TIMEOUT_MS - 1) == []
     (answer,) = world.settle(1)
     assert isinstance(answer.results[0], FilePlace)
 
@@ -559,7 +559,7 @@ def test_beyond_the_threshold_holders_are_asked_though_nobody_waits() -> None:
     assert len(world.jobs(world.settle())) == 1
 
 
-@pytest.mark.parametrize("event", ["spilled", "not_spilled", "restored", "not_restored"])
+@pytest.mark.parametrize("event", ["spilled", "spill_failed", "restored", "restore_failed"])
 def test_jobs_that_there_are_not_are_refused(event: str) -> None:
     table = World(1).store.table
     arguments = (1, 0) if event == "spilled" else (1,)

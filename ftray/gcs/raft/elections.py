@@ -62,7 +62,7 @@ class Elections:
         """The last term in which a leader or a campaign was noticed."""
         self._syncing_vote = False
         self._send = send
-        self._heard_ms = -NEVER_MS
+        self._last_contact_ms = -NEVER_MS
         self._attempt = 0
         self._asked_term = 0
         """The term in which this attempt began; its pre-votes are void in a later one."""
@@ -93,28 +93,28 @@ class Elections:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def heard_leader(self, now_ms: float, term: int) -> None:
+    def on_leader_contact(self, now_ms: float, term: int) -> None:
         """The leader of `term`, which is this one or a later one, has sent a message."""
-        if term == self._term and self._heard_ms > -NEVER_MS:
-            self._timeouts.leader_gaps.add(now_ms - self._heard_ms, now_ms)
+        if term == self._term and self._last_contact_ms > -NEVER_MS:
+            self._timeouts.leader_gaps.add(now_ms - self._last_contact_ms, now_ms)
         self._timeouts.on_leader_works()
         self._asked_ms.clear()
         self._withdrew_for.clear()
-        self._heard_ms, self._term = now_ms, term
+        self._last_contact_ms, self._term = now_ms, term
         self._promises = None
         self._granted = False
         self._lost_at_ms = NEVER_MS
         self._retries = 0
 
-    def lost_leader(self, now_ms: float) -> None:
+    def on_leader_lost(self, now_ms: float) -> None:
         """The link to the leader has closed."""
-        self._heard_ms = -NEVER_MS
+        self._last_contact_ms = -NEVER_MS
         self._retries = LOSS_RETRIES
         self._lost_at_ms = now_ms + self._rng.uniform(0.0, LOSS_DELAY_MS)
 
-    def hears_leader(self, now_ms: float) -> bool:
+    def has_recent_leader(self, now_ms: float) -> bool:
         """Whether a leader's message arrived recently enough to assume that it is reachable."""
-        return now_ms - self._heard_ms < 2 * self._timeouts.silence_ms(now_ms)
+        return now_ms - self._last_contact_ms < 2 * self._timeouts.silence_ms(now_ms)
 
     def first_vote(self, peer: bytes) -> bool:
         """Whether this is the first vote of a voter in this term. The library counts votes, not voters."""
@@ -130,7 +130,7 @@ class Elections:
         """Before each tick: stops the library from campaigning on its own, and requests pre-votes when due."""
         engine = self._engine
         if engine.term != self._term:
-            self._term, self._heard_ms = engine.term, -NEVER_MS
+            self._term, self._last_contact_ms = engine.term, -NEVER_MS
             self._withdrew_for.clear()
             self._timeouts.on_campaign()
             self._restart_timers(now_ms)
@@ -145,12 +145,12 @@ class Elections:
             return
         if self._granted:
             self._granted = False
-            self._again(now_ms, ELECTION_MS)
+            self._retry(now_ms, ELECTION_MS)
             return
         if self._syncing_vote or not engine.term_durable:
             self._syncing_vote = not engine.term_durable
             self._restart_timers(now_ms)
-        if engine.handing_over or not (engine.election_due() or now_ms >= self._lost_at_ms):
+        if engine.transferring or not (engine.election_due() or now_ms >= self._lost_at_ms):
             return
         self._lost_at_ms = NEVER_MS
         engine.postpone()
@@ -166,7 +166,7 @@ class Elections:
 
     def _restart_timers(self, now_ms: float) -> None:
         """Gives a campaign in progress the time to finish."""
-        if not (self._engine.handing_over or self._granted):
+        if not (self._engine.transferring or self._granted):
             self._engine.postpone()
         self._delay_retry(now_ms)
 
@@ -180,18 +180,18 @@ class Elections:
 
     def on_request(self, peer: bytes, request: PreVoteRequest, now_ms: float) -> None:
         engine = self._engine
-        hears_leader = engine.leads or (
-            engine.leader is not None and now_ms - self._heard_ms < self._timeouts.silence_ms(now_ms)
+        has_recent_leader = engine.leads or (
+            engine.leader is not None and now_ms - self._last_contact_ms < self._timeouts.silence_ms(now_ms)
         )
         theirs, ours = (request.last_term, request.last_index), (engine.last_term, engine.last_index)
-        granted = request.term >= engine.term and theirs >= ours and not hears_leader and not self._granted
+        granted = request.term >= engine.term and theirs >= ours and not has_recent_leader and not self._granted
         if granted:
             self._delay_retry(now_ms)  # Two simultaneous candidates may both fail.
             outranked = (theirs, peer) > (ours, engine.me.replica_id)
             if self._promises is not None and outranked and peer not in self._withdrew_for:
                 self._withdrew_for.add(peer)
                 self._promises = None
-                self._again(now_ms, ELECTION_MS)
+                self._retry(now_ms, ELECTION_MS)
         self._send(peer, PreVote(engine.term, request.attempt, granted))
 
     def on_answer(self, peer: bytes, answer: PreVote, now_ms: float) -> None:
@@ -201,7 +201,7 @@ class Elections:
             self._timeouts.on_round_trip(now_ms - asked_ms)
         if answer.term > engine.term:
             # Without a leader, this replica would never learn of that term or get a pre-vote.
-            if not engine.leads and now_ms - self._heard_ms >= self._timeouts.silence_ms(now_ms):
+            if not engine.leads and now_ms - self._last_contact_ms >= self._timeouts.silence_ms(now_ms):
                 engine.observe(answer.term)
                 self._promises = None
             return
@@ -212,9 +212,9 @@ class Elections:
                 self._promises.add(peer)
                 self._count()
         else:
-            self._again(now_ms, LOSS_RETRY_MS)
+            self._retry(now_ms, LOSS_RETRY_MS)
 
-    def _again(self, now_ms: float, delay_ms: tuple[float, float]) -> None:
+    def _retry(self, now_ms: float, delay_ms: tuple[float, float]) -> None:
         """After losing the leader: retries a few times before the election timeout."""
         if self._retries > 0 and self._lost_at_ms == NEVER_MS:
             self._retries -= 1

@@ -36,5 +36,5 @@ class UnreadableSnapshotError(RaftError):
     """The leader has sent a snapshot that can't be read here: it was written by another version of ftray."""
 
 
-class LibraryMovedError(RaftError):
+class UnsupportedLibraryError(RaftError):
     """The installed pysyncobj is not one that this code knows."""

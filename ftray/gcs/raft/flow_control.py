@@ -34,12 +34,12 @@ class Window:
             self._sent.clear()
             self._bytes.clear()
             self._held.clear()
-        under_way = self._bytes.get(peer, 0)
-        if under_way and under_way + size_bytes > WINDOW_BYTES:
+        inflight_bytes = self._bytes.get(peer, 0)
+        if inflight_bytes and inflight_bytes + size_bytes > WINDOW_BYTES:
             self._held.add(peer)
             return False
         self._sent.setdefault(peer, deque()).append((last_index, size_bytes))
-        self._bytes[peer] = under_way + size_bytes
+        self._bytes[peer] = inflight_bytes + size_bytes
         return True
 
     def acknowledged(self, peer: bytes, index: int) -> bool:

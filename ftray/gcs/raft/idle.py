@@ -8,7 +8,7 @@ turn, with a tick of the library, would take three times as long and find nothin
 Rules
 - Only messages that change nothing but last-contact times take this path. Another term, another leader, an entry, or
   anything to apply or write needs a turn.
-- Only one in `ANSWER_EACH` identical acknowledgements is sent: each wakes the leader, which needs a majority only every
+- Only one in `ACK_EVERY` identical acknowledgements is sent: each wakes the leader, which needs a majority only every
   400 ms. An acknowledgement of a new round is sent at once.
 - This path records what the library would, and draws an election timeout at the same point.
 - The replica uses it only when nothing waits for a turn, so these messages overtake nothing.
@@ -21,27 +21,27 @@ from typing import TYPE_CHECKING
 
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.elections import Elections
-from ftray.gcs.raft.leading import Leading
-from ftray.gcs.raft.pending_requests import Desk
+from ftray.gcs.raft.leading import LeaderRole
+from ftray.gcs.raft.pending_requests import PendingRequests
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.library import Engine
     from ftray.gcs.raft.log import RaftLog
 
-ANSWER_EACH = 3
+ACK_EVERY = 3
 
 
-class Idle:
+class IdleHeartbeats:
     """Sends and acknowledges idle heartbeats."""
 
     def __init__(
-        self, engine: Engine, elections: Elections, leading: Leading, desk: Desk, raft_log: RaftLog,
+        self, engine: Engine, elections: Elections, leading: LeaderRole, pending: PendingRequests, raft_log: RaftLog,
         now_ms: Callable[[], float],
     ) -> None:  # fmt: skip
         self._engine = engine
         self._elections = elections
-        self._leading = leading
-        self._desk = desk
+        self._leader_role = leading
+        self._pending = pending
         self._log = raft_log
         self._now_ms = now_ms
         self._answered = m.Ack(0, 0, 0, False, False)
@@ -51,14 +51,14 @@ class Idle:
 
     def beat(self, send: Callable[[bytes, m.Append], object]) -> bool:
         """On an idle leader: sends heartbeats if they are due. False if a turn is needed."""
-        engine, desk = self._engine, self._desk
-        if not self._leading.ready or desk.waited_for or self._log.dirty:
+        engine, pending = self._engine, self._pending
+        if not self._leader_role.ready or pending.has_waiters or self._log.dirty:
             return False
         peers = engine.beat()
         if peers is None:
             return False
         last_index = engine.last_index
-        message = m.Append(engine.term, desk.round, last_index, last_index, engine.last_term, ())
+        message = m.Append(engine.term, pending.round, last_index, last_index, engine.last_term, ())
         for peer in peers:
             send(peer, message)
         return True
@@ -69,21 +69,21 @@ class Idle:
             return None
         if type(event) is m.Append:
             return self._answer_leader(peer.replica_id, event)
-        return True if type(event) is m.Ack and self._leading.is_no_news(peer.replica_id, event) else None
+        return True if type(event) is m.Ack and self._leader_role.is_duplicate_ack(peer.replica_id, event) else None
 
     def _answer_leader(self, peer: bytes, event: m.Append) -> m.Ack | bool | None:
         engine = self._engine
         if (
             event.entries or event.commit > engine.commit_index or event.previous_index != engine.last_index
             or event.previous_term != engine.last_term or event.term != engine.term or self._log.dirty
-            or not engine.rests_under(peer)
+            or not engine.is_idle_follower_of(peer)
         ):  # fmt: skip
             return None
-        self._elections.heard_leader(self._now_ms(), event.term)
+        self._elections.on_leader_contact(self._now_ms(), event.term)
         engine.postpone()
         ack = m.Ack(event.term, event.round, event.previous_index + 1, False, True)
         self._unanswered += 1
-        if ack == self._answered and self._unanswered < ANSWER_EACH:
+        if ack == self._answered and self._unanswered < ACK_EVERY:
             return True
         self._answered, self._unanswered = ack, 0
         return ack

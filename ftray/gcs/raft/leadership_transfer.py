@@ -1,11 +1,11 @@
 """Leadership transfer from this head to another.
 
-Role: logic around an engine; a part of `Leading`.
+Role: logic around an engine; a part of `LeaderRole`.
 
 Rules
 - During a transfer the leader accepts no commands, so that a follower soon has the whole log. Only then does it send
   the library's `timeout_now`, which makes that follower campaign.
-- If no successor was named, another one is tried after a while. After GIVE_UP_MS the leader accepts commands again,
+- If no successor was named, another one is tried after a while. After TIMEOUT_MS the leader accepts commands again,
   unless it is stopping: otherwise a frozen follower would halt the cluster.
 - The limits below hold on a fast network and disk. Each grows with the measured time to replicate an entry.
 - The caller gets its result when another head leads.
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from ftray.gcs.raft.elections import NEVER_MS
 from ftray.gcs.raft.membership import find, show
-from ftray.gcs.raft.pending_requests import Desk
+from ftray.gcs.raft.pending_requests import PendingRequests
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.state.tables import Code
 
@@ -29,23 +29,25 @@ if TYPE_CHECKING:
 RETRY_MS = 10.0
 NEXT_MS = 100.0
 """Time given to one successor before trying another."""
-GIVE_UP_MS = 1_000.0
+TIMEOUT_MS = 1_000.0
 SILENT_MS = 300.0
 """A head silent for this long is not chosen; an idle leader sends heartbeats every 30 ms."""
 BEHIND_MAX = 1_000
 """Entries that a successor may lack; it catches up on these quickly."""
 
 
-class HandOver:
+class LeadershipTransfer:
     """The state of a leadership transfer."""
 
-    def __init__(self, engine: Engine, raft_log: RaftLog, me: bytes, desk: Desk, timeouts: Timeouts) -> None:
+    def __init__(
+        self, engine: Engine, raft_log: RaftLog, me: bytes, pending: PendingRequests, timeouts: Timeouts
+    ) -> None:
         self.on = False
         """A transfer is in progress."""
         self._engine = engine
         self._log = raft_log
         self._me = me
-        self._desk = desk
+        self._pending = pending
         self._to = b""
         """The successor; empty: any."""
         self._timeouts = timeouts
@@ -55,7 +57,7 @@ class HandOver:
         """When to try another successor."""
         self._asked_ms = -NEVER_MS
 
-    def why_not(self, to: bytes, now_ms: float) -> str:
+    def rejection_reason(self, to: bytes, now_ms: float) -> str:
         """At the leader: why that head can't lead, or none can if `to` is empty; empty if it can."""
         members, engine = self._log.members, self._engine
         if self.on:
@@ -73,7 +75,7 @@ class HandOver:
             return f"{member.endpoint} does not vote yet, so it can't lead: it is still being given the state"
         if not engine.is_linked(to):
             return f"{member.endpoint} is not connected to the leader: start it first"
-        silent_ms = now_ms - engine.heard_ms(to)
+        silent_ms = now_ms - engine.last_contact_ms(to)
         if silent_ms > max(SILENT_MS, 2 * self._timeouts.ack_gaps.value_ms(now_ms)):
             return f"{member.endpoint} has not answered for {silent_ms:.0f} ms, so it can't lead"
         behind = engine.last_index - engine.match_index(to)
@@ -87,16 +89,16 @@ class HandOver:
             self.on, self._to = True, to
             self._began_ms = now_ms
             if reply is not None:
-                self._desk.wait_for_leader(reply)
+                self._pending.wait_for_leader(reply)
 
     def next_wake_ms(self, now_ms: float) -> float:
-        return self._until_ms(now_ms) if self._desk.handing_over else NEVER_MS
+        return self._until_ms(now_ms) if self._pending.transferring else NEVER_MS
 
     def _until_ms(self, now_ms: float) -> float:
         """The successor has to catch up, win an election and announce itself."""
-        return self._began_ms + max(GIVE_UP_MS, 6 * self._timeouts.replication_ms(now_ms))
+        return self._began_ms + max(TIMEOUT_MS, 6 * self._timeouts.replication_ms(now_ms))
 
-    def go_on(self, now_ms: float, stopping: bool) -> None:
+    def advance(self, now_ms: float, stopping: bool) -> None:
         """On the leader: advances the transfer after each tick."""
         engine = self._engine
         if self.on and now_ms >= self._until_ms(now_ms):
@@ -110,7 +112,7 @@ class HandOver:
             self._asked_ms = now_ms
             peer = self._to or self._choose(now_ms)
             if peer:
-                engine.hand_over(peer)
+                engine.transfer_leadership(peer)
 
     def _choose(self, now_ms: float) -> bytes:
         others = self._engine.successors()
@@ -125,7 +127,7 @@ class HandOver:
         """While not leading: replies to the caller of a transfer, if any."""
         self.on = False
         leader = self._engine.leader
-        if not self._desk.handing_over:
+        if not self._pending.transferring:
             return
         if leader is not None and leader != self._me:
             member = find(self._log.members, leader)
@@ -139,4 +141,4 @@ class HandOver:
 
     def _end(self, code: Code, message: str) -> None:
         self.on, self._began_ms = False, NEVER_MS
-        self._desk.handed_over(code, message)
+        self._pending.on_transfer_ended(code, message)

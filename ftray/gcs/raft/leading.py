@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 
 from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.leadership_transfer import RETRY_MS, HandOver
+from ftray.gcs.raft.leadership_transfer import RETRY_MS, LeadershipTransfer
 from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
-from ftray.gcs.raft.pending_requests import UNKNOWN, Desk
+from ftray.gcs.raft.pending_requests import UNKNOWN, PendingRequests
 from ftray.gcs.raft.snapshots import Sender
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.replica import Request, check_request, decode_request, encode_request
@@ -45,7 +45,7 @@ def decode_entry(command: bytes) -> tuple[Request, AnyCommand, int]:
     return entry, decode_command(entry.command), checksum_of(entry.command)
 
 
-class Leading:
+class LeaderRole:
     """The leader role of one replica."""
 
     def __init__(
@@ -54,7 +54,7 @@ class Leading:
         me: bytes,
         engine: Engine,
         raft_log: RaftLog,
-        desk: Desk,
+        pending: PendingRequests,
         sender: Sender,
         state: Callable[[], GcsState],
         follow_table: Callable[[], None],
@@ -69,7 +69,7 @@ class Leading:
         self._me = me
         self._engine = engine
         self._log = raft_log
-        self._desk = desk
+        self._pending = pending
         self._sender = sender
         self._state = state
         self._follow_table = follow_table
@@ -78,7 +78,7 @@ class Leading:
         self._rounds: dict[bytes, int] = {}
         """The latest round that each peer has acknowledged in this term."""
         self._led_term = -1
-        self._hand_over = HandOver(engine, raft_log, me, desk, timeouts)
+        self._transfer = LeadershipTransfer(engine, raft_log, me, pending, timeouts)
         self._timeouts = timeouts
         self._timed: tuple[int, float] | None = None
         """The entry whose commit is being timed, and when it was appended."""
@@ -86,7 +86,7 @@ class Leading:
     @property
     def resigning(self) -> bool:
         """Whether leadership is being transferred, so commands are rejected."""
-        return self.stopping or self._hand_over.on
+        return self.stopping or self._transfer.on
 
     @property
     def ready(self) -> bool:
@@ -101,44 +101,48 @@ class Leading:
         """When to retry the transfer."""
         if self.resigning and self._engine.leads:
             return now_ms + RETRY_MS
-        return self._hand_over.next_wake_ms(now_ms)
+        return self._transfer.next_wake_ms(now_ms)
 
     # --- before the tick ----------------------------------------------------------------------------------------------
 
     def take_requests(self, ready: bool, now_ms: float) -> None:
         """Appends pending requests to the log, or rejects them."""
-        desk, engine = self._desk, self._engine
-        if engine.leads and desk.begin_reads():
-            engine.hurry()
+        pending, engine = self._pending, self._engine
+        if engine.leads and pending.begin_reads():
+            engine.replicate_soon()
         if not ready:
-            for _, reply in [*desk.take_requests(), *desk.take_table_requests(), *desk.take_hand_overs()]:
-                desk.answer(reply, Code.NOT_LEADER, "this head does not lead the cluster")
+            for _, reply in [
+                *pending.take_requests(),
+                *pending.take_table_requests(),
+                *pending.take_transfer_requests(),
+            ]:
+                pending.answer(reply, Code.NOT_LEADER, "this head does not lead the cluster")
             return
-        for request, reply in desk.take_requests():
+        for request, reply in pending.take_requests():
             checked = check_request(request, self._state(), self._value_bytes_max, self._check_edition)
             if isinstance(checked, Result):
-                desk.give(reply, checked)
+                pending.queue_result(reply, checked)
                 continue
             payload = encode_request(request)
-            desk.wait(*engine.append(_REGULAR + payload), reply)
-        for change, reply in desk.take_table_requests():
+            pending.wait(*engine.append(_REGULAR + payload), reply)
+        for change, reply in pending.take_table_requests():
             if self._log.members_index > engine.commit_index:
-                desk.answer(reply, Code.UNAVAILABLE, "another change of the heads is under way: ask again")
+                pending.answer(reply, Code.UNAVAILABLE, "another change of the heads is under way: ask again")
                 continue
             changed = change(self._log.members)
             if isinstance(changed, str):
-                desk.answer(reply, Code.INVALID, changed)
+                pending.answer(reply, Code.INVALID, changed)
             elif membership.find(changed, self._me) is None:
-                self._hand_over.begin(now_ms)
-                desk.answer(reply, Code.NOT_LEADER, "this head hands over first, and the next leader removes it")
+                self._transfer.begin(now_ms)
+                pending.answer(reply, Code.NOT_LEADER, "this head hands over first, and the next leader removes it")
             else:
-                desk.wait(*self._append_table(changed), reply)
-        for to, reply in desk.take_hand_overs():
-            why_not = self._hand_over.why_not(to, now_ms)
+                pending.wait(*self._append_table(changed), reply)
+        for to, reply in pending.take_transfer_requests():
+            why_not = self._transfer.rejection_reason(to, now_ms)
             if why_not:
-                desk.answer(reply, Code.INVALID, why_not)
+                pending.answer(reply, Code.INVALID, why_not)
             else:
-                self._hand_over.begin(now_ms, to, reply)
+                self._transfer.begin(now_ms, to, reply)
 
     def _append_table(self, members: membership.Table) -> tuple[int, int]:
         placed = self._engine.append(_MEMBERSHIP + membership.encode_table(members))
@@ -165,7 +169,7 @@ class Leading:
         if ack.term != engine.term or not engine.leads or membership.find(self._log.members, peer) is None:
             return
         self._rounds[peer] = max(ack.round, self._rounds.get(peer, 0))
-        engine.heard_from(peer)
+        engine.record_contact(peer)
         if isinstance(ack, m.SnapshotAck):
             self._sender.on_ack(peer, ack, now_ms)
             return
@@ -174,7 +178,7 @@ class Leading:
         if ack.success or ack.reset:
             engine.on_ack(peer, ack)
 
-    def is_no_news(self, peer: bytes, ack: m.Ack) -> bool:
+    def is_duplicate_ack(self, peer: bytes, ack: m.Ack) -> bool:
         """Whether an acknowledgement repeats the previous one. If so, records the contact."""
         engine = self._engine
         if (
@@ -183,7 +187,7 @@ class Leading:
             or self._sender.sends_to(peer)
         ):  # fmt: skip
             return False
-        engine.heard_from(peer)
+        engine.record_contact(peer)
         return True
 
     # --- after the tick -----------------------------------------------------------------------------------------------
@@ -195,9 +199,9 @@ class Leading:
                 self._led_term = -1
                 self._rounds.clear()
                 self._sender.drop_all()
-                self._desk.fail_waiting(UNKNOWN)
-            self._desk.refuse_reads()
-            self._hand_over.follow(now_ms)
+                self._pending.fail_waiting(UNKNOWN)
+            self._pending.refuse_reads()
+            self._transfer.follow(now_ms)
             return
         if self._led_term != engine.term:
             self._led_term = engine.term
@@ -208,9 +212,9 @@ class Leading:
         if engine.own_term_applied:
             self._end_reads()
         if self.resigning:
-            self._hand_over.go_on(now_ms, self.stopping)
+            self._transfer.advance(now_ms, self.stopping)
         elif engine.own_term_applied and self._log.members_index <= engine.commit_index:
-            self._go_on_with_table(now_ms)
+            self._advance_membership(now_ms)
 
     def _time_commits(self, now_ms: float) -> None:
         engine = self._engine
@@ -225,9 +229,9 @@ class Leading:
         others = self.others()
         rounds = sorted((self._rounds.get(peer, 0) for peer in others), reverse=True)
         needed = (len(others) + 1) // 2  # with this one, a majority
-        self._desk.end_reads(rounds[needed - 1] if needed else self._desk.round)
+        self._pending.end_reads(rounds[needed - 1] if needed else self._pending.round)
 
-    def _go_on_with_table(self, now_ms: float) -> None:
+    def _advance_membership(self, now_ms: float) -> None:
         members, engine = self._log.members, self._engine
         caught_up = [
             member.replica_id
@@ -238,4 +242,4 @@ class Leading:
         if step is not None and membership.find(step, self._me) is not None:
             self._append_table(step)
         elif step is not None:
-            self._hand_over.begin(now_ms)
+            self._transfer.begin(now_ms)

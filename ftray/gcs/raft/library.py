@@ -29,7 +29,7 @@ from types import ModuleType
 from typing import Any, Protocol
 
 from ftray.gcs.raft import messages as m
-from ftray.gcs.raft.errors import LibraryMovedError
+from ftray.gcs.raft.errors import UnsupportedLibraryError
 from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.timeouts import Timeouts
@@ -68,7 +68,9 @@ class _NoPickle:
     """Bytes from peers are never unpickled."""
 
     def __getattr__(self, name: str) -> Any:
-        raise LibraryMovedError(f"pysyncobj tried to use pickle.{name}, which it must not do here: please report it")
+        raise UnsupportedLibraryError(
+            f"pysyncobj tried to use pickle.{name}, which it must not do here: please report it"
+        )
 
 
 _clock: Callable[[], float] = lambda: 0.0  # noqa: E731
@@ -79,7 +81,7 @@ def _load() -> ModuleType:
     try:
         spec = importlib.util.find_spec("pysyncobj.syncobj")
         if spec is None or spec.loader is None:
-            raise LibraryMovedError("pysyncobj has no module syncobj: install the version that ftray asks for")
+            raise UnsupportedLibraryError("pysyncobj has no module syncobj: install the version that ftray asks for")
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
     finally:
@@ -98,7 +100,7 @@ def _load() -> ModuleType:
 
 
 def check_module(module: ModuleType, installed: str) -> None:
-    """Raises LibraryMovedError unless this is a version of the library that this code can drive."""
+    """Raises UnsupportedLibraryError unless this is a version of the library that this code can drive."""
     numbers = tuple(int(part) for part in installed.split(".")[:3] if part.isdigit())
     missing = [name for name in MODULE_NAMES if not hasattr(module, name)]
     if not missing:
@@ -106,16 +108,16 @@ def check_module(module: ModuleType, installed: str) -> None:
     if missing or not VERSION_MIN <= numbers < (0, 4):
         what = f"lacks {', '.join(missing)}" if missing else "is out of the range that is supported"
         tested = ".".join(map(str, VERSION_TESTED))
-        raise LibraryMovedError(
+        raise UnsupportedLibraryError(
             f"pysyncobj {installed} {what}: install version {tested}, which this ftray was tested with"
         )
 
 
 def check_names(instance: object) -> None:
-    """Raises LibraryMovedError unless the fields that are used are there."""
+    """Raises UnsupportedLibraryError unless the fields that are used are there."""
     missing = [f"__{name}" for name in FIELDS if not hasattr(instance, _P + name)]
     if missing:
-        raise LibraryMovedError(
+        raise UnsupportedLibraryError(
             f"SyncObj of the installed pysyncobj has no {', '.join(missing)}: install version "
             f"{'.'.join(map(str, VERSION_TESTED))}, which this ftray was tested with"
         )
@@ -140,7 +142,7 @@ class PeerNode(_lib.Node):  # type: ignore[misc]
         return isinstance(other, PeerNode) and self.replica_id == other.replica_id
 
 
-class Owner(Protocol):
+class EngineCallbacks(Protocol):
     """The callbacks that an engine needs from its replica."""
 
     @property
@@ -169,7 +171,7 @@ class Owner(Protocol):
 class _Transport(_lib.Transport):  # type: ignore[misc]
     """Converts the library's messages to ours, adding the term to each."""
 
-    def __init__(self, engine: Engine, owner: Owner, log: RaftLog) -> None:
+    def __init__(self, engine: Engine, owner: EngineCallbacks, log: RaftLog) -> None:
         super().__init__(None, None, [])
         self._engine = engine
         self._owner = owner
@@ -221,7 +223,7 @@ class _NoSerializer:
 class _Raft(_lib.SyncObj):  # type: ignore[misc]
     """`SyncObj` with our overrides."""
 
-    def __init__(self, engine: Engine, owner: Owner, rng: random.Random, log: RaftLog, conf: Any) -> None:
+    def __init__(self, engine: Engine, owner: EngineCallbacks, rng: random.Random, log: RaftLog, conf: Any) -> None:
         self._ftray_owner = owner
         self._ftray_rng = rng
         self._ftray_engine = engine
@@ -255,7 +257,7 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
         return log[start:end]  # type: ignore[no-any-return]
 
     def _SyncObj__deleteEntriesFrom(self, index: int) -> None:
-        raise LibraryMovedError("pysyncobj cuts the log, which is not its business here: please report it")
+        raise UnsupportedLibraryError("pysyncobj cuts the log, which is not its business here: please report it")
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Nothing: see `RaftLog.compact`."""
@@ -266,7 +268,7 @@ class Engine:
 
     def __init__(
         self,
-        owner: Owner,
+        owner: EngineCallbacks,
         log: RaftLog,
         me: bytes,
         now_ms: Callable[[], float],
@@ -353,7 +355,7 @@ class Engine:
         return first is not None and self.last_applied >= first
 
     @property
-    def handing_over(self) -> bool:
+    def transferring(self) -> bool:
         """The leader has asked for an election here."""
         return bool(self._raft._SyncObj__transferInProgress)
 
@@ -364,11 +366,11 @@ class Engine:
     def is_linked(self, peer: bytes) -> bool:
         return self.node(peer) in self._raft._SyncObj__connectedNodes
 
-    def heard_ms(self, peer: bytes) -> float:
+    def last_contact_ms(self, peer: bytes) -> float:
         """At the leader: when the peer has answered last."""
         return float(self._raft._SyncObj__lastResponseTime.get(self.node(peer), 0.0)) * 1000.0
 
-    def rests_under(self, leader: bytes) -> bool:
+    def is_idle_follower_of(self, leader: bytes) -> bool:
         """Whether this replica follows that leader, with nothing to apply and no election requested."""
         raft = self._raft
         return bool(
@@ -402,12 +404,12 @@ class Engine:
         if self.leads:
             self._raft._SyncObj__conf.leaderFallbackTimeout = self._timeouts.step_down_ms(self._now_ms()) / 1000.0
         self._raft.doTick(0.0)
-        self._put_back()
+        self._restore_skipped()
 
     def _receive(self, peer: bytes, message: dict[str, Any]) -> None:
         self._enter()
         self._raft._SyncObj__onMessageReceived(self.node(peer), message)
-        self._put_back()
+        self._restore_skipped()
 
     def on_append(self, peer: bytes, event: m.Append) -> None:
         """A leader of this term or a later one sends entries."""
@@ -428,7 +430,7 @@ class Engine:
         if ack.reset or not ack.success:
             self.window.forget(peer)
         elif self.window.acknowledged(peer, next_index - 1):
-            self.hurry()
+            self.replicate_soon()
         if not ack.success:
             # Of several rejections in flight, only the first says how far to back up. The later ones only report a gap:
             # moving forward to it would repeat the same messages forever.
@@ -482,7 +484,7 @@ class Engine:
         self._skipped.setdefault(node, next_index[node] if next_needed is None else next_needed)
         next_index[node] = self.last_index + 1
 
-    def _put_back(self) -> None:
+    def _restore_skipped(self) -> None:
         if self._skipped:
             self._raft._SyncObj__raftNextIndex.update(self._skipped)
             self._skipped.clear()
@@ -498,14 +500,14 @@ class Engine:
         """At the leader: adds an entry to the log, to be sent with the next tick. Returns its index and term."""
         index, term = self.last_index + 1, self.term
         self._log.add(command, index, term)
-        self.hurry()
+        self.replicate_soon()
         return index, term
 
-    def hurry(self) -> None:
+    def replicate_soon(self) -> None:
         """At the leader: the next tick sends to all peers."""
         self._raft._SyncObj__newAppendEntriesTime = -1.0
 
-    def heard_from(self, peer: bytes) -> None:
+    def record_contact(self, peer: bytes) -> None:
         """On the leader: records contact with the peer, even without an acknowledgement."""
         node, times = self.node(peer), self._raft._SyncObj__lastResponseTime
         if node in times:
@@ -533,7 +535,7 @@ class Engine:
             raft._SyncObj__transferInProgress = False
             self.postpone()
 
-    def hand_over(self, peer: bytes) -> None:
+    def transfer_leadership(self, peer: bytes) -> None:
         """At the leader: asks that follower, if it has the whole log, to hold an election now."""
         self._enter()
         self._raft.transferLeadership(self.node(peer))

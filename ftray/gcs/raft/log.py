@@ -27,7 +27,7 @@ from ftray.gcs.journal_format import ENTRY, META, SNAPSHOT, Record
 from ftray.gcs.raft.errors import DivergedError, NewerCommandError
 from ftray.gcs.raft.membership import Table, decode_table
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP
-from ftray.gcs.raft.snapshots import Made
+from ftray.gcs.raft.snapshots import ReadableSnapshot
 from ftray.gcs.state.errors import JournalCorruptError, JournalVersionError
 from ftray.gcs.sync_policy import SyncPolicy
 
@@ -63,7 +63,7 @@ class JournalLike(Protocol):
     def begin_compaction(
         self, source: Source, term: int, index: int, keep: Iterable[Record] = (), *, wait: bool = False
     ) -> Compacting: ...
-    def open_snapshot(self) -> Made | None: ...
+    def open_snapshot(self) -> ReadableSnapshot | None: ...
     def forget_snapshot(self) -> None: ...
     def close(self) -> None: ...
 
@@ -242,14 +242,14 @@ class RaftLog:
     @property
     def members(self) -> Table:
         """The table in force."""
-        return self._tables[-1][1] if self._knows_later else self.first_members
+        return self._tables[-1][1] if self._has_newer_table else self.first_members
 
     @property
     def members_index(self) -> int:
-        return self._tables[-1][0] if self._knows_later else self.first_index
+        return self._tables[-1][0] if self._has_newer_table else self.first_index
 
     @property
-    def _knows_later(self) -> bool:
+    def _has_newer_table(self) -> bool:
         """Whether the log has a table that supersedes the first.
 
         An added head starts with the table that lists it, then receives the whole log. The earlier tables in that log

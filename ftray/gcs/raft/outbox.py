@@ -15,7 +15,7 @@ from ftray.gcs.raft.peers import Link
 Item = tuple[Link, m.PeerMessage | str]
 """A message, or the reason for closing the link."""
 
-_NEED_ONLY_THE_TERM = (m.Ping, m.PreVoteRequest, m.PreVote, m.SnapshotPart, m.SnapshotAck)
+_TERM_ONLY_MESSAGES = (m.Ping, m.PreVoteRequest, m.PreVote, m.SnapshotPart, m.SnapshotAck)
 
 
 class Outbox:
@@ -64,5 +64,5 @@ class Outbox:
                 heartbeats[link] = m.Ack(message.term, 0, 0, False, False)
                 if message == heartbeats[link]:
                     continue
-            (early if isinstance(message, _NEED_ONLY_THE_TERM) else self._waiting).append((link, message))
+            (early if isinstance(message, _TERM_ONLY_MESSAGES) else self._waiting).append((link, message))
         return [*early, *heartbeats.items()]

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Protocol
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import Member, Table, find, show
 from ftray.gcs.raft.messages import PEER_VERSION, Hello, PeerMessage, Refused, TermMessage
-from ftray.gcs.raft.rollback_detection import Memory
+from ftray.gcs.raft.rollback_detection import RollbackDetector
 from ftray.gcs.state import commands
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ REFUSALS_MAX = 100
 """Refusals remembered; bounded, since unknown peers may use any number of addresses."""
 
 
-class PeersOwner(Protocol):
+class PeerCallbacks(Protocol):
     """The callbacks that `Peers` needs from its replica."""
 
     def queue(self, link: Link, message: PeerMessage) -> None:
@@ -56,7 +56,7 @@ class PeersOwner(Protocol):
         """Closes, after what was queued."""
         ...
 
-    def tell(self, link: Link, message: Refused) -> None:
+    def send_now(self, link: Link, message: Refused) -> None:
         """Sends at once: a refusal needs nothing durable."""
         ...
 
@@ -86,8 +86,8 @@ class Peers:
     """One replica's peer links, and cluster formation."""
 
     def __init__(
-        self, owner: PeersOwner, raft_log: RaftLog, cluster_id: bytes, endpoint: str, heads: Iterable[str], boot: int,
-        joining: bool,
+        self, owner: PeerCallbacks, raft_log: RaftLog, cluster_id: bytes, endpoint: str, heads: Iterable[str],
+        boot: int, joining: bool,
     ) -> None:  # fmt: skip
         self._owner = owner
         self._log = raft_log
@@ -99,7 +99,7 @@ class Peers:
         self._joining = joining
         self._links: dict[Link, _Peer] = {}
         self._by_id: dict[bytes, Link] = {}
-        self._memory = Memory(raft_log)
+        self._rollbacks = RollbackDetector(raft_log)
         self._editions: dict[bytes, int] = {}
         """The command edition that each head last reported."""
         self.refusals: dict[str, str] = {}
@@ -122,7 +122,7 @@ class Peers:
         if peer is None or not peer.accepted or peer.hello is None:
             return None
         if message is not None:
-            self._memory.heard(peer.hello.replica_id, message)
+            self._rollbacks.on_message(peer.hello.replica_id, message)
         return peer.hello
 
     def older_than(self, edition: int) -> list[str]:
@@ -152,19 +152,19 @@ class Peers:
         """
         if find(self._log.members, hello.replica_id) is not None:
             return False
-        as_it_thinks = find(hello.members, hello.replica_id)
-        return hello.joining or (hello.active and as_it_thinks is not None and not as_it_thinks.voter)
+        own_entry = find(hello.members, hello.replica_id)
+        return hello.joining or (hello.active and own_entry is not None and not own_entry.voter)
 
     def wanted(self) -> list[str]:
         """Endpoints of heads that need a link and have none."""
-        endpoints = {member.endpoint for member in self._log.members} or {*self._heads, *self._told_heads()}
+        endpoints = {member.endpoint for member in self._log.members} or {*self._heads, *self._reported_heads()}
         endpoints.discard(self._endpoint)
         for peer in self._links.values():
             if peer.hello is not None:
                 endpoints.discard(peer.hello.endpoint)
         return sorted(endpoints)
 
-    def _told_heads(self) -> list[str]:
+    def _reported_heads(self) -> list[str]:
         """For a joining head: the endpoints in the latest table that a peer has sent.
 
         Its startup list may be outdated or partial, and lack the leader.
@@ -205,23 +205,23 @@ class Peers:
             )  # fmt: skip
         elif hello.replica_id == self.me:
             self._drop(link, "it leads to this head itself")
-        elif reason := self._memory.why_not(hello):
+        elif reason := self._rollbacks.rejection_reason(hello):
             peer.hello = hello
             self._refuse(link, reason, forgot=True)
         elif self._keep(link, peer, hello):
-            self._memory.greeted(hello)
+            self._rollbacks.on_hello(hello)
             self._editions[hello.replica_id] = hello.edition
             peer.hello = hello
             if not self._log.active:
                 self._form(hello, link)
             if self._log.active:
-                self._judge(link, peer)
+                self._validate(link, peer)
 
     def on_refused(self, link: Link, refused: Refused) -> None:
         """Raises ReplicaRemovedError, ReplicaRefusedError: this replica must stop."""
         peer = self._links.get(link)
         where = peer.hello.endpoint if peer is not None and peer.hello is not None else "a peer"
-        news = self.refusals.get(where) != refused.reason  # it is repeated on each new link
+        is_new = self.refusals.get(where) != refused.reason  # it is repeated on each new link
         self._note_refusal(where, refused.reason)
         if refused.removed and self._log.active and refused.members_index > self._log.members_index:
             raise ReplicaRemovedError(
@@ -229,7 +229,7 @@ class Peers:
             )
         if refused.forgot or (not self._log.active and not self._joining):
             raise ReplicaRefusedError(f"{where} refuses this head: {refused.reason}")
-        if news:
+        if is_new:
             log.warning("%s refuses this head: %s", where, refused.reason)
 
     def _note_refusal(self, where: str, reason: str) -> None:
@@ -243,7 +243,7 @@ class Peers:
         for link, peer in list(self._links.items()):
             self._owner.queue(link, self._hello())
             if peer.hello is not None and self._log.active:
-                self._judge(link, peer)
+                self._validate(link, peer)
 
     # --- admission ----------------------------------------------------------------------------------------------------
 
@@ -259,17 +259,17 @@ class Peers:
             self._drop(other, "a new link takes its place")
         return True
 
-    def _judge(self, link: Link, peer: _Peer) -> None:
+    def _validate(self, link: Link, peer: _Peer) -> None:
         hello = peer.hello
         assert hello is not None
         members, index = self._log.members, self._log.members_index
-        knows_better = (
+        has_newer_table = (
             hello.active
             and hello.members_index > index
             and find(hello.members, self.me) is not None
             and find(hello.members, hello.replica_id) is not None
         )
-        if find(members, hello.replica_id) is not None or knows_better:
+        if find(members, hello.replica_id) is not None or has_newer_table:
             if not peer.accepted:
                 peer.accepted = True
                 self._by_id[hello.replica_id] = link
@@ -285,9 +285,9 @@ class Peers:
             return
         committed, committed_index = self._log.members_at(self._log.commit)
         if find(committed, hello.replica_id) is None:
-            self._refuse(link, self._why_not(hello, committed), committed_index, removed=True)
+            self._refuse(link, self._rejection_reason(hello, committed), committed_index, removed=True)
 
-    def _why_not(self, hello: Hello, members: Table) -> str:
+    def _rejection_reason(self, hello: Hello, members: Table) -> str:
         for member in members:
             if member.endpoint == hello.endpoint:
                 return (
@@ -329,7 +329,7 @@ class Peers:
                 f"the heads were started with different lists: {self._endpoint} with {', '.join(self._heads)}; "
                 f"{hello.endpoint} with {', '.join(hello.heads)}. Start all of them with the same list"
             )
-            self._owner.tell(link, Refused(text, 0, False))  # so that both heads report it, in either order
+            self._owner.send_now(link, Refused(text, 0, False))  # so that both heads report it, in either order
             raise MembershipMismatchError(text)
         ours = self._log.first_members
         if not ours:
@@ -359,18 +359,18 @@ class Peers:
             return ()
         members = tuple(sorted(Member(known[endpoint], endpoint) for endpoint in self._heads))
         self._log.set_first_members(members, 0, active=False)
-        self._greet()
+        self._send_hello()
         return members
 
     def _activate(self, members: Table, index: int) -> None:
         self._log.set_first_members(members, index, active=True)
         self._owner.on_active()
-        self._greet()
+        self._send_hello()
         for link, peer in list(self._links.items()):
             if peer.hello is not None:
-                self._judge(link, peer)
+                self._validate(link, peer)
 
-    def _greet(self) -> None:
+    def _send_hello(self) -> None:
         for link in self._links:
             self._owner.queue(link, self._hello())
 

@@ -32,7 +32,7 @@ TableChange = Callable[[Table], Table | str]
 UNKNOWN = "another head leads now: the outcome is not known here"
 
 
-class Desk:
+class PendingRequests:
     """Request queues and callbacks."""
 
     def __init__(self, revision: Callable[[], int]) -> None:
@@ -40,7 +40,7 @@ class Desk:
         """A callback is running."""
         self.requests: list[tuple[Request, ReplyCallback]] = []
         self.table_requests: list[tuple[TableChange, ReplyCallback]] = []
-        self.hand_overs: list[tuple[bytes, ReplyCallback]] = []
+        self.transfer_requests: list[tuple[bytes, ReplyCallback]] = []
         """Leadership transfers: the successor (empty: any) and the callback."""
         self.reads: list[Confirmed] = []
         """Fresh reads that have no round yet."""
@@ -54,14 +54,14 @@ class Desk:
         self._reading: list[tuple[int, Confirmed]] = []
         self._answers: list[tuple[ReplyCallback, Result]] = []
         """Delivered by the next `release`; likewise `_confirmed`."""
-        self._handing_over: ReplyCallback | None = None
+        self._transferring: ReplyCallback | None = None
         """The callback of the transfer in progress."""
         self._confirmed: list[tuple[Confirmed, bool]] = []
 
     @property
     def pending(self) -> bool:
         """Whether a request has arrived since the last turn."""
-        return bool(self.requests or self.table_requests or self.reads or self.hand_overs)
+        return bool(self.requests or self.table_requests or self.reads or self.transfer_requests)
 
     @property
     def waiting_count(self) -> int:
@@ -69,7 +69,7 @@ class Desk:
         return len(self._waiting)
 
     @property
-    def waited_for(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether any request awaits a reply."""
         return self.pending or bool(self._waiting or self._reading)
 
@@ -81,8 +81,8 @@ class Desk:
         taken, self.table_requests = self.table_requests, []
         return taken
 
-    def take_hand_overs(self) -> list[tuple[bytes, ReplyCallback]]:
-        taken, self.hand_overs = self.hand_overs, []
+    def take_transfer_requests(self) -> list[tuple[bytes, ReplyCallback]]:
+        taken, self.transfer_requests = self.transfer_requests, []
         return taken
 
     # --- within a turn ------------------------------------------------------------------------------------------------
@@ -96,27 +96,27 @@ class Desk:
         known = self._waiting.pop(index, None)
         if known is not None:
             if known[0] == term:
-                self.give(known[1], result)
+                self.queue_result(known[1], result)
             else:
                 self.answer(known[1], Code.NOT_LEADER, UNKNOWN)
 
-    def give(self, reply: ReplyCallback, result: Result) -> None:
+    def queue_result(self, reply: ReplyCallback, result: Result) -> None:
         self._answers.append((reply, result))
 
     def answer(self, reply: ReplyCallback, code: Code, message: str) -> None:
-        self.give(reply, Result(code, message, self._revision()))
+        self.queue_result(reply, Result(code, message, self._revision()))
 
     @property
-    def handing_over(self) -> bool:
+    def transferring(self) -> bool:
         """Whether a caller waits for a leadership transfer."""
-        return self._handing_over is not None
+        return self._transferring is not None
 
     def wait_for_leader(self, reply: ReplyCallback) -> None:
-        self._handing_over = reply
+        self._transferring = reply
 
-    def handed_over(self, code: Code, message: str) -> None:
+    def on_transfer_ended(self, code: Code, message: str) -> None:
         """Records the result of the transfer."""
-        reply, self._handing_over = self._handing_over, None
+        reply, self._transferring = self._transferring, None
         if reply is not None:
             self.answer(reply, code, message)
 
@@ -151,7 +151,7 @@ class Desk:
 
     def refuse(self, code: Code, message: str) -> None:
         """Rejects the requests received since the last turn."""
-        for _, reply in [*self.take_requests(), *self.take_table_requests(), *self.take_hand_overs()]:
+        for _, reply in [*self.take_requests(), *self.take_table_requests(), *self.take_transfer_requests()]:
             self._refuse(reply, code, message)
         self.refuse_reads()
 
@@ -182,7 +182,7 @@ class Desk:
         """Fails every request. Unreleased results fail too, since they may not be durable."""
         self._answers = [(reply, Result(Code.NOT_LEADER, message, self._revision())) for reply, _ in self._answers]
         self._confirmed = [(confirmed, False) for confirmed, _ in self._confirmed]
-        self.handed_over(Code.NOT_LEADER, message)
+        self.on_transfer_ended(Code.NOT_LEADER, message)
         self.fail_waiting(message)
         self.refuse(Code.NOT_LEADER, message)
         self.release()

@@ -34,17 +34,17 @@ from ftray.gcs.raft import membership
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.elections import NEVER_MS, Elections
 from ftray.gcs.raft.errors import NewerCommandError, ReplicaRemovedError
-from ftray.gcs.raft.idle import Idle
-from ftray.gcs.raft.leading import Leading, decode_entry
+from ftray.gcs.raft.idle import IdleHeartbeats
+from ftray.gcs.raft.leading import LeaderRole, decode_entry
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.log import JournalLike, RaftLog
 from ftray.gcs.raft.messages import MEMBERSHIP, NO_OP, REGULAR
 from ftray.gcs.raft.outbox import Item, Outbox
 from ftray.gcs.raft.peers import Link, Peers, check_heads
-from ftray.gcs.raft.pending_requests import Desk
+from ftray.gcs.raft.pending_requests import PendingRequests
 from ftray.gcs.raft.shell import Closed, Opened, PeerTransport, Timing
-from ftray.gcs.raft.snapshot_writer import Saving, restore, sent
-from ftray.gcs.raft.snapshots import Made, Receiver, part_of
+from ftray.gcs.raft.snapshot_writer import SnapshotWriter, restore, sent
+from ftray.gcs.raft.snapshots import ReadableSnapshot, Receiver, part_of
 from ftray.gcs.raft.timeouts import Timeouts
 from ftray.gcs.replica import (
     COMPACT_BYTES,
@@ -114,18 +114,20 @@ class RaftReplica:
         self.engine: Engine | None = None
         self._elections: Elections | None = None
         self._table: membership.Table = ()
-        self._saving = Saving(self.raft_log, compact_bytes, len(snapshot or b""), self._picture, self._send_part)
-        self._sender = self._saving.sender
+        self._snapshot_writer = SnapshotWriter(
+            self.raft_log, compact_bytes, len(snapshot or b""), self._capture, self._send_part
+        )
+        self._sender = self._snapshot_writer.sender
         self._receiver = Receiver()
 
         self._inbound: list[tuple[Link, m.PeerMessage | Opened | Closed]] = []
         self._outbox = Outbox()
-        self.pending = Desk(lambda: self.state.revision)
+        self.pending = PendingRequests(lambda: self.state.revision)
         self.round_seen = 0
         """As a follower: the round of the leader's message that is being answered."""
         self._resigning = False
-        self._leading: Leading | None = None
-        self._idle: Idle | None = None
+        self._leader_role: LeaderRole | None = None
+        self._idle: IdleHeartbeats | None = None
         self._stalled_ms: float | None = None
         """When writes began to fail."""
         self._replaced = False
@@ -144,13 +146,13 @@ class RaftReplica:
     @property
     def is_leader(self) -> bool:
         """Whether commands are accepted. False while the disk is full or leadership is being transferred."""
-        leading = self._leading
+        leading = self._leader_role
         return leading is not None and leading.ready and self._journal is not None and self._stalled_ms is None
 
     @property
     def leader_hint(self) -> str:
         engine, elections = self.engine, self._elections
-        if engine is None or elections is None or not (engine.leads or elections.hears_leader(self._now_ms())):
+        if engine is None or elections is None or not (engine.leads or elections.has_recent_leader(self._now_ms())):
             return ""  # the library keeps naming the last leader, possibly forever
         member = membership.find(self.raft_log.members, engine.leader) if engine.leader is not None else None
         return "" if member is None else member.endpoint
@@ -183,7 +185,7 @@ class RaftReplica:
     def _end(self, message: str) -> None:
         journal, self._journal = self._journal, None
         if journal is not None:
-            self._saving.end()
+            self._snapshot_writer.end()
             journal.close()
             self._outbox.take_all()
             self._inbound.clear()
@@ -221,16 +223,16 @@ class RaftReplica:
         self._require_open()
         self.pending.table_requests.append((lambda table: membership.remove(table, replica_id), reply))
 
-    def hand_over(self, to: bytes = b"", reply: ReplyCallback = lambda result: None) -> None:
+    def transfer_leadership(self, to: bytes = b"", reply: ReplyCallback = lambda result: None) -> None:
         """Transfers leadership to `to`, or any head. `reply` is called from a `flush`. Raises ReplicaClosedError."""
         self._require_open()
-        self.pending.hand_overs.append((to, reply))
+        self.pending.transfer_requests.append((to, reply))
 
     def resign(self) -> None:
         """Begins a graceful stop: rejects commands and transfers leadership. Close when `resigned`, or on timeout."""
         self._resigning = True
-        if self._leading is not None:
-            self._leading.stopping = True
+        if self._leader_role is not None:
+            self._leader_role.stopping = True
 
     @property
     def resigned(self) -> bool:
@@ -277,7 +279,7 @@ class RaftReplica:
             self._transport.close(link, f"a message that is none: {error}")
             self.link_closed(link, "it sent a message that is none")
             return True
-        if self._idle is not None and self._rests:
+        if self._idle is not None and self._is_idle:
             answer = self._idle.answer(self._peers.sender(link), event)
             if isinstance(answer, m.Ack):
                 self.round_seen = answer.round
@@ -288,7 +290,7 @@ class RaftReplica:
         return True
 
     @property
-    def _rests(self) -> bool:
+    def _is_idle(self) -> bool:
         return not (self._inbound or self._outbox or self._journal is None or self._waits_for_disk)
 
     @property
@@ -297,7 +299,12 @@ class RaftReplica:
 
     def beat(self) -> bool:
         """On an idle leader: sends heartbeats. False if `flush` is due instead."""
-        told = self._rests and self._idle is not None and not self._saving.busy and self._idle.beat(self.on_send)
+        told = (
+            self._is_idle
+            and self._idle is not None
+            and not self._snapshot_writer.busy
+            and self._idle.beat(self.on_send)
+        )
         if told:
             self._release()
         return told
@@ -318,11 +325,11 @@ class RaftReplica:
             return self._journal.sync_policy.next_poll_ms(self._now_ms())
         if self._inbound or self.pending.pending or self.raft_log.dirty:
             return self._now_ms()
-        if self.engine is None or self._elections is None or self._leading is None:
+        if self.engine is None or self._elections is None or self._leader_role is None:
             return NEVER_MS
         return min(
-            self.engine.next_wake_ms(), self._elections.next_wake_ms(), self._leading.next_wake_ms(self._now_ms()),
-            self._saving.next_wake_ms,
+            self.engine.next_wake_ms(), self._elections.next_wake_ms(), self._leader_role.next_wake_ms(self._now_ms()),
+            self._snapshot_writer.next_wake_ms,
         )  # fmt: skip
 
     def flush(self) -> None:
@@ -335,20 +342,20 @@ class RaftReplica:
         again = True
         while again and self._journal is not None:
             try:
-                again = self._turn()
+                again = self._iterate()
             except BaseException as error:
                 self.stopped = error
                 self._end(f"this head has stopped: {error}")
                 raise
 
-    def _turn(self) -> bool:
+    def _iterate(self) -> bool:
         """Returns whether there is more to do at once."""
         now_ms = self._now_ms()
         was_busy = self.raft_log.journal.busy
         if self.raft_log.poll():
             self._send(self._outbox.take_synced())
             if was_busy:
-                self._saving.on_sync_ended()
+                self._snapshot_writer.on_sync_ended()
         if self._stalled_ms is not None:
             self._write(now_ms)
             if self._stalled_ms is not None:
@@ -361,7 +368,7 @@ class RaftReplica:
         for link, event in inbound:
             self._deliver(link, event, now_ms)
             self._follow_table()
-        engine, elections, leading = self.engine, self._elections, self._leading
+        engine, elections, leading = self.engine, self._elections, self._leader_role
         if engine is not None and elections is not None and leading is not None:
             # A sole voter commits whatever is in its log, so it ticks only when that is durable. After a background
             # sync it commits before it takes more.
@@ -374,10 +381,10 @@ class RaftReplica:
             leading.after_tick(now_ms)
         else:
             self.pending.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
-        self._end_turn(now_ms, hung)
+        self._end_iteration(now_ms, hung)
         return self.pending.pending and not self.raft_log.journal.busy
 
-    def _end_turn(self, now_ms: float, hung: bool) -> None:
+    def _end_iteration(self, now_ms: float, hung: bool) -> None:
         """Starts the sync, and sends what need not wait for it."""
         if self._write(now_ms):
             self._release()
@@ -387,7 +394,7 @@ class RaftReplica:
             early = self._outbox.take_early()
             self._send([] if hung else early)
             self._release_results()
-        self._saving.turn(now_ms)
+        self._snapshot_writer.advance(now_ms)
 
     def _write(self, now_ms: float) -> bool:
         """Starts a sync unless one is running. Returns whether the whole log is durable."""
@@ -398,7 +405,7 @@ class RaftReplica:
         except JournalWriteError as error:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
-                self._saving.put_off()  # the compaction may be using the missing space
+                self._snapshot_writer.defer()  # the compaction may be using the missing space
                 log.error("%s; this head is silent until it can write", error)
             return False
         if self._stalled_ms is not None:
@@ -449,14 +456,14 @@ class RaftReplica:
                 self._peers.on_refused(link, event)
             case _:
                 sender, engine, elections = self._peers.sender(link, event), self.engine, self._elections
-                leading = self._leading
+                leading = self._leader_role
                 if sender is not None and engine is not None and elections is not None and leading is not None:
                     if isinstance(event, (m.Ack, m.SnapshotAck)):
                         leading.on_ack(sender.replica_id, event, now_ms)
                     else:
-                        self._hear(engine, elections, sender.replica_id, event, now_ms)
+                        self._dispatch(engine, elections, sender.replica_id, event, now_ms)
 
-    def _hear(self, engine: Engine, elections: Elections, peer: bytes, event: m.PeerMessage, now_ms: float) -> None:
+    def _dispatch(self, engine: Engine, elections: Elections, peer: bytes, event: m.PeerMessage, now_ms: float) -> None:
         """Dispatches a member's message."""
         match event:
             case m.Append() | m.Ping() | m.SnapshotPart():
@@ -484,7 +491,7 @@ class RaftReplica:
             self.on_send(peer, m.Ack(engine.term, 0, 0, False, False))
             return
         self.round_seen = event.round
-        elections.heard_leader(now_ms, event.term)
+        elections.on_leader_contact(now_ms, event.term)
         if isinstance(event, m.Append):
             engine.on_append(peer, event)
             return
@@ -567,12 +574,14 @@ class RaftReplica:
         if self.engine is None:
             self.engine = Engine(self, self.raft_log, self.replica_id, self._now_ms, self._rng, self._timeouts)
             self._elections = Elections(self.engine, self._rng, self._timeouts, self.on_send)
-            self._leading = Leading(
+            self._leader_role = LeaderRole(
                 self.endpoint, self.replica_id, self.engine, self.raft_log, self.pending, self._sender,
                 lambda: self.state, self._follow_table, self.value_bytes_max, self._peers.older_than, self._timeouts,
             )  # fmt: skip
-            self._leading.stopping = self._resigning
-            self._idle = Idle(self.engine, self._elections, self._leading, self.pending, self.raft_log, self._now_ms)
+            self._leader_role.stopping = self._resigning
+            self._idle = IdleHeartbeats(
+                self.engine, self._elections, self._leader_role, self.pending, self.raft_log, self._now_ms
+            )
         self._follow_table()
 
     def on_peer(self, peer: bytes) -> None:
@@ -587,7 +596,7 @@ class RaftReplica:
         if engine is not None and elections is not None:
             engine.disconnected(peer)
             if engine.leader == peer:
-                elections.lost_leader(self._now_ms())
+                elections.on_leader_lost(self._now_ms())
 
     def queue(self, link: Link, message: m.PeerMessage) -> None:
         """For `Peers`: sends after the next sync."""
@@ -597,7 +606,7 @@ class RaftReplica:
         """For `Peers`: closes after the queued messages."""
         self._outbox.add(link, reason)
 
-    def tell(self, link: Link, message: m.Refused) -> None:
+    def send_now(self, link: Link, message: m.Refused) -> None:
         """For `Peers`: sends at once."""
         self._transport.send(link, m.encode(message))
 
@@ -609,17 +618,17 @@ class RaftReplica:
         Raises JournalWriteError (the old journal stays in use), JournalFailedError, ReplicaClosedError.
         """
         self._require_open()
-        self._saving.compactor.at_once()
+        self._snapshot_writer.compactor.run_blocking()
 
     def begin_compaction(self) -> None:
         """As `compact`, but in chunks during the following turns."""
         self._require_open()
-        self._saving.compactor.begin()
+        self._snapshot_writer.compactor.begin()
 
-    def _picture(self) -> tuple[int, Source] | None:
-        return None if self.engine is None else (self.engine.last_applied, self.state.picture())
+    def _capture(self) -> tuple[int, Source] | None:
+        return None if self.engine is None else (self.engine.last_applied, self.state.capture())
 
-    def _send_part(self, peer: bytes, made: Made, offset: int) -> None:
+    def _send_part(self, peer: bytes, made: ReadableSnapshot, offset: int) -> None:
         self.on_send(peer, part_of(made, offset, self.raft_log.term, self.round))
 
     def _install(self, engine: Engine, data: bytes, part: m.SnapshotPart) -> bool:
@@ -627,7 +636,7 @@ class RaftReplica:
 
         Raises UnreadableSnapshotError (this head can't follow; its data is unchanged) and DivergedError.
         """
-        self._saving.give_up()
+        self._snapshot_writer.abort()
         body, state = sent(data, self.raft_log.journal.cluster_id)
         try:
             self.raft_log.install(body, data, part.index, part.index_term)
@@ -638,7 +647,7 @@ class RaftReplica:
         self._replaced = True
         engine.installed(part.index)
         engine.postpone()  # installing may have outlasted an election timeout, with no heartbeats read
-        self._saving.compactor.replaced(len(data))
+        self._snapshot_writer.compactor.replaced(len(data))
         return True
 
     def _require_open(self) -> None:

@@ -48,14 +48,14 @@ class _Known:
         """How often the current one has returned."""
 
 
-class Memory:
+class RollbackDetector:
     """The highest term, index and boot numbers seen from each head, by id."""
 
     def __init__(self, raft_log: RaftLog) -> None:
         self._log = raft_log
         self._known: dict[bytes, _Known] = {}
 
-    def heard(self, peer: bytes, message: TermMessage) -> None:
+    def on_message(self, peer: bytes, message: TermMessage) -> None:
         """Records a member's message."""
         known = self._known.get(peer)
         if known is None or message.term < known.term:
@@ -67,7 +67,7 @@ class Memory:
         elif type(message) is Ack and message.success and message.term == self._log.term:
             known.index = max(known.index, message.next_index - 1)
 
-    def why_not(self, hello: Hello) -> str:
+    def rejection_reason(self, hello: Hello) -> str:
         """Why this `Hello` contradicts the head's earlier messages; '' if it does not."""
         known = self._known.get(hello.replica_id)
         if known is None or hello.boot == known.boot:
@@ -90,7 +90,7 @@ class Memory:
             )
         return ""
 
-    def greeted(self, hello: Hello) -> None:
+    def on_hello(self, hello: Hello) -> None:
         """Records an accepted `Hello`."""
         known = self._known.get(hello.replica_id)
         if known is None:

@@ -21,7 +21,7 @@ from ftray.gcs.compaction import Compacting, Compactor, Source
 from ftray.gcs.raft.elections import NEVER_MS
 from ftray.gcs.raft.errors import UnreadableSnapshotError
 from ftray.gcs.raft.log import JournalLike, RaftLog, Snapshot, decode_snapshot_body
-from ftray.gcs.raft.snapshots import Made, Sender
+from ftray.gcs.raft.snapshots import ReadableSnapshot, Sender
 from ftray.gcs.state.errors import (
     ClusterMismatchError,
     JournalCorruptError,
@@ -32,10 +32,10 @@ from ftray.gcs.state.errors import (
 from ftray.gcs.state.state import GcsState
 
 STEP_PAUSE_MS = 2.0
-AGAIN_MS = 1_000.0
+RETRY_MS = 1_000.0
 
 
-class Saving:
+class SnapshotWriter:
     """Schedules compaction steps and owns the snapshot `Sender`."""
 
     def __init__(
@@ -43,15 +43,15 @@ class Saving:
         raft_log: RaftLog,
         compact_bytes: int,
         snapshot_bytes: int,
-        picture: Callable[[], tuple[int, Source] | None],
-        send: Callable[[bytes, Made, int], object],
+        capture: Callable[[], tuple[int, Source] | None],
+        send: Callable[[bytes, ReadableSnapshot, int], object],
     ) -> None:
-        """`picture` returns the last applied index and the state after it; None before the replica is active."""
+        """`capture` returns the last applied index and the state after it; None before the replica is active."""
         self._log = raft_log
-        self._picture = picture
+        self._capture = capture
         self._step_ms = -NEVER_MS
         """When the next step may be taken."""
-        self._again_ms = -NEVER_MS
+        self._retry_ms = -NEVER_MS
         """When to retry a failed compaction that a follower waits for."""
         self._wanted = False
         """A follower needs a snapshot, even if compaction would not shrink the journal."""
@@ -71,28 +71,28 @@ class Saving:
         """Whether the next turn has, or may soon have, something to do here."""
         return self.compactor.running or self._wanted
 
-    def turn(self, now_ms: float) -> None:
+    def advance(self, now_ms: float) -> None:
         """Takes a step, if one is due. Raises JournalFailedError."""
         compactor = self.compactor
         if now_ms < self._step_ms or (self._log.unwritten and not compactor.running):
             return  # A compaction that began with unwritten entries would block on their sync.
-        if self._wanted and now_ms >= self._again_ms:
-            self._again_ms = now_ms + AGAIN_MS
-            compactor.hurry()
-        compactor.turn(2 if self.sender.busy else 1)
+        if self._wanted and now_ms >= self._retry_ms:
+            self._retry_ms = now_ms + RETRY_MS
+            compactor.make_due()
+        compactor.advance(2 if self.sender.busy else 1)
         if compactor.running:
             self._step_ms = now_ms + STEP_PAUSE_MS
 
     def on_sync_ended(self) -> None:
         """Takes a step between two background syncs: a compaction can only finish there. Raises JournalFailedError."""
         if self.compactor.running:
-            self.compactor.turn()
+            self.compactor.advance()
 
-    def put_off(self) -> None:
+    def defer(self) -> None:
         """The disk is full."""
-        self.compactor.put_off()
+        self.compactor.defer()
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """The state is about to be replaced."""
         self.compactor.abort()
 
@@ -102,7 +102,7 @@ class Saving:
         self.compactor.abort()
 
     def _begin(self, wait: bool) -> Compacting | None:
-        found = self._picture()
+        found = self._capture()
         if found is None or found[0] < self._log.snapshot_index + (not self._wanted):
             return None
         self._index = found[0]
@@ -112,7 +112,7 @@ class Saving:
         self._wanted = False
         self._log.compacted(self._index)
 
-    def _open(self) -> Made | None:
+    def _open(self) -> ReadableSnapshot | None:
         try:
             made = self._log.journal.open_snapshot()
         except OSError:

@@ -35,7 +35,7 @@ REFUSED_MAX = 3
 """A snapshot rejected this many times after a full transfer counts as damaged, and is rewritten."""
 
 
-class Made(Protocol):
+class ReadableSnapshot(Protocol):
     """A snapshot to read. See `ftray.gcs.compaction.SnapshotFile`."""
 
     index: int
@@ -51,10 +51,10 @@ class Made(Protocol):
 
 
 class _Sending:
-    __slots__ = ("made", "offset", "refused", "sent_ms")
+    __slots__ = ("snapshot", "offset", "refused", "sent_ms")
 
-    def __init__(self, made: Made) -> None:
-        self.made = made
+    def __init__(self, snapshot: ReadableSnapshot) -> None:
+        self.snapshot = snapshot
         self.offset = 0
         self.refused = 0
         self.sent_ms = 0.0
@@ -65,8 +65,8 @@ class Sender:
 
     def __init__(
         self,
-        open: Callable[[], Made | None],
-        send: Callable[[bytes, Made, int], object],
+        open: Callable[[], ReadableSnapshot | None],
+        send: Callable[[bytes, ReadableSnapshot, int], object],
         damaged: Callable[[], object] = lambda: None,
     ) -> None:
         """`open` returns the snapshot, or None to be called again later.
@@ -92,24 +92,26 @@ class Sender:
         """The peer needs a snapshot; `first_index` is the oldest entry in the log."""
         sending = self._sending.get(peer)
         if sending is None:
-            made = next((each.made for each in self._sending.values() if each.made.index >= first_index), None)
-            made = made or self._open()
-            if made is None:
+            snapshot = next(
+                (each.snapshot for each in self._sending.values() if each.snapshot.index >= first_index), None
+            )
+            snapshot = snapshot or self._open()
+            if snapshot is None:
                 return
-            sending = self._sending[peer] = _Sending(made)
+            sending = self._sending[peer] = _Sending(snapshot)
         elif now_ms - sending.sent_ms < RESEND_MS + 2 * round_trip_ms:
             return
         self._send_part(peer, sending, now_ms)
 
     def on_ack(self, peer: bytes, ack: SnapshotAck, now_ms: float) -> None:
         sending = self._sending.get(peer)
-        if sending is None or ack.index != sending.made.index:
+        if sending is None or ack.index != sending.snapshot.index:
             return
-        total_bytes = sending.made.total_bytes
+        total_bytes = sending.snapshot.total_bytes
         if not ack.received_bytes and sending.offset + PART_BYTES >= total_bytes:
             sending.refused += 1  # it received everything: the checksum was wrong, or its disk was full
             if sending.refused >= REFUSED_MAX:
-                self._spoilt(sending.made)
+                self._on_damaged(sending.snapshot)
                 return
         sending.offset = ack.received_bytes
         if ack.received_bytes < total_bytes:
@@ -118,8 +120,8 @@ class Sender:
     def drop(self, peer: bytes) -> None:
         """The peer is gone, or has what it needed."""
         sending = self._sending.pop(peer, None)
-        if sending is not None and all(each.made is not sending.made for each in self._sending.values()):
-            sending.made.close()
+        if sending is not None and all(each.snapshot is not sending.snapshot for each in self._sending.values()):
+            sending.snapshot.close()
 
     def drop_all(self) -> None:
         for peer in list(self._sending):
@@ -128,22 +130,22 @@ class Sender:
     def _send_part(self, peer: bytes, sending: _Sending, now_ms: float) -> None:
         sending.sent_ms = now_ms
         try:
-            self._send(peer, sending.made, sending.offset)
+            self._send(peer, sending.snapshot, sending.offset)
         except OSError:
-            self._spoilt(sending.made)
+            self._on_damaged(sending.snapshot)
 
-    def _spoilt(self, made: Made) -> None:
-        for peer in [peer for peer, each in self._sending.items() if each.made is made]:
+    def _on_damaged(self, snapshot: ReadableSnapshot) -> None:
+        for peer in [peer for peer, each in self._sending.items() if each.snapshot is snapshot]:
             self.drop(peer)
         self._damaged()
 
 
-def part_of(made: Made, offset: int, term: int, round: int) -> SnapshotPart:
+def part_of(snapshot: ReadableSnapshot, offset: int, term: int, round: int) -> SnapshotPart:
     """Raises OSError."""
-    data = made.read(offset, PART_BYTES)
-    if len(data) < min(PART_BYTES, made.total_bytes - offset):
+    data = snapshot.read(offset, PART_BYTES)
+    if len(data) < min(PART_BYTES, snapshot.total_bytes - offset):
         raise OSError(errno.EIO, "the snapshot is cut short")
-    return SnapshotPart(term, round, made.index, made.term, made.total_bytes, made.crc, offset, data)
+    return SnapshotPart(term, round, snapshot.index, snapshot.term, snapshot.total_bytes, snapshot.crc, offset, data)
 
 
 class Receiver:

@@ -70,12 +70,12 @@ def end_actor(
         left = actor.leftover
         if left is not None and left.graceful and not graceful:
             store.put(replace(actor, leftover=replace(left, graceful=False)))
-            _doom(store, left.worker_id, cause)
+            _mark_worker_lost(store, left.worker_id, cause)
         return
     own = replace(cause, reason=reason) if reason else cause
     _put(store, lifecycle.ended(actor, kind, own, _left(store, actor, graceful)), own)
     if not graceful and actor.state is ActorState.ALIVE:
-        _doom(store, actor.worker_id, cause)
+        _mark_worker_lost(store, actor.worker_id, cause)
 
 
 def fail_actor(
@@ -85,7 +85,7 @@ def fail_actor(
     left = None if process_gone else _left(store, actor, graceful=False)
     _put(store, lifecycle.failed(actor, kind, cause, left), cause)
     if actor.state is ActorState.ALIVE:
-        _doom(store, actor.worker_id, cause)
+        _mark_worker_lost(store, actor.worker_id, cause)
 
 
 def move_actor(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
@@ -101,18 +101,18 @@ def move_actor(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> Non
             end_actor(store, owned, DeathKind.OWNER_DIED, cause, reason=f"its owner begins again: {cause.reason}")
 
 
-def end_life(store: Store, actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord) -> None:
+def end_incarnation(store: Store, actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord) -> None:
     """The node reports that the actor's current incarnation has stopped and must not be restarted."""
     _put(store, lifecycle.ended(actor, kind, cause, None), cause)
     if actor.state is ActorState.ALIVE:
-        _doom(store, actor.worker_id, cause)
+        _mark_worker_lost(store, actor.worker_id, cause)
 
 
 def clear_leftover(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
     """The process of an earlier incarnation is gone; the actors it owned end too."""
     if actor.leftover is not None:
         store.put(replace(actor, leftover=None))
-        _doom(store, actor.leftover.worker_id, cause)
+        _mark_worker_lost(store, actor.leftover.worker_id, cause)
 
 
 def worker_gone(store: Store, worker_id: bytes, cause: DeathCauseRecord) -> None:
@@ -124,7 +124,7 @@ def worker_gone(store: Store, worker_id: bytes, cause: DeathCauseRecord) -> None
         clear_leftover(store, left, cause)
     for job in store.jobs_driven_by(worker_id):
         finish_job(store, job, cause)
-    _doom(store, worker_id, cause)
+    _mark_worker_lost(store, worker_id, cause)
 
 
 def node_gone(store: Store, node: NodeRecord, cause: DeathCauseRecord) -> None:
@@ -194,8 +194,8 @@ def finish_job(store: Store, job: JobRecord, cause: DeathCauseRecord | None) -> 
 
 def settle(store: Store) -> None:
     """Ends the actors owned, transitively, by the workers lost in this command."""
-    while store.doomed:
-        worker_id, cause = store.doomed.pop()
+    while store.lost_workers:
+        worker_id, cause = store.lost_workers.pop()
         reason = f"its owner, the worker {worker_id.hex()}, died: {cause.reason}"
         for actor in store.actors_owned_by(worker_id):
             end_actor(store, actor, DeathKind.OWNER_DIED, cause, reason=reason)
@@ -205,7 +205,7 @@ def _put(store: Store, actor: ActorRecord, cause: DeathCauseRecord) -> None:
     """Writes an actor. If it is dead, ends the groups it created that have outlived their job."""
     store.put(actor)
     if actor.state is ActorState.DEAD:
-        for group in store.groups_made_in(actor.actor_id):
+        for group in store.groups_created_by(actor.actor_id):
             job = store.jobs.get(group.job_id)
             if job is None or job.state is JobState.FINISHED:
                 reason = f"its job has finished, and actor {actor.actor_id.hex()}, which made it, died: {cause.reason}"
@@ -217,6 +217,6 @@ def _left(store: Store, actor: ActorRecord, graceful: bool) -> Leftover | None:
     return left if left is not None and store.node_alive(left.node_id) else None
 
 
-def _doom(store: Store, worker_id: bytes, cause: DeathCauseRecord) -> None:
+def _mark_worker_lost(store: Store, worker_id: bytes, cause: DeathCauseRecord) -> None:
     if worker_id:
-        store.doomed.append((worker_id, cause))
+        store.lost_workers.append((worker_id, cause))

@@ -30,9 +30,9 @@ from ftray.gcs.state.tables import Bundle, BundleState, Change, GroupRecord, Gro
 from ftray.ids import bundle_resources
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
-LOOK_COST_MAX = 6_000
+SEARCH_COST_MAX = 6_000
 """The search budget of one `plan`, in nodes times distinct bundles: about 20 ms."""
-LOOK_AGAIN_MS = 50.0
+SEARCH_RETRY_MS = 50.0
 """Delay for groups that did not fit into the budget."""
 FAILURES_FREE = 1
 """Consecutive failed attempts that are retried at once; later retries back off exponentially."""
@@ -40,21 +40,21 @@ RETRY_DELAY_MS = 50.0
 RETRY_DELAY_MAX_MS = 2_000.0
 
 _PREPARE, _COMMIT, _RETURN = "prepare", "commit", "return"
-Ask = tuple[str, bytes, int]
+NodeRequest = tuple[str, bytes, int]
 """A request: its kind, the node, and the attempt."""
 _Key = tuple[bytes, int, int]
 """A bundle's key in `Placement`: group, index, attempt."""
 
 
-class _Watched:
+class _Tracked:
     """The manager's state for one group. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
-        "due_ms", "failures", "holds", "kind", "offers", "proposal", "proposed", "reason", "say_ms", "told", "waits",
+        "due_ms", "failures", "holds", "kind", "offers", "proposal", "proposed", "reason", "report_ms", "sent", "waits",
     )  # fmt: skip
 
     def __init__(self) -> None:
-        self.told: set[Ask] = set()
+        self.sent: set[NodeRequest] = set()
         self.proposed = -1
         """The attempt for which nodes have been proposed."""
         self.proposal: dict[int, bytes] = {}
@@ -63,7 +63,7 @@ class _Watched:
         self.failures = 0
         """Consecutive failed attempts."""
         self.due_ms = 0.0
-        self.say_ms: float | None = None
+        self.report_ms: float | None = None
         """When to write the reason for waiting into the record."""
         self.holds: set[_Key] = set()
         """The group's entries in `Placement`."""
@@ -77,8 +77,8 @@ class GroupManager:
     """Places, commits and returns bundles. `placement` belongs to the actor manager, which updates its nodes."""
 
     __slots__ = (
-        "_dirty", "_due_ms", "_infeasible_after_ms", "_look", "_look_ms", "_placement", "_queued", "_repair_ms",
-        "_repairs", "_seen", "_waiting", "_watched",
+        "_dirty", "_due_ms", "_infeasible_after_ms", "_search_due", "_search_ms", "_placement", "_queued", "_repair_ms",
+        "_repairs", "_seen", "_waiting", "_tracked",
     )  # fmt: skip
 
     def __init__(
@@ -86,13 +86,13 @@ class GroupManager:
     ) -> None:
         self._placement = placement
         self._infeasible_after_ms = infeasible_after_ms
-        self._watched: dict[bytes, _Watched] = {}
+        self._tracked: dict[bytes, _Tracked] = {}
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
         """Groups that have found no nodes, or whose next attempt is delayed."""
-        self._look: dict[bytes, None] = {}
+        self._search_due: dict[bytes, None] = {}
         """Those of them that are due for a search."""
-        self._look_ms = 0.0
+        self._search_ms = 0.0
         """The earliest next search, after the budget was exceeded."""
         self._due_ms: float | None = None
         """The earliest timer of the other groups in `_waiting`; None if stale."""
@@ -103,7 +103,7 @@ class GroupManager:
         self._repair_ms = 0.0
         """Repairs pause until then, because their last pass exceeded the budget of one `plan`."""
         for group in state.store.placement_groups.values():
-            self._see(group.group_id, group)
+            self._on_record(group.group_id, group)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -112,15 +112,15 @@ class GroupManager:
         for change in changes:
             if change.table is Table.PLACEMENT_GROUPS:
                 assert change.record is None or isinstance(change.record, GroupRecord)
-                self._see(change.key, change.record)
+                self._on_record(change.key, change.record)
 
     def on_result(self, state: GcsState, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan."""
         if isinstance(command, GroupPlacing) and not result.ok:
-            watched = self._watched.get(command.group_id)
-            if watched is not None and watched.proposed == command.attempt:
-                watched.proposed = -1
-                self._see(command.group_id, state.group(command.group_id))
+            tracked = self._tracked.get(command.group_id)
+            if tracked is not None and tracked.proposed == command.attempt:
+                tracked.proposed = -1
+                self._on_record(command.group_id, state.group(command.group_id))
         elif isinstance(command, GroupInfeasible):
             self._repairs.on_announced(state, command, result.ok)
 
@@ -128,9 +128,9 @@ class GroupManager:
         """A raylet has connected or reconnected: resends the requests made over an earlier link."""
         self._repairs.on_node_connected(node_id)
         for group in state.store.groups_on(node_id):
-            watched = self._watched.get(group.group_id)
-            if watched is not None:
-                watched.told = {ask for ask in watched.told if ask[1] != node_id}
+            tracked = self._tracked.get(group.group_id)
+            if tracked is not None:
+                tracked.sent = {ask for ask in tracked.sent if ask[1] != node_id}
             self._dirty[group.group_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, held: Sequence[tuple[bytes, int]]) -> None:
@@ -163,14 +163,14 @@ class GroupManager:
                 give_back = ReturnBundles(group_id, attempt, "it is not wanted any more")
                 self._queued.append(ToNode(node_id, give_back))
 
-    def _see(self, group_id: bytes, group: GroupRecord | None) -> None:
+    def _on_record(self, group_id: bytes, group: GroupRecord | None) -> None:
         """Updates the group's holds and offers in `Placement`."""
-        watched = self._watched.get(group_id)
-        if watched is None:
+        tracked = self._tracked.get(group_id)
+        if tracked is None:
             if group is None or (group.state is GroupState.REMOVED and not group.leftovers):
                 return
-            watched = self._watched[group_id] = _Watched()
-        self._repairs.on_group(group_id, group, group is not None and watched.proposed == group.attempt)
+            tracked = self._tracked[group_id] = _Tracked()
+        self._repairs.on_group(group_id, group, group is not None and tracked.proposed == group.attempt)
         held: dict[_Key, tuple[bytes, int]] = {}
         offered: set[_Key] = set()
         if group is not None:
@@ -182,26 +182,26 @@ class GroupManager:
                         offered.add(key)
             for left in group.leftovers:
                 held.update(((group_id, index, left.attempt), (left.node_id, index)) for index in left.indices)
-            if group.state in WAITING_GROUP and watched.proposed == group.attempt:
-                for index, node_id in watched.proposal.items():
+            if group.state in WAITING_GROUP and tracked.proposed == group.attempt:
+                for index, node_id in tracked.proposal.items():
                     held[group_id, index, group.attempt] = (node_id, index)
             for key, (node_id, index) in held.items():
                 resources = group.bundles[index].resources
-                if key not in watched.holds:
+                if key not in tracked.holds:
                     self._placement.hold(key, node_id, to_units(resources))
-                if key in offered and key not in watched.offers:
+                if key in offered and key not in tracked.offers:
                     self._placement.offer(key, node_id, to_units(bundle_resources(group_id, index, resources)))
-        for key in watched.holds - held.keys():
+        for key in tracked.holds - held.keys():
             self._placement.release(key)
-        for key in watched.offers - offered:
+        for key in tracked.offers - offered:
             self._placement.withdraw(key)
-        watched.holds, watched.offers, watched.kind = set(held), offered, None
+        tracked.holds, tracked.offers, tracked.kind = set(held), offered, None
         self._dirty[group_id] = None
 
     def _forget(self, group_id: bytes) -> None:
-        self._watched.pop(group_id, None)
+        self._tracked.pop(group_id, None)
         self._waiting.pop(group_id, None)
-        self._look.pop(group_id, None)
+        self._search_due.pop(group_id, None)
         self._due_ms = None
 
     # --- plan ---------------------------------------------------------------------------------------------------------
@@ -209,10 +209,10 @@ class GroupManager:
     def claim_for_repairs(self, state: GcsState, now_ms: float) -> None:
         """Sets free resources aside for groups that have lost bundles. Call it before actors are placed."""
         resumed = self._repairs.busy
-        if self._repair_ms <= now_ms and self._repairs.advance(state, now_ms, LOOK_COST_MAX):
+        if self._repair_ms <= now_ms and self._repairs.advance(state, now_ms, SEARCH_COST_MAX):
             # The pause after a long pass lets new groups have a turn before the next pass starts.
-            self._repair_ms = now_ms + LOOK_AGAIN_MS if resumed or self._repairs.busy else 0.0
-            self._look.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
+            self._repair_ms = now_ms + SEARCH_RETRY_MS if resumed or self._repairs.busy else 0.0
+            self._search_due.update(dict.fromkeys(each for each in self._repairs.ready() if each in self._waiting))
 
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
@@ -223,65 +223,65 @@ class GroupManager:
             group = state.group(group_id)
             if group is None or (group.state is GroupState.REMOVED and not group.leftovers):
                 self._forget(group_id)
-            elif group_id in self._watched:
-                self._look_at(group, self._watched[group_id], now_ms, effects)
+            elif group_id in self._tracked:
+                self._reconcile(group, self._tracked[group_id], now_ms, effects)
         if self._placement.changes != self._seen:
             self._seen = self._placement.changes
-            self._look.update(self._waiting)
+            self._search_due.update(self._waiting)
             self._due_ms = None
         if self._next_due_ms() <= now_ms:
-            self._look.update(dict.fromkeys(each for each in self._waiting if self._wake_ms(each) <= now_ms))
+            self._search_due.update(dict.fromkeys(each for each in self._waiting if self._wake_ms(each) <= now_ms))
             self._due_ms = None
-        if self._look and self._look_ms <= now_ms:
+        if self._search_due and self._search_ms <= now_ms:
             self._place_some(state, now_ms, effects)
         return effects
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
         repair_ms = self._repair_ms if self._repairs.busy else max(self._repair_ms, self._repairs.next_wake_ms())
-        wake_ms = min(repair_ms, self._next_due_ms(), self._look_ms if self._look else inf)
+        wake_ms = min(repair_ms, self._next_due_ms(), self._search_ms if self._search_due else inf)
         return wake_ms if wake_ms < inf else None
 
     def _next_due_ms(self) -> float:
         if self._due_ms is None:
-            waiting = (self._wake_ms(each) for each in self._waiting if each not in self._look)
+            waiting = (self._wake_ms(each) for each in self._waiting if each not in self._search_due)
             self._due_ms = min(waiting, default=inf)
         return self._due_ms
 
     def _wake_ms(self, group_id: bytes) -> float:
-        watched = self._watched[group_id]
-        return min(watched.due_ms or inf, inf if watched.say_ms is None else watched.say_ms)
+        tracked = self._tracked[group_id]
+        return min(tracked.due_ms or inf, inf if tracked.report_ms is None else tracked.report_ms)
 
     @property
     def tracked_count(self) -> int:
         """For leak checks: the number of groups."""
-        return len(self._watched)
+        return len(self._tracked)
 
     def pending_reason(self, group_id: bytes) -> str:
         """A human-readable reason why the group's creation or removal is pending; empty if none."""
-        watched = self._watched.get(group_id)
-        return watched.reason if watched is not None else ""
+        tracked = self._tracked.get(group_id)
+        return tracked.reason if tracked is not None else ""
 
-    def _look_at(self, group: GroupRecord, watched: _Watched, now_ms: float, effects: list[Effect]) -> None:
+    def _reconcile(self, group: GroupRecord, tracked: _Tracked, now_ms: float, effects: list[Effect]) -> None:
         """Sends the requests that the nodes have not received yet."""
         needed = self._needed(group)
         for ask, effect in needed.items():
-            if ask not in watched.told:
+            if ask not in tracked.sent:
                 effects.append(effect)
-        watched.told = set(needed)
+        tracked.sent = set(needed)
         if group.state in WAITING_GROUP and not group.leftovers:
-            self._wait(group, watched, now_ms)
+            self._wait(group, tracked, now_ms)
             return
         self._waiting.pop(group.group_id, None)
-        self._look.pop(group.group_id, None)
+        self._search_due.pop(group.group_id, None)
         self._due_ms = None
         if group.state in (GroupState.COMMITTING, GroupState.CREATED):
-            watched.failures = 0
-        watched.reason = _reason(group, needed)
+            tracked.failures = 0
+        tracked.reason = _reason(group, needed)
 
     @staticmethod
-    def _needed(group: GroupRecord) -> dict[Ask, Effect]:
-        needed: dict[Ask, Effect] = {}
+    def _needed(group: GroupRecord) -> dict[NodeRequest, Effect]:
+        needed: dict[NodeRequest, Effect] = {}
         reason = group.cause.reason if group.cause is not None else "it is not wanted any more"
         for left in group.leftovers:
             give_back = ReturnBundles(group.group_id, left.attempt, reason)
@@ -298,23 +298,23 @@ class GroupManager:
             needed[_PREPARE, node_id, attempt] = ToNode(node_id, prepare)
         return needed
 
-    def _wait(self, group: GroupRecord, watched: _Watched, now_ms: float) -> None:
+    def _wait(self, group: GroupRecord, tracked: _Tracked, now_ms: float) -> None:
         """Schedules the search for a group that waits for nodes."""
-        if watched.proposed == group.attempt:
+        if tracked.proposed == group.attempt:
             return
-        if watched.waits != group.attempt:
-            first, watched.waits = watched.waits < 0, group.attempt
-            watched.failures += not first
-            delays = watched.failures - FAILURES_FREE
+        if tracked.waits != group.attempt:
+            first, tracked.waits = tracked.waits < 0, group.attempt
+            tracked.failures += not first
+            delays = tracked.failures - FAILURES_FREE
             if delays > 0:
-                watched.due_ms = now_ms + min(RETRY_DELAY_MS * 2.0 ** min(delays - 1, 20), RETRY_DELAY_MAX_MS)
+                tracked.due_ms = now_ms + min(RETRY_DELAY_MS * 2.0 ** min(delays - 1, 20), RETRY_DELAY_MAX_MS)
                 why = f": {group.cause.reason}" if group.cause is not None else ""
-                watched.reason = f"{watched.failures} attempts have failed, the next one is delayed{why}"
-        elif group.missing and group.missing == watched.reason and group.group_id in self._waiting:
-            watched.say_ms, self._due_ms = None, None  # the reason is recorded, and nothing else has changed
+                tracked.reason = f"{tracked.failures} attempts have failed, the next one is delayed{why}"
+        elif group.missing and group.missing == tracked.reason and group.group_id in self._waiting:
+            tracked.report_ms, self._due_ms = None, None  # the reason is recorded, and nothing else has changed
             return
         self._waiting[group.group_id] = None
-        self._look[group.group_id] = None
+        self._search_due[group.group_id] = None
 
     def _place_some(self, state: GcsState, now_ms: float, effects: list[Effect]) -> None:
         """Searches nodes for as many due groups as the budget allows."""
@@ -322,61 +322,63 @@ class GroupManager:
         claimed = self._repairs.has_claims()
         cost = 0
         self._due_ms = None
-        for group_id in list(self._look):
-            group, watched = state.group(group_id), self._watched[group_id]
+        for group_id in list(self._search_due):
+            group, tracked = state.group(group_id), self._tracked[group_id]
             if group is None or group.state not in WAITING_GROUP or group_id in self._dirty:
-                del self._look[group_id]  # changed: reconsidered when the change is handled
+                del self._search_due[group_id]  # changed: reconsidered when the change is handled
                 continue
-            if watched.due_ms > now_ms:
-                del self._look[group_id]
+            if tracked.due_ms > now_ms:
+                del self._search_due[group_id]
                 continue
             nodes = self._repairs.take(group_id)
             if nodes is not None:
-                self._propose(group, watched, nodes, effects)
+                self._propose(group, tracked, nodes, effects)
                 continue
             if self._repairs.busy:
                 continue
-            if watched.kind is None:
-                watched.kind = _kind(group)
-            kind = watched.kind
+            if tracked.kind is None:
+                tracked.kind = _kind(group)
+            kind = tracked.kind
             lacks = no_room.get(kind)
             if lacks is None:
-                if cost >= LOOK_COST_MAX:
+                if cost >= SEARCH_COST_MAX:
                     continue
                 look = search_cost(self._placement, group)
                 nodes = None if group.made else choose_nodes(self._placement, group)
                 cost += look if nodes is not None else 3 * look
                 if nodes is not None:
-                    self._propose(group, watched, nodes, effects)
+                    self._propose(group, tracked, nodes, effects)
                     continue
                 lacks = no_room[kind] = missing(self._placement, group)
-            del self._look[group_id]
-            watched.due_ms = 0.0
-            self._say(group, watched, lacks, now_ms, effects)
+            del self._search_due[group_id]
+            tracked.due_ms = 0.0
+            self._report_unplaced(group, tracked, lacks, now_ms, effects)
             if claimed and not lacks and not group.made:
-                watched.reason += "; placement groups that have lost bundles are repaired first"
-        self._look_ms = now_ms + LOOK_AGAIN_MS if self._look else 0.0
+                tracked.reason += "; placement groups that have lost bundles are repaired first"
+        self._search_ms = now_ms + SEARCH_RETRY_MS if self._search_due else 0.0
 
-    def _propose(self, group: GroupRecord, watched: _Watched, nodes: dict[int, bytes], effects: list[Effect]) -> None:
-        watched.proposed, watched.proposal = group.attempt, nodes
-        watched.due_ms, watched.say_ms, watched.reason = 0.0, None, "is being placed"
+    def _propose(self, group: GroupRecord, tracked: _Tracked, nodes: dict[int, bytes], effects: list[Effect]) -> None:
+        tracked.proposed, tracked.proposal = group.attempt, nodes
+        tracked.due_ms, tracked.report_ms, tracked.reason = 0.0, None, "is being placed"
         for index, node_id in nodes.items():
             key = (group.group_id, index, group.attempt)
             self._placement.hold(key, node_id, to_units(group.bundles[index].resources))
-            watched.holds.add(key)
-        del self._look[group.group_id]
+            tracked.holds.add(key)
+        del self._search_due[group.group_id]
         self._waiting.pop(group.group_id, None)
         effects.append(Submit(GroupPlacing(group.group_id, group.attempt, nodes)))
 
-    def _say(self, group: GroupRecord, watched: _Watched, lacks: str, now_ms: float, effects: list[Effect]) -> None:
+    def _report_unplaced(
+        self, group: GroupRecord, tracked: _Tracked, lacks: str, now_ms: float, effects: list[Effect]
+    ) -> None:
         """The group does not fit. If it stays infeasible for a while, records the reason."""
-        watched.reason = lacks or "waits until actors or other placement groups give back resources"
+        tracked.reason = lacks or "waits until actors or other placement groups give back resources"
         if lacks == group.missing:
-            watched.say_ms = None
-        elif watched.say_ms is None:
-            watched.say_ms = now_ms + self._infeasible_after_ms
-        elif watched.say_ms <= now_ms:
-            watched.say_ms = now_ms + self._infeasible_after_ms
+            tracked.report_ms = None
+        elif tracked.report_ms is None:
+            tracked.report_ms = now_ms + self._infeasible_after_ms
+        elif tracked.report_ms <= now_ms:
+            tracked.report_ms = now_ms + self._infeasible_after_ms
             effects.append(Submit(GroupInfeasible(group.group_id, group.attempt, lacks)))
 
 
@@ -386,16 +388,16 @@ def _kind(group: GroupRecord) -> Hashable:
     return group.strategy, group.made, bundles
 
 
-def _reason(group: GroupRecord, needed: dict[Ask, Effect]) -> str:
-    by_what: dict[str, list[bytes]] = {}
+def _reason(group: GroupRecord, needed: dict[NodeRequest, Effect]) -> str:
+    by_request: dict[str, list[bytes]] = {}
     for what, node_id, _ in needed:
-        by_what.setdefault(what, []).append(node_id)
-    if _RETURN in by_what:
-        return f"waits until nodes have given back what they hold of an earlier attempt: {_some(by_what[_RETURN])}"
-    if _PREPARE in by_what:
-        return f"waits until nodes hold its resources: {_some(by_what[_PREPARE])}"
-    if _COMMIT in by_what:
-        return f"is being committed on {len(by_what[_COMMIT])} nodes"
+        by_request.setdefault(what, []).append(node_id)
+    if _RETURN in by_request:
+        return f"waits until nodes have given back what they hold of an earlier attempt: {_some(by_request[_RETURN])}"
+    if _PREPARE in by_request:
+        return f"waits until nodes hold its resources: {_some(by_request[_PREPARE])}"
+    if _COMMIT in by_request:
+        return f"is being committed on {len(by_request[_COMMIT])} nodes"
     return ""
 
 

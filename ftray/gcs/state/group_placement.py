@@ -38,14 +38,14 @@ from ftray.gcs.state.tables import BundleState, GroupRecord, Strategy
 from ftray.wire.placement import LabelRule
 
 CONDITION = "\0"
-PLENTY = 1 << 40
+UNLIMITED = 1 << 40
 SEARCH_MAX = 5_000
 SEARCH_BUNDLES_MAX = 64
 
 Units = dict[str, int]
 
 
-class _Room:
+class _Capacity:
     """One node's free resources during a search."""
 
     __slots__ = ("bundles", "free", "node_id", "total")
@@ -69,7 +69,7 @@ class _Room:
             self.free[name] -= amount
         self.bundles += 1
 
-    def give_back(self, asked: Units) -> None:
+    def release(self, asked: Units) -> None:
         for name, amount in asked.items():
             self.free[name] += amount
         self.bundles -= 1
@@ -156,7 +156,9 @@ def missing(placement: Placement, group: GroupRecord) -> str:
     )
 
 
-def _problem(placement: Placement, group: GroupRecord, reported: bool, empty: bool) -> tuple[list[_Kind], list[_Room]]:
+def _problem(
+    placement: Placement, group: GroupRecord, reported: bool, empty: bool
+) -> tuple[list[_Kind], list[_Capacity]]:
     """The bundles to place, and the free resources of each node."""
     asked = _asked(group)
     names = sorted({name for each in asked.values() for name in each})
@@ -168,7 +170,7 @@ def _problem(placement: Placement, group: GroupRecord, reported: bool, empty: bo
         else:
             free = placement.free(node_id, names, reported)
             free.update((name, total.get(name, 0)) for name in conditions)
-        rooms.append(_Room(node_id, free, total))
+        rooms.append(_Capacity(node_id, free, total))
     by_id = {room.node_id: room for room in rooms}
     for bundle in group.bundles:
         room = by_id.get(bundle.node_id)
@@ -187,15 +189,15 @@ def _choose(
     kinds, rooms = _problem(placement, group, reported, empty)
     match group.strategy:
         case Strategy.STRICT_PACK:
-            return _on_one(kinds, rooms)
+            return _strict_pack(kinds, rooms)
         case Strategy.STRICT_SPREAD:
-            return _apart(kinds, rooms)
+            return _strict_spread(kinds, rooms)
         case Strategy.PACK:
-            ways = (_pack, _spread)
+            heuristics = (_pack, _spread)
         case Strategy.SPREAD:
-            ways = (_spread, _pack)
-    for way in ways:
-        chosen = way([_copy(kind) for kind in kinds], [_copy_room(room) for room in rooms])
+            heuristics = (_spread, _pack)
+    for heuristic in heuristics:
+        chosen = heuristic([_copy(kind) for kind in kinds], [_copy_capacity(room) for room in rooms])
         if chosen is not None:
             return chosen
     return None if reported else _search(kinds, rooms, group.strategy)
@@ -220,7 +222,7 @@ def _totals(placement: Placement, group: GroupRecord) -> dict[bytes, Units]:
     if rules:
         for node_id, total in totals.items():
             fulfilled = [name for name, rule in rules.items() if placement.fulfils(node_id, rule)]
-            totals[node_id] = {**total, **dict.fromkeys(fulfilled, PLENTY)}
+            totals[node_id] = {**total, **dict.fromkeys(fulfilled, UNLIMITED)}
     return totals
 
 
@@ -228,7 +230,7 @@ def _kept(group: GroupRecord) -> list[bytes]:
     return [bundle.node_id for bundle in group.bundles if bundle.state is not BundleState.UNPLACED]
 
 
-def _kinds(asked: Mapping[int, Units], rooms: Sequence[_Room]) -> list[_Kind]:
+def _kinds(asked: Mapping[int, Units], rooms: Sequence[_Capacity]) -> list[_Kind]:
     """The different bundles, the largest first."""
     kinds: dict[tuple[tuple[str, int], ...], _Kind] = {}
     for index, each in asked.items():
@@ -255,13 +257,13 @@ def _copy(kind: _Kind) -> _Kind:
     return copied
 
 
-def _copy_room(room: _Room) -> _Room:
-    copied = _Room(room.node_id, dict(room.free), room.total)
+def _copy_capacity(room: _Capacity) -> _Capacity:
+    copied = _Capacity(room.node_id, dict(room.free), room.total)
     copied.bundles = room.bundles
     return copied
 
 
-def _fill(room: _Room, kinds: list[_Kind], chosen: dict[int, bytes]) -> bool:
+def _fill(room: _Capacity, kinds: list[_Kind], chosen: dict[int, bytes]) -> bool:
     """Puts as many bundles on the node as it holds, the largest first. Returns whether none is left."""
     left = False
     for kind in kinds:
@@ -280,7 +282,7 @@ def _rest(kinds: list[_Kind]) -> Units:
     return {name: amount for name, amount in total.items() if amount}
 
 
-def _on_one(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
+def _strict_pack(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, bytes] | None:
     total = _rest(kinds)
     kept = [room for room in rooms if room.bundles]
     fitting = [room for room in kept or rooms if room.holds(total)]
@@ -291,7 +293,7 @@ def _on_one(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
     return chosen
 
 
-def _pack(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
+def _pack(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, bytes] | None:
     chosen: dict[int, bytes] = {}
     for room in rooms:
         if room.bundles and _fill(room, kinds, chosen):
@@ -317,7 +319,7 @@ def _pack(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
     return None
 
 
-def _spread(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
+def _spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, bytes] | None:
     chosen: dict[int, bytes] = {}
     for kind in kinds:
         asked = kind.asked
@@ -335,7 +337,7 @@ def _spread(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
     return chosen
 
 
-def _search(kinds: list[_Kind], rooms: list[_Room], strategy: Strategy) -> dict[int, bytes] | None:
+def _search(kinds: list[_Kind], rooms: list[_Capacity], strategy: Strategy) -> dict[int, bytes] | None:
     """A bounded backtracking search, largest bundles first."""
     total = _rest(kinds)
     bundles = [(kind.asked, index) for kind in kinds for index in kind.indices]
@@ -343,13 +345,13 @@ def _search(kinds: list[_Kind], rooms: list[_Room], strategy: Strategy) -> dict[
         return None
     if any(sum(max(0, room.free[name]) for room in rooms) < amount for name, amount in total.items()):
         return None
-    way: list[_Room] = []
+    heuristic: list[_Capacity] = []
     seen: set[tuple[int, tuple[tuple[int, ...], ...]]] = set()
     """Dead ends: the number of bundles placed, and the nodes' free resources."""
-    looks = 0
+    visits = 0
 
     def place(at: int) -> bool:
-        nonlocal looks
+        nonlocal visits
         if at == len(bundles):
             return True
         left = {id(room): tuple(room.free[name] for name in total) for room in rooms}
@@ -359,28 +361,28 @@ def _search(kinds: list[_Kind], rooms: list[_Room], strategy: Strategy) -> dict[
         asked, tried = bundles[at][0], set()
         order = sorted(rooms, key=lambda room: room.bundles if strategy is Strategy.SPREAD else not room.bundles)
         for room in order:
-            looks += 1
-            if looks > SEARCH_MAX:
+            visits += 1
+            if visits > SEARCH_MAX:
                 return False
             like = left[id(room)]
             if like in tried or not room.holds(asked):
                 continue
             tried.add(like)
             room.take(asked)
-            way.append(room)
+            heuristic.append(room)
             if place(at + 1):
                 return True
-            way.pop()
-            room.give_back(asked)
+            heuristic.pop()
+            room.release(asked)
         seen.add(state)
         return False
 
     if not place(0):
         return None
-    return {index: room.node_id for (_, index), room in zip(bundles, way)}
+    return {index: room.node_id for (_, index), room in zip(bundles, heuristic)}
 
 
-def _apart(kinds: list[_Kind], rooms: list[_Room]) -> dict[int, bytes] | None:
+def _strict_spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, bytes] | None:
     rooms = [room for room in rooms if not room.bundles]
     if sum(len(kind.indices) for kind in kinds) > len(rooms):
         return None

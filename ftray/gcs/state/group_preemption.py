@@ -59,7 +59,7 @@ def plan_preemption(placement: Placement, group: GroupRecord, candidates: Sequen
     nodes = _choose_without(placement, group, candidates) if candidates else None
     if nodes is None:
         return None
-    victims = _in_the_way(placement, group, nodes, candidates)
+    victims = _blocking_victims(placement, group, nodes, candidates)
     for spared in victims[::-1][:PRUNE_TRIES_MAX]:
         rest = [victim for victim in victims if victim is not spared]
         if _choose_without(placement, group, rest) is not None:
@@ -83,7 +83,7 @@ def _choose_without(placement: Placement, group: GroupRecord, victims: Sequence[
     return nodes
 
 
-def _in_the_way(
+def _blocking_victims(
     placement: Placement, group: GroupRecord, nodes: Mapping[int, bytes], candidates: Sequence[Victim]
 ) -> list[Victim]:
     """The first candidates that cover the shortfall on each chosen node."""

@@ -338,7 +338,7 @@ def actor_died(store: Store, command: c.ActorDied) -> Value:
         failures.fail_actor(store, actor, DeathKind.WORKER_DIED, command.cause, process_gone=True)
     else:
         kind = DeathKind.CREATION_FAILED if actor.state is ActorState.PLACING else DeathKind.EXITED
-        failures.end_life(store, actor, kind, command.cause)
+        failures.end_incarnation(store, actor, kind, command.cause)
     return None
 
 

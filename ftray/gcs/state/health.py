@@ -48,7 +48,7 @@ class Suspicion:
     Call `check` every `period_ms`, after reading what has arrived.
     """
 
-    __slots__ = ("_heard_ms", "_listened_ms", "checked_ms", "late_ms", "period_ms", "suspects")
+    __slots__ = ("_heartbeat_ms", "_listened_ms", "checked_ms", "late_ms", "period_ms", "suspects")
 
     def __init__(self, late_ms: float, now_ms: float) -> None:
         self.late_ms = late_ms
@@ -56,31 +56,33 @@ class Suspicion:
         self.checked_ms = now_ms
         self.suspects: dict[bytes, None] = {}
         self._listened_ms = 0.0
-        self._heard_ms: dict[bytes, float] = {}
+        self._heartbeat_ms: dict[bytes, float] = {}
 
     def on_heartbeat(self, node_id: bytes, now_ms: float) -> bool:
         """Starts or restarts the node's timer. Returns whether it was suspect."""
-        self._heard_ms[node_id] = self._clock_ms(now_ms)
+        self._heartbeat_ms[node_id] = self._clock_ms(now_ms)
         if node_id not in self.suspects:
             return False
         del self.suspects[node_id]
         return True
 
     def forget(self, node_id: bytes) -> None:
-        self._heard_ms.pop(node_id, None)
+        self._heartbeat_ms.pop(node_id, None)
         self.suspects.pop(node_id, None)
 
     def check(self, now_ms: float) -> list[bytes]:
         """Returns the nodes that have just become suspect."""
         self._listened_ms, self.checked_ms = self._clock_ms(now_ms), now_ms
         limit_ms = self._listened_ms - self.late_ms
-        found = [x for x, heard_ms in self._heard_ms.items() if heard_ms <= limit_ms and x not in self.suspects]
+        found = [
+            x for x, heartbeat_ms in self._heartbeat_ms.items() if heartbeat_ms <= limit_ms and x not in self.suspects
+        ]
         self.suspects.update(dict.fromkeys(found))
         return found
 
     def silent_ms(self, node_id: bytes) -> float:
         """The length of the node's silence at the last check."""
-        return max(0.0, self._listened_ms - self._heard_ms[node_id])
+        return max(0.0, self._listened_ms - self._heartbeat_ms[node_id])
 
     def _clock_ms(self, now_ms: float) -> float:
         """A clock that stops while a check is overdue."""
@@ -98,15 +100,15 @@ class Found(enum.Enum):
     """A timeout, an ICMP error, or a local error."""
 
 
-class _Watched:
+class _Tracked:
     __slots__ = (
-        "connected", "declared", "excused_ms", "firewalled", "heard_ms", "joined_ms", "probed_ms", "proof", "record",
-        "refused_alive", "restarts",
+        "connected", "declared", "excused_ms", "firewalled", "heartbeat_ms", "joined_ms", "probed_ms", "proof",
+        "record", "refused_alive", "restarts",
     )  # fmt: skip
 
     def __init__(self, record: NodeRecord, now_ms: float) -> None:
         self.record = record
-        self.joined_ms = self.heard_ms = now_ms
+        self.joined_ms = self.heartbeat_ms = now_ms
         self.probed_ms = -math.inf
         self.excused_ms = 0.0
         """The part of the current silence that does not count towards the timeout."""
@@ -123,7 +125,9 @@ class _Watched:
 class NodeHealth:
     """The leader's failure detector. Call `plan` by `next_wake_ms`."""
 
-    __slots__ = ("_began_ms", "_heard", "_isolated", "_nodes", "_state", "_suspicion", "protected_ms", "timeout_ms")
+    __slots__ = (
+        "_began_ms", "_heartbeat_seen", "_isolated", "_nodes", "_state", "_suspicion", "protected_ms", "timeout_ms",
+    )  # fmt: skip
 
     def __init__(
         self, state: GcsState, now_ms: float, timeout_ms: float, late_ms: float, protected_ms: float = 0.0
@@ -135,56 +139,56 @@ class NodeHealth:
         self._suspicion = Suspicion(min(late_ms, timeout_ms), now_ms)
         self._isolated = False
         """Most nodes are suspect, so the fault may be on the leader's side."""
-        self._heard = 0
-        self._nodes: dict[bytes, _Watched] = {}
+        self._heartbeat_seen = 0
+        self._nodes: dict[bytes, _Tracked] = {}
         for node in state.store.nodes.values():
-            self._see(node.node_id, node, now_ms)
-        for watched in self._nodes.values():
-            watched.connected = False  # to this leader
+            self._on_record(node.node_id, node, now_ms)
+        for tracked in self._nodes.values():
+            tracked.connected = False  # to this leader
 
     def on_changes(self, changes: Iterable[Change], now_ms: float) -> None:
         for change in changes:
             if change.table is Table.NODES:
                 assert change.record is None or isinstance(change.record, NodeRecord)
-                self._see(change.key, change.record, now_ms)
+                self._on_record(change.key, change.record, now_ms)
 
     def on_heartbeat(self, node_id: bytes, now_ms: float) -> bool:
         """Returns False if the node is not a live member, and has to be fenced."""
-        watched = self._nodes.get(node_id)
-        if watched is None:
+        tracked = self._nodes.get(node_id)
+        if tracked is None:
             return False
         self._suspicion.on_heartbeat(node_id, now_ms)
-        watched.heard_ms, watched.excused_ms, watched.restarts = now_ms, 0.0, 0
-        watched.connected = True
-        watched.firewalled = watched.firewalled or watched.refused_alive
-        watched.proof = ""
+        tracked.heartbeat_ms, tracked.excused_ms, tracked.restarts = now_ms, 0.0, 0
+        tracked.connected = True
+        tracked.firewalled = tracked.firewalled or tracked.refused_alive
+        tracked.proof = ""
         return True
 
     def on_closed(self, node_id: bytes, now_ms: float) -> list[Effect]:
         """The node's connection closed, which alone proves nothing."""
-        watched = self._nodes.get(node_id)
-        if watched is None or watched.declared:
+        tracked = self._nodes.get(node_id)
+        if tracked is None or tracked.declared:
             return []
-        watched.connected = False
-        return [self._probe(watched, now_ms)]
+        tracked.connected = False
+        return [self._probe(tracked, now_ms)]
 
     def on_probe(self, probe: Probe, found: Found) -> None:
-        watched = self._nodes.get(probe.node_id)
-        if watched is None or watched.record.incarnation != probe.incarnation or found is Found.NOTHING:
+        tracked = self._nodes.get(probe.node_id)
+        if tracked is None or tracked.record.incarnation != probe.incarnation or found is Found.NOTHING:
             return
         if found is Found.ANSWERED:
-            watched.firewalled = watched.refused_alive = False
-        elif watched.connected or watched.heard_ms > probe.began_ms:
-            watched.refused_alive = True
-        elif not watched.firewalled:
-            watched.proof = "its connection closed and a new one was refused: the node process is gone"
+            tracked.firewalled = tracked.refused_alive = False
+        elif tracked.connected or tracked.heartbeat_ms > probe.began_ms:
+            tracked.refused_alive = True
+        elif not tracked.firewalled:
+            tracked.proof = "its connection closed and a new one was refused: the node process is gone"
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """Has a refused `MarkNodeDead` reconsidered by the next plan."""
         if isinstance(command, MarkNodeDead) and not result.ok:
-            watched = self._nodes.get(command.node_id)
-            if watched is not None and watched.record.incarnation == command.incarnation:
-                watched.declared = False
+            tracked = self._nodes.get(command.node_id)
+            if tracked is not None and tracked.record.incarnation == command.incarnation:
+                tracked.declared = False
 
     def plan(self, now_ms: float) -> list[Effect]:
         """Returns the nodes to suspect, to probe and to declare dead."""
@@ -193,26 +197,26 @@ class NodeHealth:
         effects: list[Effect] = [Suspect(node_id) for node_id in suspicion.check(now_ms)]
         heard = len(self._nodes) - len(suspicion.suspects)
         isolated = len(suspicion.suspects) > max(heard, 1)
-        if stalled or (self._isolated and not isolated and heard > self._heard):
+        if stalled or (self._isolated and not isolated and heard > self._heartbeat_seen):
             self._restart_timeouts()
-        self._isolated, self._heard = isolated, heard
+        self._isolated, self._heartbeat_seen = isolated, heard
         listeners = {each.record.endpoint: each for each in self._nodes.values() if each.connected}
-        for node_id, watched in self._nodes.items():
-            if watched.declared:
+        for node_id, tracked in self._nodes.items():
+            if tracked.declared:
                 continue
             silent_ms = suspicion.silent_ms(node_id)
-            absent = not watched.connected and now_ms >= watched.heard_ms + ABSENT_MS
-            if absent and _succeeds(listeners.get(watched.record.endpoint), watched):
-                watched.proof = "another node has its address: the node process is gone"
-            if reason := watched.proof or self._timeout(watched, silent_ms):
-                watched.declared = True
-                effects.append(Submit(_death(watched.record, reason)))
+            absent = not tracked.connected and now_ms >= tracked.heartbeat_ms + ABSENT_MS
+            if absent and _is_replacement(listeners.get(tracked.record.endpoint), tracked):
+                tracked.proof = "another node has its address: the node process is gone"
+            if reason := tracked.proof or self._timeout(tracked, silent_ms):
+                tracked.declared = True
+                effects.append(Submit(_death(tracked.record, reason)))
                 continue
             # One probe of a healthy node shows whether a firewall refuses connections to it.
-            untested = watched.probed_ms == -math.inf and watched.heard_ms > watched.joined_ms
-            if (absent or untested) and now_ms - watched.probed_ms >= PROBE_PERIOD_MS:
-                if absent or watched.record.endpoint.startswith("tcp:"):
-                    effects.append(self._probe(watched, now_ms))
+            untested = tracked.probed_ms == -math.inf and tracked.heartbeat_ms > tracked.joined_ms
+            if (absent or untested) and now_ms - tracked.probed_ms >= PROBE_PERIOD_MS:
+                if absent or tracked.record.endpoint.startswith("tcp:"):
+                    effects.append(self._probe(tracked, now_ms))
         return effects
 
     def next_wake_ms(self) -> float:
@@ -229,16 +233,16 @@ class NodeHealth:
         return list(self._suspicion.suspects)
 
     def _restart_timeouts(self) -> None:
-        for node_id, watched in self._nodes.items():
-            if watched.restarts < RESTARTS_MAX:
-                watched.restarts += 1
-                watched.excused_ms = self._suspicion.silent_ms(node_id)
+        for node_id, tracked in self._nodes.items():
+            if tracked.restarts < RESTARTS_MAX:
+                tracked.restarts += 1
+                tracked.excused_ms = self._suspicion.silent_ms(node_id)
 
-    def _timeout(self, watched: _Watched, silent_ms: float) -> str:
+    def _timeout(self, tracked: _Tracked, silent_ms: float) -> str:
         """The cause of death if the node's timeout has expired, else ''."""
-        counted_ms = silent_ms - watched.excused_ms
+        counted_ms = silent_ms - tracked.excused_ms
         setting, limit_ms = "heartbeat_timeout_ms", self.timeout_ms
-        if self.protected_ms > limit_ms <= counted_ms and (self._isolated or self._is_protected(watched.record)):
+        if self.protected_ms > limit_ms <= counted_ms and (self._isolated or self._is_protected(tracked.record)):
             setting, limit_ms = "heartbeat_timeout_protected_ms", self.protected_ms
         return f"no heartbeat for {silent_ms:.0f} ms ({setting} is {limit_ms:.0f})" if counted_ms >= limit_ms else ""
 
@@ -249,28 +253,28 @@ class NodeHealth:
         )
 
     @staticmethod
-    def _probe(watched: _Watched, now_ms: float) -> Probe:
-        watched.probed_ms = now_ms
-        return Probe(watched.record.node_id, watched.record.incarnation, watched.record.endpoint, now_ms)
+    def _probe(tracked: _Tracked, now_ms: float) -> Probe:
+        tracked.probed_ms = now_ms
+        return Probe(tracked.record.node_id, tracked.record.incarnation, tracked.record.endpoint, now_ms)
 
-    def _see(self, node_id: bytes, node: NodeRecord | None, now_ms: float) -> None:
+    def _on_record(self, node_id: bytes, node: NodeRecord | None, now_ms: float) -> None:
         if node is None or node.state is NodeState.DEAD:
             self._nodes.pop(node_id, None)
             self._suspicion.forget(node_id)
             return
-        watched = self._nodes.get(node_id)
-        if watched is None or watched.record.incarnation != node.incarnation:
-            self._nodes[node_id] = _Watched(node, now_ms)
+        tracked = self._nodes.get(node_id)
+        if tracked is None or tracked.record.incarnation != node.incarnation:
+            self._nodes[node_id] = _Tracked(node, now_ms)
             self._suspicion.on_heartbeat(node_id, now_ms)
         else:
-            watched.record = node
+            tracked.record = node
 
 
-def _succeeds(listener: _Watched | None, absent: _Watched) -> bool:
+def _is_replacement(listener: _Tracked | None, absent: _Tracked) -> bool:
     """Whether a node with the same address replaced this one. Hosts in separate networks can share an address."""
     if listener is None or absent.firewalled:
         return False
-    return listener.record.hostname == absent.record.hostname or listener.joined_ms > absent.heard_ms
+    return listener.record.hostname == absent.record.hostname or listener.joined_ms > absent.heartbeat_ms
 
 
 def _death(node: NodeRecord, reason: str) -> MarkNodeDead:

@@ -30,7 +30,7 @@ def note(store: Store, job_id: bytes, key: bytes) -> None:
 
 def deleted(store: Store, key: bytes) -> None:
     """The key was deleted: no job needs it any more."""
-    for entry in store.notes_of_key(key):
+    for entry in store.key_uses_of_key(key):
         store.delete(Table.KV, entry)
 
 
@@ -59,10 +59,10 @@ def clean_up(store: Store) -> None:
 
 
 def _job_over(store: Store, job_id: bytes) -> None:
-    for entry in store.notes_of_job(job_id):
+    for entry in store.key_uses_of_job(job_id):
         key = entry[len(kv_key(JOB_KEYS, job_id)) :]
         store.delete(Table.KV, entry)
-        if key in store.kv and not store.notes_of_key(key):
+        if key in store.kv and not store.key_uses_of_key(key):
             store.delete(Table.KV, key)
     packages.job_over(store, job_id)
 

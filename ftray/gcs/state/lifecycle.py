@@ -79,7 +79,7 @@ def started(actor: ActorRecord, worker_id: bytes, endpoint: str, pid: int) -> Ac
 
 def unplaced(actor: ActorRecord, cause: DeathCauseRecord | None) -> ActorRecord:
     """PLACING -> PENDING: it never ran there."""
-    return _next_life(replace(actor, state=step(actor, ActorEvent.UNPLACE), cause=cause or actor.cause))
+    return _next_incarnation(replace(actor, state=step(actor, ActorEvent.UNPLACE), cause=cause or actor.cause))
 
 
 def restarts_left(actor: ActorRecord) -> bool:
@@ -91,7 +91,7 @@ def failed(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftove
     if not restarts_left(actor):
         spent = f"; its {actor.max_restarts} restarts are spent" if actor.max_restarts else ""
         return ended(actor, kind, replace(cause, reason=cause.reason + spent), leftover)
-    return _next_life(
+    return _next_incarnation(
         replace(
             actor,
             state=step(actor, ActorEvent.FAIL),
@@ -108,7 +108,7 @@ def moved(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
     state = step(actor, ActorEvent.MOVE)
     if not (actor.detached or restarts_left(actor)):
         return ended(actor, DeathKind.DRAINED, cause, None)
-    return _next_life(replace(actor, state=state, kind=DeathKind.DRAINED, cause=cause))
+    return _next_incarnation(replace(actor, state=state, kind=DeathKind.DRAINED, cause=cause))
 
 
 def ended(actor: ActorRecord, kind: DeathKind, cause: DeathCauseRecord, leftover: Leftover | None) -> ActorRecord:
@@ -131,5 +131,5 @@ def leftover_of(actor: ActorRecord, graceful: bool) -> Leftover | None:
     return actor.leftover
 
 
-def _next_life(actor: ActorRecord) -> ActorRecord:
+def _next_incarnation(actor: ActorRecord) -> ActorRecord:
     return replace(actor, incarnation=actor.incarnation + 1, node_id=b"", worker_id=b"", endpoint="", pid=0)

@@ -40,9 +40,9 @@ from ftray.wire.messages import JobEnded, StartActor, StopActor
 from ftray.wire.placement import Where
 
 INFEASIBLE_AFTER_MS = 2_000
-SHORT_LIFE_MS = 300
+QUICK_FAILURE_MS = 300
 """An actor that fails sooner than this after its start may be in a crash loop."""
-SHORT_LIVES_FREE = 50
+QUICK_FAILURES_FREE = 50
 """Consecutive short-lived incarnations that restart at once; later restarts back off exponentially.
 
 A user may be killing the actor on purpose to test restarts.
@@ -55,7 +55,7 @@ Shape = tuple[tuple[tuple[str, int], ...], Where | None]
 """An actor's resources and placement constraints."""
 
 
-class _Watched:
+class _Tracked:
     """The manager's state for one actor. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
@@ -65,20 +65,20 @@ class _Watched:
         "proposed",
         "reason",
         "reported",
-        "short_lives",
-        "told",
+        "quick_failures",
+        "sent",
         "waits",
     )
 
     def __init__(self) -> None:
-        self.told: set[tuple[str, int, bool]] = set()
+        self.sent: set[tuple[str, int, bool]] = set()
         self.proposed = -1
         """The incarnation for which a node has been proposed."""
         self.waits = -1
         """The incarnation that was found waiting last."""
         self.alive_ms: float | None = None
         self.due_ms = 0.0
-        self.short_lives = 0
+        self.quick_failures = 0
         self.infeasible_ms: float | None = None
         self.reported = False
         self.reason = ""
@@ -88,26 +88,27 @@ class ActorManager:
     """Places actors, and asks nodes to start and stop them."""
 
     __slots__ = (
-        "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_room", "_seen", "_waiting", "_watched",
+        "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_capacity_freed", "_seen", "_waiting",
+        "_tracked",
     )  # fmt: skip
 
     def __init__(self, state: GcsState, *, infeasible_after_ms: float = INFEASIBLE_AFTER_MS) -> None:
         self._infeasible_after_ms = infeasible_after_ms
         self._placement = Placement()
         self._lost = LostResources()
-        self._watched: dict[bytes, _Watched] = {}
+        self._tracked: dict[bytes, _Tracked] = {}
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
         """Actors that did not fit, or whose restart is delayed."""
-        self._room = False
+        self._capacity_freed = False
         """More resources may be free since `_waiting` was last scanned."""
         self._seen = 0
         """`Placement.changes` at that scan; bundles share the placement."""
         self._queued: list[Effect] = []
         for node in state.store.nodes.values():
-            self._see_node(node.node_id, node)
+            self._on_node(node.node_id, node)
         for actor in state.store.actors.values():
-            self._see_actor(actor.actor_id, actor)
+            self._on_actor(actor.actor_id, actor)
 
     @property
     def placement(self) -> Placement:
@@ -121,12 +122,12 @@ class ActorManager:
         for change in changes:
             if change.table is Table.ACTORS:
                 assert change.record is None or isinstance(change.record, ActorRecord)
-                self._see_actor(change.key, change.record)
+                self._on_actor(change.key, change.record)
             elif change.table is Table.NODES:
                 assert change.record is None or isinstance(change.record, NodeRecord)
-                self._see_node(change.key, change.record)
+                self._on_node(change.key, change.record)
             elif isinstance(change.record, GroupRecord) and change.record.state is GroupState.REMOVED:
-                self._room = True  # actors that wait for it never will be placed
+                self._capacity_freed = True  # actors that wait for it never will be placed
 
     def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """A node's available resources, from a heartbeat. Used to rank nodes, and lost with the leader."""
@@ -135,10 +136,10 @@ class ActorManager:
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan."""
         if isinstance(command, ActorPlacing) and not result.ok:
-            watched = self._watched.get(command.actor_id)
-            if watched is not None and watched.proposed == command.incarnation:
-                watched.proposed = -1
-                self._room |= self._placement.release(command.actor_id)
+            tracked = self._tracked.get(command.actor_id)
+            if tracked is not None and tracked.proposed == command.incarnation:
+                tracked.proposed = -1
+                self._capacity_freed |= self._placement.release(command.actor_id)
                 self._dirty[command.actor_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, hosted: Sequence[tuple[bytes, int]]) -> None:
@@ -159,9 +160,9 @@ class ActorManager:
                 )
                 self._queued.append(Submit(ActorDied(actor.actor_id, actor.incarnation, cause)))
             elif actor.state is ActorState.PLACING:
-                self._tell_again(actor.actor_id)
+                self._resend(actor.actor_id)
         for actor in store.leftovers_on(node_id):
-            self._tell_again(actor.actor_id)
+            self._resend(actor.actor_id)
         for actor_id, incarnation in hosted:
             known = store.actors.get(actor_id)
             if known is not None:
@@ -172,13 +173,13 @@ class ActorManager:
             reason = "this life of the actor has ended"
             self._queued.append(ToNode(node_id, StopActor(actor_id, incarnation, False, reason)))
 
-    def _tell_again(self, actor_id: bytes) -> None:
-        watched = self._watched.get(actor_id)
-        if watched is not None:
-            watched.told.clear()
+    def _resend(self, actor_id: bytes) -> None:
+        tracked = self._tracked.get(actor_id)
+        if tracked is not None:
+            tracked.sent.clear()
         self._dirty[actor_id] = None
 
-    def _see_node(self, node_id: bytes, node: NodeRecord | None) -> None:
+    def _on_node(self, node_id: bytes, node: NodeRecord | None) -> None:
         if node is not None and node.state is NodeState.ALIVE:
             self._placement.set_node(node_id, node.resources, node.labels)
             self._placement.leave(node_id, bool(node.draining))
@@ -186,32 +187,32 @@ class ActorManager:
             self._placement.drop_node(node_id)
             if node is not None:
                 self._lost.on_node(node)
-        self._room = True  # A node that left may also have made actors infeasible.
+        self._capacity_freed = True  # A node that left may also have made actors infeasible.
 
-    def _see_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
+    def _on_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
         if actor is not None and actor.state in ON_NODE:
             self._placement.hold(actor_id, actor.node_id, to_units(actor.resources))
         elif actor is None or self._proposal_of(actor) is None:
-            self._room |= self._placement.release(actor_id)
+            self._capacity_freed |= self._placement.release(actor_id)
         last_life = actor_id + b"/last"
         if actor is not None and actor.leftover is not None:
             self._placement.hold(last_life, actor.leftover.node_id, to_units(actor.resources))
         else:
-            self._room |= self._placement.release(last_life)
+            self._capacity_freed |= self._placement.release(last_life)
         if actor is None:
             self._forget(actor_id)
         else:
             self._dirty[actor_id] = None
 
-    def _proposal_of(self, actor: ActorRecord) -> _Watched | None:
+    def _proposal_of(self, actor: ActorRecord) -> _Tracked | None:
         """The actor's state if a node has been proposed for its next incarnation."""
-        watched = self._watched.get(actor.actor_id)
-        if watched is None or actor.state not in WAITING or watched.proposed != actor.incarnation:
+        tracked = self._tracked.get(actor.actor_id)
+        if tracked is None or actor.state not in WAITING or tracked.proposed != actor.incarnation:
             return None
-        return watched
+        return tracked
 
     def _forget(self, actor_id: bytes) -> None:
-        self._watched.pop(actor_id, None)
+        self._tracked.pop(actor_id, None)
         self._dirty.pop(actor_id, None)
         self._waiting.pop(actor_id, None)
 
@@ -221,14 +222,14 @@ class ActorManager:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         effects, self._queued = self._queued, []
         no_room: set[Shape] = set()
-        look_at: dict[bytes, None] = {}
-        room = self._room or self._placement.changes != self._seen
+        to_reconcile: dict[bytes, None] = {}
+        room = self._capacity_freed or self._placement.changes != self._seen
         if self._waiting and (room or self._is_due(now_ms)):
-            look_at.update(self._waiting)
-        self._room, self._seen = False, self._placement.changes
-        look_at.update(self._dirty)
+            to_reconcile.update(self._waiting)
+        self._capacity_freed, self._seen = False, self._placement.changes
+        to_reconcile.update(self._dirty)
         self._dirty.clear()
-        for actor_id in look_at:
+        for actor_id in to_reconcile:
             actor = state.store.actors.get(actor_id)
             if actor is None:
                 self._forget(actor_id)
@@ -236,61 +237,61 @@ class ActorManager:
             if actor.state is ActorState.DEAD and actor.leftover is None:
                 self._forget(actor_id)
                 continue
-            watched = self._watched.get(actor_id)
-            if watched is None:
-                watched = self._watched[actor_id] = _Watched()
-            self._look_at(state, actor, watched, now_ms, effects, no_room)
+            tracked = self._tracked.get(actor_id)
+            if tracked is None:
+                tracked = self._tracked[actor_id] = _Tracked()
+            self._reconcile(state, actor, tracked, now_ms, effects, no_room)
         return effects
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
         times = [
-            time_ms for actor_id in self._waiting if (time_ms := self._wake_ms(self._watched[actor_id])) is not None
+            time_ms for actor_id in self._waiting if (time_ms := self._wake_ms(self._tracked[actor_id])) is not None
         ]
         return min(times) if times else None
 
     @property
     def tracked_count(self) -> int:
         """For leak checks: the number of actors, sent requests and resource holds."""
-        return sum(1 + len(each.told) for each in self._watched.values()) + self._placement.hold_count
+        return sum(1 + len(each.sent) for each in self._tracked.values()) + self._placement.hold_count
 
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""
-        watched = self._watched.get(actor_id)
-        return watched.reason if watched is not None else ""
+        tracked = self._tracked.get(actor_id)
+        return tracked.reason if tracked is not None else ""
 
-    def _wake_ms(self, watched: _Watched) -> float | None:
-        if watched.infeasible_ms is not None:
-            return None if watched.reported else watched.infeasible_ms + self._infeasible_after_ms
-        return watched.due_ms or None
+    def _wake_ms(self, tracked: _Tracked) -> float | None:
+        if tracked.infeasible_ms is not None:
+            return None if tracked.reported else tracked.infeasible_ms + self._infeasible_after_ms
+        return tracked.due_ms or None
 
     def _is_due(self, now_ms: float) -> bool:
         wake_ms = self.next_wake_ms()
         return wake_ms is not None and wake_ms <= now_ms
 
-    def _look_at(
+    def _reconcile(
         self,
         state: GcsState,
         actor: ActorRecord,
-        watched: _Watched,
+        tracked: _Tracked,
         now_ms: float,
         effects: list[Effect],
         no_room: set[Shape],
     ) -> None:
         left = actor.leftover
         if left is not None:
-            if _once(watched, "stop", left.incarnation, left.graceful):
+            if _once(tracked, "stop", left.incarnation, left.graceful):
                 reason = actor.cause.reason if actor.cause is not None else str(actor.kind)
                 stop = StopActor(actor.actor_id, left.incarnation, left.graceful, reason)
                 effects.append(ToNode(left.node_id, stop))
-            watched.reason = "waits until the process of its last life is gone" if actor.state in WAITING else ""
+            tracked.reason = "waits until the process of its last life is gone" if actor.state in WAITING else ""
         elif actor.state in WAITING:
-            if watched.proposed != actor.incarnation:
-                self._place(state, actor, watched, now_ms, effects, no_room)
+            if tracked.proposed != actor.incarnation:
+                self._place(state, actor, tracked, now_ms, effects, no_room)
             return
         elif actor.state is ActorState.PLACING:
-            watched.reason = "is being started"
-            if _once(watched, "start", actor.incarnation, False):
+            tracked.reason = "is being started"
+            if _once(tracked, "start", actor.incarnation, False):
                 start = StartActor(
                     actor.actor_id, actor.incarnation, actor.job_id, actor.resources, actor.class_name,
                     actor.owner_worker_id or b"", actor.max_restarts < 0 or actor.restarts < actor.max_restarts,
@@ -298,30 +299,30 @@ class ActorManager:
                 )  # fmt: skip
                 effects.append(ToNode(actor.node_id, start, actor.creation))
         else:
-            watched.reason = ""
-            watched.told.clear()
-            if watched.alive_ms is None:
-                watched.alive_ms = now_ms
+            tracked.reason = ""
+            tracked.sent.clear()
+            if tracked.alive_ms is None:
+                tracked.alive_ms = now_ms
         self._waiting.pop(actor.actor_id, None)
 
     def _place(
         self,
         state: GcsState,
         actor: ActorRecord,
-        watched: _Watched,
+        tracked: _Tracked,
         now_ms: float,
         effects: list[Effect],
         no_room: set[Shape],
     ) -> None:
-        if watched.waits != actor.incarnation:
-            watched.waits = actor.incarnation
-            watched.told.clear()  # earlier incarnations: a failing constructor causes many
-            watched.due_ms = self._due_ms(actor, watched, now_ms)
-        if watched.due_ms > now_ms:
-            watched.reason = f"failed {watched.short_lives} times right after its start: the next start is delayed"
+        if tracked.waits != actor.incarnation:
+            tracked.waits = actor.incarnation
+            tracked.sent.clear()  # earlier incarnations: a failing constructor causes many
+            tracked.due_ms = self._due_ms(actor, tracked, now_ms)
+        if tracked.due_ms > now_ms:
+            tracked.reason = f"failed {tracked.quick_failures} times right after its start: the next start is delayed"
             self._waiting[actor.actor_id] = None
             return
-        watched.due_ms = 0.0
+        tracked.due_ms = 0.0
         asked = to_units(actor.resources)
         shape = (tuple(sorted(asked.items())), actor.where)
         node_id = None
@@ -329,8 +330,8 @@ class ActorManager:
             crashed_on = actor.cause.node_id if actor.cause is not None and actor.kind is DeathKind.WORKER_DIED else ""
             node_id = self._placement.choose(asked, actor.owner_node_id, actor.where, crashed_on)
         if node_id is not None:
-            watched.proposed = actor.incarnation
-            watched.infeasible_ms, watched.reported, watched.reason = None, False, "is being placed"
+            tracked.proposed = actor.incarnation
+            tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
             self._placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
             effects.append(Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id)))
@@ -342,48 +343,48 @@ class ActorManager:
         if group_id is not None:
             group = state.group(group_id)  # not removed, or the actor would have ended with it
             if group is not None and group.state is not GroupState.CREATED:
-                watched.infeasible_ms, watched.reported = None, False
-                watched.reason = f"waits until its placement group {group_id.hex()} is there" + (
+                tracked.infeasible_ms, tracked.reported = None, False
+                tracked.reason = f"waits until its placement group {group_id.hex()} is there" + (
                     f", which can't be placed: {group.missing}" if group.missing else ""
                 )
                 return
         if not missing:
-            watched.infeasible_ms, watched.reported = None, False
+            tracked.infeasible_ms, tracked.reported = None, False
             silent = self._placement.silent()
-            watched.reason = "waits until other actors or placement groups give back resources" + (
+            tracked.reason = "waits until other actors or placement groups give back resources" + (
                 f", or until something is heard of the {silent} silent nodes" if silent else ""
             )
             return
         if awaited := self._lost.reason(actor.resources, actor.where):
-            watched.infeasible_ms, watched.reported, watched.reason = None, False, awaited
+            tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, awaited
             return
-        watched.reason = missing
-        if watched.infeasible_ms is None:
-            watched.infeasible_ms = now_ms
-        if not watched.reported and now_ms - watched.infeasible_ms >= self._infeasible_after_ms:
-            watched.reported = True
+        tracked.reason = missing
+        if tracked.infeasible_ms is None:
+            tracked.infeasible_ms = now_ms
+        if not tracked.reported and now_ms - tracked.infeasible_ms >= self._infeasible_after_ms:
+            tracked.reported = True
             why = never_fitted(missing, self._infeasible_after_ms)
             effects.append(ReportInfeasible(actor.actor_id, actor.incarnation, why))
 
     @staticmethod
-    def _due_ms(actor: ActorRecord, watched: _Watched, now_ms: float) -> float:
+    def _due_ms(actor: ActorRecord, tracked: _Tracked, now_ms: float) -> float:
         """When the next incarnation may start: at once, unless the actor is in a crash loop."""
         if actor.state is not ActorState.RESTARTING:
             return 0.0
-        lived_ms = now_ms - watched.alive_ms if watched.alive_ms is not None else 0.0
-        watched.alive_ms = None
-        watched.short_lives = watched.short_lives + 1 if lived_ms < SHORT_LIFE_MS else 0
-        delays = watched.short_lives - SHORT_LIVES_FREE
+        lived_ms = now_ms - tracked.alive_ms if tracked.alive_ms is not None else 0.0
+        tracked.alive_ms = None
+        tracked.quick_failures = tracked.quick_failures + 1 if lived_ms < QUICK_FAILURE_MS else 0
+        delays = tracked.quick_failures - QUICK_FAILURES_FREE
         if delays <= 0:
             return 0.0
         return now_ms + min(RESTART_DELAY_MS << min(delays - 1, 20), RESTART_DELAY_MAX_MS)
 
 
-def _once(watched: _Watched, what: str, incarnation: int, graceful: bool) -> bool:
+def _once(tracked: _Tracked, what: str, incarnation: int, graceful: bool) -> bool:
     key = (what, incarnation, graceful)
-    if key in watched.told:
+    if key in tracked.sent:
         return False
-    watched.told.add(key)
+    tracked.sent.add(key)
     return True
 
 

@@ -57,7 +57,7 @@ class _Node:
         used = self.used
         return all(self.total.get(name, 0) - used.get(name, 0) >= amount for name, amount in asked.items())
 
-    def reports_room(self, asked: dict[str, int]) -> bool:
+    def reports_capacity(self, asked: dict[str, int]) -> bool:
         reported = self.reported
         return reported is None or all(reported.get(name, 0) >= amount for name, amount in asked.items())
 
@@ -201,7 +201,7 @@ class Placement:
                 rank = (
                     no_cpu and CPU not in node.own,
                     node.avoided,
-                    not node.reports_room(asked),
+                    not node.reports_capacity(asked),
                     bool(crashed_on) and node_id.hex() == crashed_on,
                     node.pressure(asked),
                     node.actors,

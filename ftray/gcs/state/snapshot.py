@@ -62,7 +62,7 @@ class _Body(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     groups: list[GroupRecord] = []
 
 
-READ_PIECES = 1000
+READ_CHUNKS = 1000
 """Records encoded per `read`: less than a millisecond."""
 _WHOLE_BYTES = 16 << 20
 
@@ -70,7 +70,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Body).decode
 
 
-class Picture:
+class StateSnapshot:
     """A point-in-time snapshot of the state, encoded in chunks.
 
     Taking it only copies the lists of records (1 ms for 100,000): records are frozen, so the live state can share them.
@@ -96,16 +96,16 @@ class Picture:
             list(store.placement_groups.values()),
         ]
         """The fields of `_Body`, in order."""
-        self._pieces = self._encoded()
+        self._chunks = self._encoded()
         self._rest = memoryview(b"")
 
     def read(self, limit_bytes: int) -> bytes:
-        """Up to `limit_bytes` more of the body, from at most `READ_PIECES` records. Empty at the end."""
+        """Up to `limit_bytes` more of the body, from at most `READ_CHUNKS` records. Empty at the end."""
         rest = self._rest
         if not rest:
             parts: list[bytes] = []
             size = 0
-            for piece in islice(self._pieces, READ_PIECES):
+            for piece in islice(self._chunks, READ_CHUNKS):
                 parts.append(piece)
                 size += len(piece)
                 if size >= limit_bytes:
@@ -157,9 +157,9 @@ def _array_head(count: int) -> bytes:
 
 def encode_snapshot(cluster_id: bytes, revision: int, store: Store, sessions: Sessions) -> bytes:
     """The whole state as bytes, at once."""
-    picture = Picture(cluster_id, revision, store, sessions)
-    body = b"".join(iter(lambda: picture.read(_WHOLE_BYTES), b""))
-    return picture.head(len(body), zlib.crc32(body)) + body
+    capture = StateSnapshot(cluster_id, revision, store, sessions)
+    body = b"".join(iter(lambda: capture.read(_WHOLE_BYTES), b""))
+    return capture.head(len(body), zlib.crc32(body)) + body
 
 
 def decode_snapshot(data: bytes | memoryview, cluster_id: bytes) -> tuple[int, Store, Sessions]:

@@ -27,7 +27,7 @@ from ftray.gcs.state.failures import settle, shortened
 from ftray.gcs.state.handlers import HANDLERS
 from ftray.gcs.state.lifecycle import IllegalTransition
 from ftray.gcs.state.sessions import Sessions
-from ftray.gcs.state.snapshot import Picture, decode_snapshot, encode_snapshot
+from ftray.gcs.state.snapshot import StateSnapshot, decode_snapshot, encode_snapshot
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import (
     ActorRecord,
@@ -245,9 +245,9 @@ class GcsState:
         """The whole state with checksum, version and cluster id. Equal states give equal bytes."""
         return encode_snapshot(self.cluster_id, self.revision, self.store, self.sessions)
 
-    def picture(self) -> Picture:
+    def capture(self) -> StateSnapshot:
         """A snapshot to be read in chunks while the state keeps changing."""
-        return Picture(self.cluster_id, self.revision, self.store, self.sessions)
+        return StateSnapshot(self.cluster_id, self.revision, self.store, self.sessions)
 
     @classmethod
     def restore(cls, data: bytes | memoryview, cluster_id: bytes) -> GcsState:

@@ -57,7 +57,8 @@ class Store:
     """Tables, indices, and the current command's changes."""
 
     __slots__ = (
-        "nodes", "jobs", "actors", "kv", "worker_failures", "placement_groups", "ended", "doomed", "_index", "_undo",
+        "nodes", "jobs", "actors", "kv", "worker_failures", "placement_groups", "ended", "lost_workers", "_index",
+        "_undo",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -69,7 +70,7 @@ class Store:
         self.placement_groups: dict[bytes, GroupRecord] = {}
         self.ended: dict[Table, dict[bytes, None]] = {table: {} for table in ENDED_MAX}
         """Ended records of each table, oldest first."""
-        self.doomed: list[tuple[bytes, DeathCauseRecord]] = []
+        self.lost_workers: list[tuple[bytes, DeathCauseRecord]] = []
         """Workers lost in the current command, whose actors are not handled yet."""
         self._index: dict[IndexKey, set[bytes]] = {}
         self._undo: list[tuple[Table, bytes, Record | None, Record | None]] = []
@@ -104,11 +105,11 @@ class Store:
                     members.discard(key)
                     if not members:
                         del self._index[index_key]
-                        self._let_go(index_key)
+                        self._update_job_ended(index_key)
             for index_key in after:
                 if index_key not in before:
                     self._index.setdefault(index_key, set()).add(key)
-                    self._let_go(index_key)
+                    self._update_job_ended(index_key)
         if table in ENDED_MAX:
             self._note_ended(table, key, record)
         return old
@@ -120,7 +121,7 @@ class Store:
         else:
             self.ended[table].pop(key, None)
 
-    def _let_go(self, index_key: IndexKey) -> None:
+    def _update_job_ended(self, index_key: IndexKey) -> None:
         """Updates whether a job counts as ended, after its set of actors has changed."""
         job_id = index_key[1]
         if index_key[0] == "job" and isinstance(job_id, bytes):
@@ -152,7 +153,7 @@ class Store:
 
     def roll_back(self) -> None:
         """Undoes the current command."""
-        self.doomed.clear()
+        self.lost_workers.clear()
         for table, key, old, _ in reversed(self._undo):
             self._write(table, key, old)
         self._undo.clear()
@@ -186,13 +187,13 @@ class Store:
     def job_has_live_actors(self, job_id: bytes) -> bool:
         return any(self.actors[key].state is not ActorState.DEAD for key in self._index.get(("job", job_id), ()))
 
-    def notes_of_job(self, job_id: bytes) -> list[bytes]:
+    def key_uses_of_job(self, job_id: bytes) -> list[bytes]:
         """Entries of `JOB_KEYS` of this job."""
-        return sorted(self._index.get(("notes_of_job", job_id), ()))
+        return sorted(self._index.get(("key_uses_of_job", job_id), ()))
 
-    def notes_of_key(self, key: bytes) -> list[bytes]:
+    def key_uses_of_key(self, key: bytes) -> list[bytes]:
         """Entries of `JOB_KEYS` about this key."""
-        return sorted(self._index.get(("notes_of_key", key), ()))
+        return sorted(self._index.get(("key_uses_of_key", key), ()))
 
     def actors_owned_by(self, worker_id: bytes) -> list[ActorRecord]:
         """Live actors that end when this worker does."""
@@ -233,7 +234,7 @@ class Store:
         """Live placement groups of the job."""
         return self._groups(("group_job", job_id))
 
-    def groups_made_in(self, actor_id: bytes) -> list[GroupRecord]:
+    def groups_created_by(self, actor_id: bytes) -> list[GroupRecord]:
         """Live, non-detached placement groups that this actor created."""
         return self._groups(("group_actor", actor_id))
 
@@ -328,8 +329,8 @@ def _index_keys(record: Record) -> tuple[IndexKey, ...]:
             if record.leftover.worker_id:
                 keys.append(("left_worker", record.leftover.worker_id))
     elif isinstance(record, KvRecord) and record.namespace == JOB_KEYS:
-        keys.append(("notes_of_job", record.key[:JOB_ID_BYTES]))
-        keys.append(("notes_of_key", record.key[JOB_ID_BYTES:]))
+        keys.append(("key_uses_of_job", record.key[:JOB_ID_BYTES]))
+        keys.append(("key_uses_of_key", record.key[JOB_ID_BYTES:]))
     elif isinstance(record, GroupRecord):
         if record.state is not GroupState.REMOVED:
             keys.append(("group_job", record.job_id))
