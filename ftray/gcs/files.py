@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from ftray import system
 from ftray.gcs.state.errors import JournalLockedError
 
 _NOT_FOR_FOLDERS = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
@@ -131,7 +132,7 @@ class OsFiles:
         return os.pread(fd, length, offset)
 
     def pwrite(self, fd: int, data: bytes | memoryview, offset: int) -> int:
-        return os.pwrite(fd, data, offset)
+        return system.pwrite(fd, data, offset)
 
     def ftruncate(self, fd: int, size: int) -> None:
         os.ftruncate(fd, size)

@@ -32,7 +32,7 @@ from ftray.gcs.server import GcsServer
 from ftray.gcs.state.tables import Code, Result
 from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
 from ftray.wire.head_messages import RaftPacket
-from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.messages import NO_CANDIDATE, Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
 
 log = logging.getLogger("ftray.gcs")
@@ -325,10 +325,12 @@ class HeadAdmin:
             endpoint, replaced = _text(query, "endpoint"), _text(query, "replaces", "")
             guest = [each for each in replica.guests if each[1] == endpoint]
             if not guest:
-                raise ValueError(
+                error = (
                     f"no head at {endpoint} waits to be added: start it there first, with `ftray start --head "
                     "--address` and the heads of this cluster"
                 )
+                link.send(ToolReply(query.request, error, NO_CANDIDATE))
+                return
             old = self._member(replaced) if replaced else b""
             replica.add_head(guest[0][0], endpoint, lambda result: self._changed(link, query.request, result), old)
             host.server.wake()
@@ -355,14 +357,18 @@ class HeadAdmin:
     def _on_transfer_ended(self, link: Link, request: int, result: Result, began_ms: float) -> None:
         took_ms = round(self._host.reactor.now_ms() - began_ms, 1)
         answer = {"leader": self._host.replica.leader_hint, "took_ms": took_ms}
-        self._changed(link, request, result, json.dumps(answer).encode())
+        if result.code is Code.UNAVAILABLE:  # without a code, because the CLI would retry the failed transfer
+            link.send(ToolReply(request, result.message))
+        else:
+            self._changed(link, request, result, json.dumps(answer).encode())
 
     def _changed(self, link: Link, request: int, result: Result, answer: bytes = b"{}") -> None:
         if result.ok:
             link.send(ToolReply(request), answer)
         else:
-            code = f" ({result.code.value})" if result.code is Code.NOT_LEADER else ""
-            link.send(ToolReply(request, f"{result.message}{code}"))
+            # Earlier releases' CLIs retry on "(not_leader)", "under way" and "waits to be added" in the text.
+            suffix = f" ({result.code.value})" if result.code is Code.NOT_LEADER else ""
+            link.send(ToolReply(request, f"{result.message}{suffix}", result.code.value))
 
 
 def _text(query: ToolQuery, name: str, default: str | None = None) -> str:
