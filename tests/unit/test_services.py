@@ -77,11 +77,16 @@ def test_tasks_run_while_the_reactor_is_never_idle(reactor: Reactor, services: S
     run(services, body)
 
 
-def test_a_runnable_task_ends_a_burst(
+def test_a_woken_task_ends_a_burst(
     services: Services, always_readable: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop, "BURST_S", 30.0)
-    run(services, lambda: services.wait_readable(always_readable))
+
+    async def body() -> None:
+        for _ in range(30):  # Trio runs the tasks of a batch in either order.
+            await services.wait_readable(always_readable)
+
+    run(services, body)
 
 
 def test_an_error_ends_only_its_task_and_not_periodic_work(reactor: Reactor, services: Services) -> None:

@@ -4,8 +4,10 @@ Role: shell. All tasks and all message handlers run in the node's main thread, s
 
 Rules: a task touches reactor state only inside `with services.locked():`, which has no `await` in it. A task awaits at
 least every few milliseconds, and leaves blocking calls to `in_thread`. An exception ends only its own task, and is
-recorded like a handler's. A burst of the poller ends when a task is runnable, but it does not see trio's own I/O: a
-task that waits for that may wake a few milliseconds late, unless it is `urgent`.
+recorded like a handler's. The waits of this class end the poller's burst at once. A task in one of trio's own waits
+may wake a burst late, unless it is `urgent`.
+
+Rejected: asking trio whether tasks are runnable (its statistics omit those of the current batch).
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ class Services:
         """Tasks that were started before the nursery opened."""
         self._conditions: dict[trio.Event, Callable[[], object]] = {}
         self._threads: set[trio.CancelScope] = set()
-        self._urgent = 0
+        self._urgent: set[object] = set()
+        """A marker for each task that is about to run or inside `urgent`. The poller's bursts yield to these."""
         self.stopping = False
         """The tasks have been cancelled. Any thread may read it."""
 
@@ -65,7 +68,7 @@ class Services:
     def start(self, task: Callable[..., Awaitable[object]], *args: object) -> trio.CancelScope:
         """Runs `task(*args)` until it returns, the returned scope is cancelled or the node stops. Constructors and
         handlers may call it."""
-        scope = trio.CancelScope()
+        self._urgent.add(scope := trio.CancelScope())
         if self._nursery is None:
             self._queued.append((scope, task, args))
         else:
@@ -96,11 +99,11 @@ class Services:
     @contextlib.contextmanager
     def urgent(self) -> Iterator[None]:
         """Suspends the poller's bursts, so that trio notices I/O and finished threads at once."""
-        self._urgent += 1
+        self._urgent.add(marker := object())
         try:
             yield
         finally:
-            self._urgent -= 1
+            self._urgent.remove(marker)
 
     async def wait_until(self, condition: Callable[[], object], timeout_ms: float = math.inf) -> bool:
         """Waits until handlers, timers or `locked` blocks have made a cheap condition true. False on timeout."""
@@ -112,16 +115,18 @@ class Services:
                     await event.wait()
                 finally:
                     del self._conditions[event]
+                    self._urgent.discard(event)
         return bool(condition())
 
     async def wait_readable(self, fd: int) -> None:
         """Waits for a descriptor through the reactor: for long waits that must end promptly."""
         event = trio.Event()
-        self._reactor.watch(fd, event.set)
+        self._reactor.watch(fd, lambda: self._wake(event))
         try:
             await event.wait()
         finally:
             self._reactor.unwatch(fd)
+            self._urgent.discard(event)
 
     async def in_thread(self, function: Callable[..., T], *args: object) -> T:
         """Calls a blocking function in a thread. Cancellation waits for it, so a long one should poll `stopping`.
@@ -159,6 +164,7 @@ class Services:
             await trio.sleep(THREAD_RETRY_S)
 
     async def _run_task(self, scope: trio.CancelScope, task: Callable[..., Awaitable[object]], args: Any) -> None:
+        self._urgent.remove(scope)
         with self._recording_errors(), scope:
             await task(*args)
 
@@ -173,9 +179,13 @@ class Services:
     def _poll(self, timeout_s: float) -> bool:
         active = self._reactor.poll(timeout_s)
         self._check_conditions()
-        return active and not self._urgent and not trio.lowlevel.current_statistics().tasks_runnable
+        return active and not self._urgent
 
     def _check_conditions(self) -> None:
         for event, condition in self._conditions.items():
             if condition():
-                event.set()
+                self._wake(event)
+
+    def _wake(self, event: trio.Event) -> None:
+        self._urgent.add(event)
+        event.set()

@@ -164,9 +164,8 @@ class Template:
         if system.owns_interpreter:
             sys.modules["__main__"] = types.ModuleType("__main__")  # a worker's main program is not the node's
             sys.argv = [""]
-            gc.collect()
-            gc.freeze()
-            gc.disable()  # a collection here would unshare pages for nothing
+            gc.freeze()  # without a collection: imports leave little garbage, and it would copy every inherited page
+            gc.disable()
         return loaded[0], loaded[1]
 
     def _names(self) -> list[tuple[str, str, str]]:
