@@ -54,6 +54,8 @@ class Poller:
                 with trio.CancelScope(deadline=trio.current_time() + reactor.next_timer_s()) as self._sleep:
                     await trio.lowlevel.wait_readable(gate)
                 self._polling = True
+                if self._sleep.cancelled_caught:
+                    poll(0.0)  # Runs the timers. The burst below handles what they send to this process.
                 end, timeout_s = system.monotonic() + BURST_S, 0.0
                 while poll(timeout_s) and system.monotonic() < end:
                     timeout_s = min(LINGER_S, reactor.next_timer_s())
