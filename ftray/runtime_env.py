@@ -163,8 +163,8 @@ def decode(text: str) -> RuntimeEnv:
 
 def key_of(environment: RuntimeEnv) -> str:
     """The key of a packaged environment: a hash of its fields except `config`."""
-    said = {name: value for name, value in environment.items() if name != "config"}
-    return content_hash(encode(RuntimeEnv.of(said)).encode()).hex()
+    fields = {name: value for name, value in environment.items() if name != "config"}
+    return content_hash(encode(RuntimeEnv.of(fields)).encode()).hex()
 
 
 def expand(variables: Mapping[str, str], base: Mapping[str, str]) -> dict[str, str]:

@@ -94,13 +94,13 @@ class Client:
         record = answers[0]
         return record.value if isinstance(record, KvRecord) else None
 
-    def watch_deaths(self, after: int, told: Callable[[Record], None]) -> None:
-        """Calls `told` for each node change, actor change and worker exit after that revision. Calls happen only while
-        this client waits."""
+    def watch_deaths(self, after: int, on_change: Callable[[Record], None]) -> None:
+        """Calls `on_change` for each node change, actor change and worker exit after that revision. Calls happen only
+        while this client waits."""
 
         def changed(change: Change) -> None:
             if change.revision > after and change.record is not None:
-                told(change.record)
+                on_change(change.record)
 
         self._gcs.watch([Table.NODES, Table.WORKER_FAILURES, Table.ACTORS], None, changed)
 

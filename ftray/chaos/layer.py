@@ -25,7 +25,6 @@ from typing import Any
 from ftray import system
 from ftray.chaos.board import Reader
 from ftray.chaos.faulty_sockets import FaultyEpoll, FaultyNetwork
-from ftray.gcs.files import OsFiles
 
 _installed = ExitStack()
 
@@ -60,8 +59,6 @@ def install(text: str) -> None:
         "pwrite": partial(write_unless_full, system.pwrite),
         "machine_memory": machine_memory,
     }
-    _installed.callback(setattr, OsFiles, "pwrite", OsFiles.pwrite)
-    OsFiles.pwrite = staticmethod(calls["pwrite"])  # type: ignore[arg-type, assignment, method-assign]
     _installed.callback(network.close)
     _installed.callback(system.override, system.override(calls))
 

@@ -31,7 +31,7 @@ CLONE_NEWNET = 0x40000000
 SUBNET = "10.77.0"
 OWN = 254
 """The switch's address, which the harness uses."""
-NOBODY = "02:00:00:00:00:01"
+UNUSED_MAC = "02:00:00:00:00:01"
 """A hardware address that no machine has."""
 SWITCH = "02:00:00:00:00:02"
 """Without a fixed MAC address the switch takes a port's, which changes when a machine is added."""
@@ -148,7 +148,7 @@ class Machines:
 
     def cut(self, is_cut: Callable[[str, str], bool]) -> None:
         """Drops packets between the pairs for which `is_cut(sender, receiver)` is true, replacing earlier cuts."""
-        driver_spec: dict[str, list[str]] = {}
+        commands: dict[str, list[str]] = {}
         with self._lock:
             if self._closed:
                 return
@@ -157,11 +157,11 @@ class Machines:
             for sender, receiver in wanted ^ self._cut:
                 entry = f"{SUBNET}.{self._numbers.get(receiver, OWN)} dev {'eth0' if sender else 'switch'}"
                 # Also before a delete: the kernel may have dropped the entry, and `ip` stops at the first failure.
-                driver_spec.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {NOBODY} nud permanent")
+                commands.setdefault(sender, []).append(f"neighbour replace {entry} lladdr {UNUSED_MAC} nud permanent")
                 if (sender, receiver) not in wanted:
-                    driver_spec[sender].append(f"neighbour del {entry}")
+                    commands[sender].append(f"neighbour del {entry}")
             self._cut = wanted
-            for sender, lines in sorted(driver_spec.items(), key=lambda each: -len(each[1])):  # the victim first
+            for sender, lines in sorted(commands.items(), key=lambda each: -len(each[1])):  # the victim first
                 with self._in(self._spaces.get(sender, self._switch)):
                     _ip(*lines)
 

@@ -3,7 +3,7 @@
 Role: shell. The table at the end has one function per row of `kinds.py`. Each injects its fault and returns a
 `Injection`, or returns the reason why it cannot do so now.
 
-`making.py` has the shared parts, `network.py` the network faults, and `spoiling.py` the disk and memory faults.
+`injector.py` has the shared parts, `network.py` the network faults, `resource_faults.py` the disk and memory faults.
 """
 
 from __future__ import annotations
@@ -60,17 +60,17 @@ def _actor_restarted(context: FaultContext, actor_id: str, pid: int, at_ms: floa
         again_ms = history.retried_at(constructor, at_ms, pid)
         if again_ms is not None:
             return again_ms, f"{constructor} restarted"
-        heard_ms, actor = context.gcs_probe.actors.get(actor_id, (0.0, None))
-        if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and heard_ms > at_ms:
-            return heard_ms, f"{actor.class_name} was restarted"
+        seen_ms, actor = context.gcs_probe.actors.get(actor_id, (0.0, None))
+        if actor is not None and actor.state is ActorState.ALIVE and actor.pid != pid and seen_ms > at_ms:
+            return seen_ms, f"{actor.class_name} was restarted"
         return None
 
     return look
 
 
 def _is_dead(context: FaultContext, actor_id: str) -> bool:
-    heard = context.gcs_probe.actors.get(actor_id)
-    return heard is not None and heard[1].state is ActorState.DEAD
+    seen = context.gcs_probe.actors.get(actor_id)
+    return seen is not None and seen[1].state is ActorState.DEAD
 
 
 def _kill_worker(context: FaultContext, actor: bool) -> Injection | str:
@@ -248,8 +248,8 @@ def _kill_driver(context: FaultContext) -> Injection | str:
         return "there was no driver except the first"
     driver = context.rng.choice(others)
     pid = driver.process.pid
-    said = context.ask(context.home) or {"drivers": []}
-    job = next((row["job_id"] for row in said["drivers"] if row["pid"] == pid), "")
+    status = context.ask(context.home) or {"drivers": []}
+    job = next((row["job_id"] for row in status["drivers"] if row["pid"] == pid), "")
     at_ms = clock_ms()
     driver.killed = True
     if not context.kill(pid):

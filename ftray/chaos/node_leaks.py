@@ -34,17 +34,17 @@ def in_nodes(context: FaultContext) -> list[str]:
     found = []
     for node in list(context.cluster.nodes):
         name = f"node {node.node_id[:6]}"
-        said, memory = context.ask(node), context.ask(node, "memory")
-        if said is None or memory is None:
+        status, memory = context.ask(node), context.ask(node, "memory")
+        if status is None or memory is None:
             found.append(f"{name} does not answer")
             continue
-        if said["leases"]:
-            found.append(f"{name}: {len(said['leases'])} leases")
-        amounts = said["resources"]
+        if status["leases"]:
+            found.append(f"{name}: {len(status['leases'])} leases")
+        amounts = status["resources"]
         taken = [name for name, total in amounts["total"].items() if amounts["available"].get(name, 0) != total]
         if taken:
             found.append(f"{name}: {', '.join(taken)} not all free")
-        if actors := [row for row in said["workers"] if row["actor_id"]]:
+        if actors := [row for row in status["workers"] if row["actor_id"]]:
             found.append(f"{name}: {len(actors)} actors, including {actors[0]['running']}")
         if memory["objects"]:
             found.append(f"{name}: {len(memory['objects'])} objects in the store, including {memory['objects'][0]}")

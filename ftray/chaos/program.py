@@ -150,17 +150,17 @@ class Program:
                 how = f"its process exited with {self.process.returncode}"
                 self.problem = DriverEvent("error", clock_ms(), self.rounds, how, self.log_tail())
 
-    def _take(self, told: DriverEvent) -> None:
-        if told.kind == "ready":
+    def _take(self, event: DriverEvent) -> None:
+        if event.kind == "ready":
             self.ready = True
-            self.ends_ms.append(told.at_ms)
-        elif told.kind == "round":
-            self.ends_ms.append(told.at_ms)
-            self.judged = told.judged
-        elif told.kind in ("wrong", "error"):
-            self.problem = told
-        elif told.kind == "left":
-            self.left = told.details
+            self.ends_ms.append(event.at_ms)
+        elif event.kind == "round":
+            self.ends_ms.append(event.at_ms)
+            self.judged = event.judged
+        elif event.kind in ("wrong", "error"):
+            self.problem = event
+        elif event.kind == "left":
+            self.left = event.details
         else:
             self.over = True
 
@@ -210,14 +210,14 @@ def main() -> None:
     """Runs the workload's rounds and reports them to the engine."""
     out, driver_spec = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=DriverSpec)
     os.set_inheritable(out, False)
-    said: queue.SimpleQueue[float] = queue.SimpleQueue()
+    commands: queue.SimpleQueue[float] = queue.SimpleQueue()
 
     def listen() -> None:
         for line in sys.stdin.buffer:
-            said.put(float(line))
+            commands.put(float(line))
         os._exit(3)  # the engine is gone
 
-    def tell(kind: Any, number: int = 0, text: str = "", details: list[str] | None = None, **more: Any) -> None:
+    def report(kind: Any, number: int = 0, text: str = "", details: list[str] | None = None, **more: Any) -> None:
         os.write(out, msgspec.json.encode(DriverEvent(kind, clock_ms(), number, text, details or [], **more)) + b"\n")
 
     threading.Thread(target=listen, name="chaos-orders", daemon=True).start()
@@ -240,33 +240,33 @@ def main() -> None:
         else:
             ftray.init(log_to_driver=False)
             workload = import_module(WORKLOADS[driver_spec.workload].module).make(context)
-        tell("ready")
+        report("ready")
         begun_ms, last_ms = 0.0, math.inf
         try:
             while begun_ms <= last_ms:
                 begun_ms = clock_ms()
                 workload.round(number)
-                tell("round", number, judged=dict(context.judged))
+                report("round", number, judged=dict(context.judged))
                 number += 1
-                if last_ms == math.inf and not said.empty():
-                    last_ms = said.get()
+                if last_ms == math.inf and not commands.empty():
+                    last_ms = commands.get()
         except WrongResultError as error:
-            tell("wrong", number, str(error), list(error.details), check=error.check)
+            report("wrong", number, str(error), list(error.details), check=error.check)
         del workload
         if ftray.is_initialized():
             from ftray.chaos.driver_leaks import held
             from ftray.chaos.node_leaks import waited
 
-            tell("left", details=waited(held, HELD_S))
-            while said.get():
+            report("left", details=waited(held, HELD_S))
+            while commands.get():
                 pass
             ftray.shutdown()
         else:
-            tell("left")
-        tell("end")
+            report("left")
+        report("end")
     except BaseException as error:
         lines = traceback.format_exc().splitlines()
-        tell("error", number, f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}", lines)
+        report("error", number, f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}", lines)
         traceback.print_exc()
         os._exit(1)
 

@@ -31,7 +31,7 @@ LEADER_S = 0.3
 
 class FaultContext:
     """The injectors' view of the cluster. The first of `drivers` is spared. `traced`: whether the workload's tasks are
-    in the trace. Those of user scripts are not, but may have marks (`marks.py`)."""
+    in the trace. Those of user scripts are not, but may have marks (`task_marks.py`)."""
 
     def __init__(
         self,
@@ -102,7 +102,9 @@ class FaultContext:
     def workers(self) -> list[tuple[NodeProcess, dict[str, Any]]]:
         """All worker processes, with their nodes."""
         answers = [(node, self.ask(node)) for node in list(self.cluster.nodes)]
-        return [(node, row) for node, said in answers if said is not None for row in said["workers"] if row["pid"]]
+        return [
+            (node, row) for node, status in answers if status is not None for row in status["workers"] if row["pid"]
+        ]
 
     def leader(self) -> int | None:
         """The leader's index, or None if it is not known promptly."""

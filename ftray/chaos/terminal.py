@@ -31,8 +31,8 @@ SPARK_BINS = 40
 class Lines:
     """A watcher that prints a line per event."""
 
-    def __init__(self, say: Callable[[str], object], quiet: bool = False) -> None:
-        self._echo = say
+    def __init__(self, echo: Callable[[str], object], quiet: bool = False) -> None:
+        self._echo = echo
         self._quiet = quiet
 
     def __call__(self, run: Run, event: Event) -> None:

@@ -28,11 +28,11 @@ def watching(out: Console) -> Iterator[Watcher]:
     with Live(get_renderable=view.shown, console=out, refresh_per_second=REFRESHES_PER_S, transient=True) as live:
         lines = Lines(lambda text: live.console.print(text, soft_wrap=True))
 
-        def told(run: Run, event: Event) -> None:
+        def on_event(run: Run, event: Event) -> None:
             view.on_event(run, event)
             lines(run, event)
 
-        yield told
+        yield on_event
 
 
 class _View:

@@ -85,7 +85,7 @@ def _poll(path: str) -> dict[str, Any] | None:
 def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
     """Attaches to current breakpoints, then to new ones. Raises Failure."""
     stays = pid is None and sys.stdin.isatty()
-    told = False
+    announced = False
     while True:
         try:
             rows = found()
@@ -94,7 +94,7 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
                 raise
             rows = []  # the program may not have started yet
         if rows:
-            told = False
+            announced = False
             if len(rows) > 1:
                 click.echo(f"{len(rows)} active breakpoints, oldest first")
             if not _attach(rows[0]) or not stays:
@@ -102,8 +102,8 @@ def _serve(found: Callable[[], list[dict[str, Any]]], pid: int | None) -> None:
         elif pid is not None:
             raise Failure(f"process {pid} is not at a breakpoint", "`ftray debug --json` lists the active breakpoints")
         else:
-            if not told:
-                told = True
+            if not announced:
+                announced = True
                 click.echo("no active breakpoints: waiting for one (Ctrl-C to stop)")
             time.sleep(POLL_S)
 

@@ -66,8 +66,8 @@ def command(
       2  usage error
       3  no cluster was found on this machine
     """
-    say: Callable[[str], None] = (lambda text: None) if as_json else click.echo
-    finish(as_json, lambda: _drain(node, deadline, reason, not no_wait, address, session_root, say), _show)
+    echo: Callable[[str], None] = (lambda text: None) if as_json else click.echo
+    finish(as_json, lambda: _drain(node, deadline, reason, not no_wait, address, session_root, echo), _show)
 
 
 def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def _names(node: dict[str, Any]) -> tuple[str, ...]:
 
 def _drain(
     name: str, deadline_s: float, reason: str, wait: bool, address: str | None, root: str | None,
-    say: Callable[[str], None],
+    echo: Callable[[str], None],
 ) -> dict[str, Any]:  # fmt: skip
     from ftray.cli.find import ask, local_session
 
@@ -115,16 +115,16 @@ def _drain(
     try:
         with ToolClient(node["endpoint"], token, cluster, timeout_s=ASK_TIMEOUT_S) as client:
             state = client.query("drain", deadline_s=deadline_s, reason=reason)
-            say(f"{who} is being drained" + (" already; the deadline was reset" if state["again"] else ""))
+            echo(f"{who} is being drained" + (" already; the deadline was reset" if state["again"] else ""))
             left: dict[str, int] = {}
             staying: set[str] = set()
             while wait and state["lost"] is None:
                 for each in sorted(set(state.get("staying", ())) - staying):
                     staying.add(each)
-                    say(f"  stays until the deadline: {visible(each)}")
+                    echo(f"  stays until the deadline: {visible(each)}")
                 if state["left"] != left:
                     left = state["left"]
-                    say(f"  left: {_counts(left)}")
+                    echo(f"  left: {_counts(left)}")
                 state = client.query("drain_watch")
             if wait:
                 client.until_closed()

@@ -78,10 +78,10 @@ class RetryableFailure(Failure):
     """A failure that may pass while machines and their DNS records come up."""
 
 
-def retry(check: Callable[[], None], wait_s: float, tell: Callable[[str], object]) -> None:
+def retry(check: Callable[[], None], wait_s: float, echo: Callable[[str], object]) -> None:
     """Repeats a check for up to `wait_s` while it raises NotYet, and reports once that it waits."""
     deadline = time.monotonic() + wait_s
-    told = False
+    announced = False
     while True:
         try:
             return check()
@@ -89,9 +89,9 @@ def retry(check: Callable[[], None], wait_s: float, tell: Callable[[str], object
             left_s = deadline - time.monotonic()
             if left_s <= 0:
                 raise
-            if not told:
-                told = True
-                tell(f"{failure.message}: retrying for up to {wait_s:g} s")
+            if not announced:
+                announced = True
+                echo(f"{failure.message}: retrying for up to {wait_s:g} s")
         time.sleep(min(RETRY_S, left_s))
 
 
@@ -164,13 +164,13 @@ def _holder(port: int) -> tuple[str, int | None]:
 
 
 def check_heads(
-    endpoints: list[str], token: bytes, wait_s: float = 0.0, tell: Callable[[str], object] = lambda text: None
+    endpoints: list[str], token: bytes, wait_s: float = 0.0, echo: Callable[[str], object] = lambda text: None
 ) -> None:
     """Waits until a head answers, and reports once that it waits.
 
     Raises Failure after `wait_s`, or if a head refuses permanently.
     """
-    retry(lambda: _ask_heads(endpoints, token), wait_s, tell)
+    retry(lambda: _ask_heads(endpoints, token), wait_s, echo)
 
 
 def _ask_heads(endpoints: list[str], token: bytes) -> None:

@@ -126,13 +126,13 @@ def _pending(answer: dict[str, Any]) -> dict[str, Any]:
     total = 0
     for process in answer["processes"]:
         name = f"{process['kind']} {process['pid']}"
-        said = process["answer"]
-        if said is None:
+        reply = process["answer"]
+        if reply is None:
             silent.append(f"{name}: {process['error']}")
             continue
-        total += said["total"]
-        rows += [{"owner": name, **row} for row in said["rows"]]
-        blocked += [{"process": name, **row} for row in said["blocked"]]
+        total += reply["total"]
+        rows += [{"owner": name, **row} for row in reply["rows"]]
+        blocked += [{"process": name, **row} for row in reply["blocked"]]
     return {"rows": rows, "total": total, "blocked": blocked, "silent": silent}
 
 

@@ -26,14 +26,14 @@ def build(answer: Mapping[str, Any]) -> dict[str, Any]:
     """
     processes = {row["worker_id"]: row for row in answer["processes"]}
     known = {worker_id: row["answer"] for worker_id, row in processes.items() if row["answer"] is not None}
-    stored = {worker_id: set(said["stored"]) for worker_id, said in known.items()}
-    expected = {worker_id: set(said.get("expected", ())) for worker_id, said in known.items()}
-    pinned = {worker_id: set(said["pinned"]) for worker_id, said in known.items()}
+    stored = {worker_id: set(reply["stored"]) for worker_id, reply in known.items()}
+    expected = {worker_id: set(reply.get("expected", ())) for worker_id, reply in known.items()}
+    pinned = {worker_id: set(reply["pinned"]) for worker_id, reply in known.items()}
     holders: dict[str, dict[str, dict[str, Any]]] = {}
     sizes: dict[str, dict[str, Any]] = {}
-    for worker_id, said in known.items():
+    for worker_id, reply in known.items():
         name = name_of(processes[worker_id])
-        for row in said["rows"]:
+        for row in reply["rows"]:
             object_id = row["object_id"]
             _hold(holders, object_id, name, row["reasons"], row["owned"], row["site"])
             if row["owned"] or object_id not in sizes:
@@ -96,7 +96,7 @@ def build(answer: Mapping[str, Any]) -> dict[str, Any]:
             for row in answer["processes"]
         ],
         "objects": objects,
-        "objects_total": max(len(objects), sum(said["totals"]["owned"] for said in known.values())),
+        "objects_total": max(len(objects), sum(reply["totals"]["owned"] for reply in known.values())),
         "problems": problems,
     }  # fmt: skip
 

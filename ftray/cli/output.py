@@ -59,13 +59,13 @@ def finish(as_json: bool, body: Callable[[], dict[str, Any]], show: Callable[[di
         report(as_json, answer)
         sys.exit(answer.exit_code)
     if as_json:
-        click.echo(json.dumps(said(answer)))
+        click.echo(json.dumps(to_json(answer)))
     else:
         show(answer)
     sys.exit(OK)
 
 
-def said(answer: dict[str, Any] | Failure) -> dict[str, Any]:
+def to_json(answer: dict[str, Any] | Failure) -> dict[str, Any]:
     """An answer or failure as `--json` prints it."""
     if isinstance(answer, Failure):
         return {"ok": False, "error": answer.message, "remedy": answer.remedy, **answer.details}
@@ -75,7 +75,7 @@ def said(answer: dict[str, Any] | Failure) -> dict[str, Any]:
 def report(as_json: bool, failure: Failure) -> None:
     """Prints a failure."""
     if as_json:
-        click.echo(json.dumps(said(failure)))
+        click.echo(json.dumps(to_json(failure)))
         return
     click.secho(f"Error: {failure.message}", err=True, fg="red")
     if failure.remedy:

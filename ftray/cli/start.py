@@ -238,29 +238,29 @@ def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
 def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProcess, dict[str, Any]]:
     from ftray.cli import launch
 
-    def tell(text: str) -> None:
+    def echo(text: str) -> None:
         if not as_json:
             click.echo(text, err=True)
 
     launch.check_text(spec)
     if spec["advertise"]:
-        launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s, tell)
+        launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s, echo)
     if spec["host"]:
-        launch.retry(lambda: launch.check_port_free(spec["host"], spec["port"]), wait_s, tell)
+        launch.retry(lambda: launch.check_port_free(spec["host"], spec["port"]), wait_s, echo)
     if spec["head"]:
         if spec.get("gcs_dir"):
             spec["token"] = _token_for(spec).hex()
         new = bool(spec.get("join")) and not os.path.exists(os.path.join(spec["gcs_dir"], HEADS_JOURNAL))
         if new:
             # Only a new head needs an answer; an existing member resumes from its journal.
-            launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, tell)
+            launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, echo)
         if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
             _name_unlisted_head(spec)
     else:
         new = False
         spec["token"] = _token_for(spec).hex()
         heads = spec["address"].split(",")
-        launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, tell)
+        launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, echo)
     node, ready = launch.spawn(spec)
     if not spec["lifeline"]:
         node.let_go()

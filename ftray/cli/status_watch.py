@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from ftray.cli.output import OK, Failure, attempt, report, said
+from ftray.cli.output import OK, Failure, attempt, report, to_json
 from ftray.cli.status import parts
 from ftray.cli.tables import console
 
@@ -51,7 +51,7 @@ def watch(as_json: bool, body: Callable[[], dict[str, Any]], interval_s: float) 
 def _showing(as_json: bool) -> Iterator[Callable[[Answer], None]]:
     """Yields a function that prints an answer in the output's format."""
     if as_json:
-        yield lambda answer: click.echo(json.dumps(said(answer)))
+        yield lambda answer: click.echo(json.dumps(to_json(answer)))
         return
     from rich.console import Group
     from rich.live import Live

@@ -114,7 +114,9 @@ def show_verdict(console: Console, outcome: Outcome) -> None:
 def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: int | None) -> Outcome:
     """Runs the whole demo except the final report. Raises FtrayError, KeyboardInterrupt."""
     files = library_files(file_count)
-    display.say(f"Words and identifiers in the standard library of Python {platform.python_version()}, in one process:")
+    display.echo(
+        f"Words and identifiers in the standard library of Python {platform.python_version()}, in one process:"
+    )
     started = time.perf_counter()
     expected = count_plainly(display, [path for path, _ in files], PLAIN_S if file_count is None else math.inf)
     check_s = time.perf_counter() - started
@@ -123,7 +125,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
     groups = chunks(files, max(1, min(CHUNK_BYTES, size_bytes // 20)))
     tasks = job.tasks_in(len(groups))
     plan = victims(max(KILLS_MIN, tasks // TASKS_PER_KILL) if kills is None else kills)
-    display.say(
+    display.echo(
         f"The same in {len(files):,} files ({size_bytes / 1e6:.1f} MB), on {NODES} nodes, {kills_text(len(plan))} "
         f"(seed {seed})."
     )
@@ -163,7 +165,7 @@ def run_job(
     history = History()
     reader = TraceReader(trace, history)
     rng = random.Random(outcome.seed)
-    leaders = LeaderKiller(cluster, lambda kill: display.say(recovery_line(kill)))
+    leaders = LeaderKiller(cluster, lambda kill: display.echo(recovery_line(kill)))
     nodes = Nodes(cluster, ftray.get_runtime_context().get_node_id(), history, rng)
     killer = Killer(
         plan=plan,
@@ -171,8 +173,8 @@ def run_job(
         rng=rng,
         history=history,
         workers=nodes.workers,
-        on_kill=lambda kill: display.say(killed_line(kill, len(killer.kills))),
-        on_recovery=lambda kill: display.say(recovery_line(kill)),
+        on_kill=lambda kill: display.echo(killed_line(kill, len(killer.kills))),
+        on_recovery=lambda kill: display.echo(recovery_line(kill)),
         kill_leader=leaders,
         kill_node=nodes,
     )
@@ -190,10 +192,10 @@ def run_job(
         last_ms = killer.kills[-1].at_ms if killer.kills else started_ms
         possible = watcher.runs and not leaders.failed + nodes.failed and clock_ms() - last_ms < NO_KILL_S * 1000
         if killer.left and not possible:
-            display.say(f"{killer.left} kills could not be injected")
+            display.echo(f"{killer.left} kills could not be injected")
         elif killer.left and not lengthened.is_set():
             lengthened.set()
-            display.say(f"Counting the same files again: {killer.left} kills remain")
+            display.echo(f"Counting the same files again: {killer.left} kills remain")
         return killer.left > 0 and possible
 
     display.start("tasks", outcome.tasks)
@@ -208,7 +210,7 @@ def run_job(
     leaders.wait()
     nodes.wait()
     for why in leaders.failed + nodes.failed:
-        display.say(f"a killed process was not replaced: {why}")
+        display.echo(f"a killed process was not replaced: {why}")
     outcome.attempts = history.attempts()
     outcome.run_again = history.repeated() - history.repeated(job.GATHER_PREFIX) - history.repeated(job.GATHERER)
     outcome.sent_again = history.repeated(job.GATHER_PREFIX)

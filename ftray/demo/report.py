@@ -32,7 +32,7 @@ class Display:
         self._total = 0
         self._shown = 0
 
-    def say(self, text: str) -> None:
+    def echo(self, text: str) -> None:
         """Prints a line."""
         if not self._quiet:
             console = self._console if self._progress is None else self._progress.console
@@ -54,7 +54,7 @@ class Display:
             self._progress.update(self._progress.task_ids[0], completed=done)
         elif self._total and done // max(1, round(self._total * PLAIN_STEP)) > self._shown:
             self._shown = done // max(1, round(self._total * PLAIN_STEP))
-            self.say(f"{self._title}: {done} of {self._total}")
+            self.echo(f"{self._title}: {done} of {self._total}")
 
     def stop(self) -> None:
         if self._progress is not None:

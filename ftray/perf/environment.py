@@ -26,8 +26,8 @@ PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"
 """Names an interpreter that has Ray; then nothing is installed."""
 
 
-def interpreter_of(system: str, say: Callable[[str], None]) -> str:
-    """An interpreter that has the other system; `say` gets a notice before slow steps.
+def interpreter_of(system: str, echo: Callable[[str], None]) -> str:
+    """An interpreter that has the other system; `echo` gets a notice before slow steps.
 
     Raises ValueError for an unknown system, BenchmarkError if it is unavailable.
     """
@@ -37,7 +37,7 @@ def interpreter_of(system: str, say: Callable[[str], None]) -> str:
     if named:
         version_of(named, system)
         return named
-    return _installed(cache_folder(), say)
+    return _installed(cache_folder(), echo)
 
 
 def cache_folder() -> Path:
@@ -53,11 +53,11 @@ def cache_folder() -> Path:
     return Path(cache) / "ftray" / f"bench-ray-{RAY_VERSION}-py{major}.{minor}"
 
 
-def _installed(folder: Path, say: Callable[[str], None]) -> str:
+def _installed(folder: Path, echo: Callable[[str], None]) -> str:
     python, complete = folder / "bin" / "python", folder / "complete"
     if complete.exists() and python.exists():
         return str(python)
-    say(f"installing ray {RAY_VERSION} into {folder} (once; about 80 MB are downloaded)")
+    echo(f"installing ray {RAY_VERSION} into {folder} (once; about 80 MB are downloaded)")
     install = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", f"ray=={RAY_VERSION}"]
     install.append("numpy")  # for the array benchmarks
     for command in ([sys.executable, "-m", "venv", "--clear", str(folder)], install):

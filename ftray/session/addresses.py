@@ -4,7 +4,7 @@
     HOST:PORT[,HOST:PORT]   the cluster whose head (or one of them) listens there
     /tmp/.../session_...    the session with this folder: that of a program listens on unix sockets only
 
-Role: shell, like `session.py`. Internal endpoints (`tcp:HOST:PORT`, `unix:PATH`) are also accepted.
+Role: shell, like `folders.py`. Internal endpoints (`tcp:HOST:PORT`, `unix:PATH`) are also accepted.
 
 Rejected: a TCP port per session (anyone who can connect could guess tokens); the driver's pid (pids are reused).
 """

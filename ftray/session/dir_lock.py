@@ -88,9 +88,9 @@ def make(root: str, name: str) -> str:
 def _lock(folder: str) -> list[int]:
     fd = os.open(os.path.join(folder, HOLDER), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        said = {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid()), "processes": processes()}
+        holder = {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid()), "processes": processes()}
         local = _try_lock(fd, fcntl.LOCK_EX) is True and is_local(folder)
-        os.write(fd, json.dumps({**said, "local": local}).encode())
+        os.write(fd, json.dumps({**holder, "local": local}).encode())
         return [fd, *_spared(folder)]
     except BaseException:
         os.close(fd)

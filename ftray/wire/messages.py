@@ -188,7 +188,7 @@ class Registered(Message, tag=40):
     gcs_away: bool = False
     """The cause of `error` is that the GCS does not respond."""
     endpoint: str = ""
-    """The endpoint at which other processes reach the client (`places.py`)."""
+    """The endpoint at which other processes reach the client (`process_endpoints.py`)."""
 
 
 class DeathCauseKnown(Message, tag=46):

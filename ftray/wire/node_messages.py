@@ -59,7 +59,7 @@ class DropCopies(Message, tag=141):
 
 
 class Numbered(Message, tag=142):
-    """A message that is delivered exactly once. It is resent on a new link (`recent.py`)."""
+    """A message that is delivered exactly once. It is resent on a new link (`resend_buffer.py`)."""
 
     number: int
     header: bytes

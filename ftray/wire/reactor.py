@@ -1,10 +1,10 @@
 """The links and timers of a process on one epoll object, driven by whichever thread is waiting.
 
 Role: shell. `Reactor` owns the non-blocking sockets, decodes frames, runs handlers under `lock`, flushes their output
-and runs timers. A thread drives it by calling `poll`: a node's main thread, the background thread of a driver or worker
-(both in `loop.py`), or a user thread blocked in `get`, which reads its own reply. The background thread sleeps on the
-*gate*, an epoll object that wraps the first. A user thread that takes over closes the gate (0.4 us), so that its events
-do not wake the background thread.
+and runs timers. Handlers are synchronous. A user thread blocked in `get` drives the reactor by calling `poll`, and so
+reads its own reply. Otherwise a trio task drives it (`loop.py`), in a node's main thread or in the background thread of
+a driver or worker. That task waits on the *gate*, an epoll object that wraps the first. A user thread that takes over
+closes the gate (0.4 us), so that its events do not wake the task.
 
 Rules: handlers run under `lock` and never block; an exception closes only their own link. The one polling thread holds
 `reader`. A thread that queues output calls `flush_dirty` at the end of each batch.

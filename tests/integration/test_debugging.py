@@ -169,7 +169,7 @@ def test_at_a_terminal_until_ctrl_c_ends_the_program() -> None:
         driver.check_clean()
         os.write(terminal, b"p x\r")
         read_until(b"has left its breakpoint")
-        read_until(b"nothing waits")
+        read_until(b"no active breakpoints")
         os.write(terminal, b"\x03")
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0, seen.decode()
         os.close(terminal)

@@ -100,7 +100,7 @@ class _Ref:
     box: bool = False
     from_actor: bool = False
     """An actor contributes to it."""
-    doomed: bool = False
+    will_fail: bool = False
     """It is likely to be an error even without faults, and so is all that is made of it."""
 
 
@@ -251,11 +251,11 @@ class _Drawer:
 
     def _pick(self, refs: list[_Ref]) -> _Ref:
         if self._chance(0.9):
-            refs = [ref for ref in refs if not ref.doomed] or refs
+            refs = [ref for ref in refs if not ref.will_fail] or refs
         return self._rng.choice(refs[-3:] if self._has("recent") else refs)
 
     def _inputs(self) -> list[_Ref]:
-        if not self._refs or (all(ref.doomed for ref in self._refs) and self._chance(0.7)):
+        if not self._refs or (all(ref.will_fail for ref in self._refs) and self._chance(0.7)):
             return []
         return [self._pick(self._refs) for _ in range(self._arg_count())]
 
@@ -321,9 +321,9 @@ class _Drawer:
         if call.recut:  # a retry may change its value, which only a read of it may show
             self._unread += call.defines
             return []
-        doomed = any(ref.doomed for ref in inputs) or call.fails > (0 if call.retry_exceptions == "no" else 2)
+        will_fail = any(ref.will_fail for ref in inputs) or call.fails > (0 if call.retry_exceptions == "no" else 2)
         origin: Literal["method", "task"] = "method" if call.actor else "task"
-        made = [_Ref(name, origin, is_box(call), from_actor, doomed) for name in call.defines]
+        made = [_Ref(name, origin, is_box(call), from_actor, will_fail) for name in call.defines]
         self._refs += made
         return made
 
@@ -577,7 +577,7 @@ class _Drawer:
         if targets:
             name, may_force = self._rng.choice(targets)
             for ref in self._refs:
-                ref.doomed |= ref.name == name
+                ref.will_fail |= ref.name == name
             self._add(Cancel(self._next_id, name, force=may_force and self._chance(0.35), recursive=self._chance(0.7)))
 
     def _drop(self) -> None:

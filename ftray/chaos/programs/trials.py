@@ -74,7 +74,7 @@ class Trials:
         self._suspicions = Suspicions(home.session_dir)
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
-        self._made: Counter[FaultKind] = Counter()
+        self._injected: Counter[FaultKind] = Counter()
         self._dead: list[str] = []
         self._count = 0
 
@@ -85,17 +85,17 @@ class Trials:
 
     def run(self, program: Program, faults: Sequence[Fault], hang_s: float = HANG_S) -> tuple[FaultSummary, list[str]]:
         """The faults that were made, and what went wrong: violations, a hang, leaks, or exceptions in nodes."""
-        self._made, self._dead = Counter(), []
+        self._injected, self._dead = Counter(), []
         self._count += 1
         timers: list[threading.Timer] = []
 
         def on_pause(pause: int) -> None:
             for fault in faults:
                 if fault.pause == pause and fault.delay_ms:
-                    timers.append(threading.Timer(fault.delay_ms / 1000, self._make, (fault,)))
+                    timers.append(threading.Timer(fault.delay_ms / 1000, self._inject, (fault,)))
                     timers[-1].start()
                 elif fault.pause == pause:
-                    self._make(fault)
+                    self._inject(fault)
 
         probe = Probe(on_pause, path=os.path.join(self._context.folder, f"runs-{self._count}"))
         finished = finishes(program, probe, hang_s)
@@ -110,10 +110,10 @@ class Trials:
         else:
             problems = [f"not finished after {hang_s:g} s, {probe.where()}"]
         summary = FaultSummary(
-            worker_kills=self._made["kill worker"],
-            node_deaths=self._made["kill node"],
-            drains=self._made["drain node"],
-            silences=max(self._made["freeze node"], self._suspicions.take()),
+            worker_kills=self._injected["kill worker"],
+            node_deaths=self._injected["kill node"],
+            drains=self._injected["drain node"],
+            silences=max(self._injected["freeze node"], self._suspicions.take()),
             drain_deadline_s=DRAIN_S,
             dead_nodes=tuple(self._dead),
         )
@@ -123,20 +123,20 @@ class Trials:
     def _start(self, slot: int) -> NodeProcess:
         return self._cluster.add_node(self._shape.cpus, wait=False, resources=self._shape.resources_of(slot))
 
-    def _make(self, fault: Fault) -> None:
-        """Makes the fault if there is somebody to hit, and has a thread see to its end."""
+    def _inject(self, fault: Fault) -> None:
+        """Injects the fault if it has a victim, and starts a thread that ends it."""
         context = self._context
         with self._lock:
             if fault.kind == "kill worker":
-                said = [context.ask(node) for node in (context.home, *self._nodes.values())]
-                rows = [row for each in said if each is not None for row in each["workers"] if row["pid"]]
+                statuses = [context.ask(node) for node in (context.home, *self._nodes.values())]
+                rows = [row for each in statuses if each is not None for row in each["workers"] if row["pid"]]
                 pids = sorted(row["pid"] for row in rows if row["actor_id"] or row["lease_id"])
                 pids = pids or sorted(row["pid"] for row in rows)  # idle ones may own objects
-                self._made[fault.kind] += bool(pids) and context.kill(pids[fault.victim % len(pids)])
+                self._injected[fault.kind] += bool(pids) and context.kill(pids[fault.victim % len(pids)])
             elif self._nodes:
                 slot = sorted(self._nodes)[fault.victim % len(self._nodes)]
                 node = self._nodes.pop(slot)
-                self._made[fault.kind] += 1
+                self._injected[fault.kind] += 1
                 if fault.kind == "kill node":
                     self._dead.append(node.node_id)
                     context.kill(node.pid)

@@ -30,14 +30,14 @@ def text(value: str) -> Markup:
 def tag(name: str, /, *inside: str, **attributes: str | float | None) -> Markup:
     """An element. In attribute names, a trailing underscore is dropped (`class_`) and others become hyphens. Attributes
     that are None are omitted."""
-    said = "".join(
+    rendered = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{text(str(value))}"'
         for key, value in attributes.items()
         if value is not None
     )
     if name in _EMPTY:
-        return Markup(f"<{name}{said}>" if name in ("meta", "link") else f"<{name}{said}/>")
-    return Markup(f"<{name}{said}>{join(*inside)}</{name}>")
+        return Markup(f"<{name}{rendered}>" if name in ("meta", "link") else f"<{name}{rendered}/>")
+    return Markup(f"<{name}{rendered}>{join(*inside)}</{name}>")
 
 
 def join(*parts: str) -> Markup:

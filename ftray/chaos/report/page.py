@@ -234,12 +234,12 @@ def _plot(run: Run, what: str, title: str, length: float) -> Iterable[Markup]:
 
 
 def _rates_by_phase(run: Run, what: str) -> str:
-    told = []
+    parts = []
     for phase in run.phases:
         rate = rate_in(run.samples, what, phase)
         if rate is not None:
-            told.append(f"{rate:,.0f} per second in the phase {phase.name!r}")
-    return ", ".join(told)
+            parts.append(f"{rate:,.0f} per second in the phase {phase.name!r}")
+    return ", ".join(parts)
 
 
 def _axis(length: float) -> Markup:

@@ -27,7 +27,7 @@ class WorkloadInfo(NamedTuple):
     recovers: bool = True
     """Whether it survives the death of its workers and nodes."""
     traced: bool = True
-    """Whether its tasks write to the trace. If not, workers record their current task (`marks.py`)."""
+    """Whether its tasks write to the trace. If not, workers record their current task (`task_marks.py`)."""
     kinds: tuple[str, ...] | None = None
     """The fault kinds under which it can verify its results; None means all."""
 
