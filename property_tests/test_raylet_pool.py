@@ -54,7 +54,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(
         job=st.sampled_from([b"J", b"K"]), environment=st.sampled_from(["", "E"]), dedicated=st.booleans(),
-        matched=st.booleans(), used=st.booleans(), but=st.lists(st.integers(0, 20), max_size=2),
+        matched=st.booleans(), used=st.booleans(), excluded=st.lists(st.integers(0, 20), max_size=2),
     )  # fmt: skip
     def ask(self, job: bytes, environment: str, dedicated: bool, matched: bool, used: bool, but: list[int]) -> None:
         """Often somebody is served at once, and has done in a moment."""

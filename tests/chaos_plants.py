@@ -103,17 +103,17 @@ def frees_are_not_passed_on(_: str) -> None:
 
 def buffers_of_dead_workers_are_kept(_: str) -> None:
     """A node keeps some megabytes for each process that it has lost."""
-    from ftray.raylet.workers.exit_records import Deaths
+    from ftray.raylet.workers.exit_records import ExitRecords
 
-    reaped, kept = Deaths.reaped, []
-    _patch(Deaths, "reaped", lambda *arguments: (kept.append(b"x" * 20_000_000), reaped(*arguments)))
+    reaped, kept = ExitRecords.on_reaped, []
+    _patch(ExitRecords, "on_reaped", lambda *arguments: kept.append(b"x" * 20_000_000) or reaped(*arguments))
 
 
 def a_handler_raises(_: str) -> None:
     """What a node does a moment after a worker's death fails, and nobody misses it."""
-    from ftray.raylet.raylet import Raylet
+    from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 
-    _patch(Raylet, "_linger", lambda *arguments: {}["planted"])
+    _patch(WorkerSupervisor, "_kill_lingering", lambda *arguments: {}["planted"])
 
 
 def deaths_are_acted_on_late(_: str) -> None:

@@ -16,7 +16,7 @@ from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.references import ReferenceTable, TaskMayReply
-from ftray.raylet.cluster.peer_server import Visitors
+from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.node import Node
 from ftray.raylet.objects.pull_manager import Pulls
@@ -130,17 +130,17 @@ def lineage_is_never_released():
 
 @defect("never released|hangs", 400, calls=15)
 def only_the_first_of_several_leases_is_returned():
-    wrap(Leases, "returned")(lambda original, leases, client, lease_ids: original(leases, client, lease_ids[:1]))
+    wrap(Leases, "end_returned")(lambda original, leases, client, lease_ids: original(leases, client, lease_ids[:1]))
 
 
 @defect("never released|hangs", 40, "crash", calls=10)
 def lease_outlives_its_worker():
-    wrap(Leases, "worker_gone")(lambda original, leases, worker_id, client: original(leases, worker_id, None))
+    wrap(Leases, "on_worker_gone")(lambda original, leases, worker_id, client: original(leases, worker_id, None))
 
 
 @defect("hangs", 430, calls=25, nodes=2)
 def blocked_worker_keeps_its_cpu():
-    skip(Leases, "block")
+    skip(Leases, "set_blocked")
 
 
 @defect("is taken|the actor is dead", None, "crash", calls=25)
@@ -190,7 +190,7 @@ def fenced_node_keeps_its_workers_and_actors():
 
 @defect("never released", 290, "cut", calls=6, nodes=2)
 def fenced_node_keeps_what_other_nodes_had_there():
-    skip(Visitors, "fenced")
+    skip(PeerServer, "on_fenced")
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------

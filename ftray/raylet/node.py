@@ -44,10 +44,6 @@ from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
 from ftray.wire.handshake import (
     ANY_CLUSTER,
     PYTHON_MINOR,
-    ROLE_CLIENT,
-    ROLE_RAYLET,
-    ROLE_TOOL,
-    ROLE_TRANSFER,
     cluster_id_of,
 )
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
@@ -173,21 +169,18 @@ class Node:
         transfers = Transfers(self.reactor, self.services, arena, node_id)
         self._parts.append(transfers.close)
         self.raylet = Raylet(
-            self.reactor, self.services, self.info, self.gcs, store, transfers, template, template_spec
+            self.reactor, self.services, self, self.info, self.gcs, store, transfers, template, template_spec
         )
         self._parts.append(self.raylet.handover.close)
         self._parts.append(self.raylet.processes.forker.close)
         self.reactor.listen(self.info.raylet_endpoint, self._accept)
         scheduler = self.raylet.leases.scheduler
         self.membership = Membership(self.reactor, self.gcs, self._about, lambda: scheduler.available, self._beat_share)
-        self.membership.on_registered = self._joined
+        self.membership.on_registered = self.raylet.on_registered
         self.membership.on_refused = self._refused
         self.membership.on_fenced = self._fenced
         self.membership.is_avoided = lambda: bool(self.raylet.quarantine.reason)
-        self.raylet.leases.on_settled = self.membership.load_changed
-        self.raylet.draining.declare = lambda reason, told: self.membership.drain(reason, self._all_heads(), told)
-        self.raylet.draining.stop = self.stop
-        self.raylet.draining.is_needed_for = self._needed_for
+        self.raylet.dispatcher.on_dispatched.subscribe(self.membership.load_changed)
         self._leaving_since_ms: float | None = None
 
     def _listen(
@@ -204,26 +197,14 @@ class Node:
         return tcp_endpoint(host, public_port or port)
 
     def _accept(self, link: Link) -> Handler | None:
-        from ftray.raylet.admin.queries import ToolHandler
-
-        if self.stopping:
-            return None
-        if link.process:
-            return self.raylet.handover.accept(link)
-        if link.role == ROLE_CLIENT:
-            return self.raylet
-        if link.role == ROLE_TOOL:
-            return ToolHandler(self.raylet, self.stop)
-        if link.role == ROLE_TRANSFER:
-            return self.raylet.pulls.accept(link)
-        return self.raylet.visitors if link.role == ROLE_RAYLET else None
+        return None if self.stopping else self.raylet.accept(link)
 
     # --- joining ------------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
         """Joins the cluster. Raises FtrayError, OSError."""
         alone = self.spec.head and not self.several
-        self.services.every(TIDY_PERIOD_MS, self._tidy)
+        self.services.every(TIDY_PERIOD_MS, self.raylet.tidy)
         if self.spec.head:
             value = msgspec.msgpack.encode((self.info.cluster_id, msgspec.structs.asdict(self.reactor.config)))
             with self.services.locked():  # With several heads, the first one's settings win.
@@ -236,11 +217,11 @@ class Node:
             await self._admit(await self._ask_gcs(partial(self.gcs.read_all, Table.NODES)))
         with self.services.locked():
             self.membership.register()
-            self.raylet.leases.settle_soon()
+            self.raylet.leases.dispatch_soon()
         await self._wait_for_gcs(lambda: self.membership.registered)
         self.services.every(SIGN_PERIOD_MS, self._storage.touch)
-        if self.info.address and not await self.services.wait_until(lambda: self.raylet.cluster.is_known, ACQUAINT_MS):
-            await self.services.wait_until(lambda: self.raylet.cluster.is_known or self._is_linked(), REACHED_MS)
+        if self.info.address and not await self.services.wait_until(lambda: self.raylet.peers.is_known, ACQUAINT_MS):
+            await self.services.wait_until(lambda: self.raylet.peers.is_known or self._is_linked(), REACHED_MS)
             self.warning = self._reachability()
         self._announce()
 
@@ -279,11 +260,11 @@ class Node:
             await admission.check_address(info.address, spec.head)
 
     def _is_linked(self) -> bool:
-        return bool(self.raylet.cluster.others) and not self._reachability()
+        return bool(self.raylet.peers.alive) and not self._reachability()
 
     def _reachability(self) -> str:
-        others = self.raylet.cluster.others.values()
-        reached, reaches = bool(self.raylet.visitors.links), any(each.link is not None for each in others)
+        others = self.raylet.peers.alive.values()
+        reached, reaches = bool(self.raylet.peers.inbound), any(each.link is not None for each in others)
         if self.spec.head and not (reached or reaches):
             return ""  # After a restart, all nodes on record may be gone.
         return reachability_warning(self.info.address, [each.address for each in others], reached, reaches)
@@ -331,17 +312,11 @@ class Node:
         self.reactor.config = config
         if self.hosting is not None:
             self.hosting.adopt_config(config)
-        self.raylet.adopt_config(config)
 
     def _about(self, incarnation: int) -> RegisterNode:
         info = self.info
         endpoint, host = info.address or info.raylet_endpoint, shown(system.hostname())
         return RegisterNode(info.node_id, endpoint, info.resources, info.labels, incarnation, host, system.getpid())
-
-    def _joined(self, first: bool) -> None:
-        if first and self.info.address:
-            self.raylet.cluster.begin()
-        self.raylet.groups.registered()
 
     def _refused(self, reason: str) -> None:
         self._failure = reason
@@ -352,20 +327,19 @@ class Node:
         if isinstance(message, NodeFenced):
             self._fenced(message.reason)
         else:
-            self.raylet.from_gcs(message, payload)
+            self.raylet.on_gcs_message(message, payload)
 
     def _gcs_connected(self, connected: bool) -> None:
         self.membership.connected(connected)
         if connected and self.membership.registered and not self.stopping:
-            self.raylet.gcs_connected()
+            self.raylet.on_gcs_connected()
 
     def _gcs_heads(self, endpoints: Sequence[str]) -> None:
         self._resolve_ahead(endpoints)
         known, self.info.gcs_endpoints = self.info.gcs_endpoints, tuple(endpoints)  # for later clients
         if self.membership.registered and set(known) != set(endpoints):
             self._announce_again()
-            for client in self.raylet.clients.by_id.values():
-                client.link.send(GcsEndpoints(tuple(endpoints)))
+            self.raylet.clients.broadcast(GcsEndpoints(tuple(endpoints)))
 
     def _resolve_ahead(self, endpoints: Sequence[str]) -> None:
         """The name server may fail together with the head that is in use."""
@@ -398,17 +372,13 @@ class Node:
         """Disconnects all clients and rejoins as a new incarnation. Other nodes have taken over this one's work, for
         example while it was frozen."""
         log.warning("this node is fenced: %s; it begins anew", reason)
-        for client in list(self.raylet.clients.by_id.values()):
-            self.raylet.processes.kill(client.worker_id, f"its node was fenced: {reason}")
-            self.reactor.drop(client.link, f"the node was fenced: {reason}")
-        self.raylet.visitors.fenced("the node was declared dead")
-        self.raylet.groups.fenced("the node was declared dead")
+        self.raylet.on_fenced(reason)
         self.membership.begin_anew()
 
     def _fenced(self, reason: str) -> None:
         if self.stopping:  # not a failure: this is the reply to a heartbeat sent after leaving
             return
-        if self.raylet.draining.on:
+        if self.raylet.status.draining:
             self.stop(f"fenced while it was drained: {reason}")
             return
         if (self.several or not self.info.head) and self.membership.registered:
@@ -422,10 +392,6 @@ class Node:
         if not self.info.head:
             return 0.0
         return HEADS_BEAT_SHARE if self.several and not self.gcs.at_home else HEAD_BEAT_SHARE
-
-    def _tidy(self) -> None:
-        self.raylet.leases.tidy(self.reactor.now_ms())
-        self.raylet.groups.tidy(self.reactor.now_ms())
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
@@ -446,7 +412,7 @@ class Node:
         elif now_ms - self._leaving_since_ms > SIGTERM_SPREAD_S * 1000:
             self.stop(reason)
 
-    def _needed_for(self) -> str:
+    def drain_obstacle(self) -> str:
         if self.hosting is None or not self.info.head:
             return ""
         host = self.hosting.host
@@ -457,6 +423,9 @@ class Node:
                 return ""
         return "it is a head that the cluster needs, which would end with it"
 
+    def declare_draining(self, reason: str, done: Callable[[Result], None]) -> None:
+        self.membership.drain(reason, self._all_heads(), done)
+
     def _all_heads(self) -> tuple[str, ...]:
         """All voting heads if this node hosts one of several; else empty."""
         host = self.hosting.host if self.hosting is not None and self.info.head else None
@@ -465,7 +434,7 @@ class Node:
     def _hand_on(self, reason: str) -> None:
         self.raylet.processes.forker.send(Terminating())
         draining, limit_ms = self.raylet.draining, float(self.reactor.config.stop_drain_ms)
-        can = limit_ms and self.membership.registered and not self._needed_for()
+        can = limit_ms and self.membership.registered and not self.drain_obstacle()
         if not (can and draining.is_needed()):
             self.stop(reason)
             return
@@ -479,10 +448,10 @@ class Node:
         """Notifies clients and the cluster that the node stops."""
         raylet = self.raylet
         with self.services.locked():
-            raylet.tell_drivers(self.stopping)
+            raylet.client_server.notify_drivers(self.stopping)
         if not self.spec.lifeline and self.exit_code == 0:
             await self._let_workers_go()
-        raylet.stopping = True
+        raylet.status.stopping = True
         if self.hosting is not None and self.exit_code == 0:
             await self.hosting.resign(self.services)
         if (self.several or not self.info.head) and self.membership.registered and self.exit_code == 0:
@@ -490,19 +459,12 @@ class Node:
 
     def close(self) -> None:
         """Ends all workers and closes all parts, once the reactor is no longer driven."""
-        raylet = self.raylet
-        raylet.stopping = True
-        raylet.stop_reading()
-        raylet.processes.forker.close()
-        with self.services.locked():
-            for process in raylet.processes.by_id.values():
-                if process.logs is not None:
-                    raylet.logs.finish(process.logs)
+        self.raylet.close()
         self._undo()
 
     async def _let_workers_go(self) -> None:
         with self.services.locked():
-            self.raylet.tell_workers_to_exit("the node stops")
+            self.raylet.client_server.end_workers("the node stops")
         await self.services.wait_until(lambda: not self.raylet.processes.by_id, GRACE_MS)
 
     async def _leave(self) -> None:

@@ -1,11 +1,7 @@
-"""The raylet: routes messages from drivers, workers and the GCS to this node's components.
+"""The raylet: builds this node's components, and connects them to messages and to each other's events.
 
-Role: shell, the hub of the package. It knows the client on each link, and dispatches to `leases`, `actors`,
-`store_service` and `deaths`. Everything runs under the reactor's lock.
-
-Rules: a process is dead when its link closes or the fork server reaps it, whichever is first; `client_gone` runs once.
-A client that sends a message not allowed for its role loses its link and all that it held. No client message raises
-beyond its link.
+Role: wiring, without logic of its own. A component takes the lower ones that it uses, and reaches higher ones only
+through events. Handlers and subscribers run under the reactor's lock, in the order given here.
 """
 
 from __future__ import annotations
@@ -16,461 +12,383 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import msgspec
-
-from ftray import system
-from ftray.config import Config
-from ftray.exceptions import ProtocolError
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.commands import DeathCauseRecord, WorkerDied
-from ftray.gcs.state.tables import Result
-from ftray.ids import WORKER_ID_BYTES, lease_base, short
-from ftray.raylet.admin.worker_queries import Asking
+from ftray.ids import lease_base
+from ftray.raylet.admin.local_status import LocalStatus
+from ftray.raylet.admin.process_queries import ProcessQueries
+from ftray.raylet.admin.queries import StateQueries, on_log_tail, on_logs, on_stop
+from ftray.raylet.admin.reclaim import Reclaimer
+from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
+from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.jobs import Jobs
-from ftray.raylet.cluster.peer_client import Cluster
-from ftray.raylet.cluster.peer_server import Visitors
+from ftray.raylet.cluster.load_reports import LoadReports
+from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.cluster.quarantine import Quarantine
-from ftray.raylet.drain.draining import Draining
-from ftray.raylet.drain.successors import Heirs
+from ftray.raylet.cluster.relay import ClientRelay
+from ftray.raylet.drain.draining import NodeControl, NodeDrain
+from ftray.raylet.drain.object_migration import ObjectMigration
+from ftray.raylet.drain.successors import Successors
+from ftray.raylet.drain.worker_eviction import WorkerEviction
 from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.cluster_demand import ClusterDemand
+from ftray.raylet.leasing.dispatcher import Dispatcher
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.placement_groups import PlacementGroups
-from ftray.raylet.leasing.worker_setup import Setups
+from ftray.raylet.leasing.worker_setup import WorkerSetups
+from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.raylet.objects.pull_manager import Pulls
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Transfers
 from ftray.raylet.runtime_envs.environments import Environments
-from ftray.raylet.workers.exit_records import Deaths, how
+from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.fork_client import TemplateProcess, TemplateSpec
-from ftray.raylet.workers.liveness import Vouching
+from ftray.raylet.workers.liveness import Liveness
 from ftray.raylet.workers.pool import WorkerPool
-from ftray.raylet.workers.processes import Process, Processes
+from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire import messages as m
-from ftray.wire.descriptors import give_memory
+from ftray.wire import node_messages as n
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
-from ftray.wire.messages import Message
-from ftray.wire.node_messages import AvoidNode
-from ftray.wire.process_endpoints import Place, endpoint_at, place_of
-from ftray.wire.reactor import Link, Reactor
+from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
+from ftray.wire.process_endpoints import place_of
+from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import PrefetchObjects, SpareCopies
 
 log = logging.getLogger("ftray.raylet")
 
-ASK_CAUSE_MS = 500
-"""The longest that `AskDeathCause` waits for an answer."""
-LINGER_MS = 50
-"""A process whose link has closed, but which is still there after this time, is killed."""
-DRAIN_READS = 16
-
 
 class Raylet:
-    """Creates the node's components, and handles its clients' links."""
+    """The components of one node."""
 
     def __init__(
-        self,
-        reactor: Reactor,
-        services: Services,
-        info: NodeInfo,
-        gcs: GcsClient,
-        store: StoreService,
-        transfers: Transfers,
-        template: TemplateProcess,
-        template_spec: TemplateSpec,
-    ) -> None:
-        config = reactor.config
-        self.reactor = reactor
-        self.services = services
-        self.config: Config = config
-        self.info = info
-        self.node_id = info.node_id
-        self.gcs = gcs
-        self.store = store
-        self.status = NodeStatus()
-        self.clients = Clients()
-        self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), config)
-        self.traces = Traces(info.node_id)
-        self.deaths = Deaths(reactor, info.node_id)
-        self.vouching = Vouching(self)
-        self.heirs = Heirs(self)
-        scheduler = LeaseScheduler(info.resources, lease_base(info.node_id) if info.address else 0)
+        self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
+        store: StoreService, transfers: Transfers, template: TemplateProcess, template_spec: TemplateSpec,
+    ) -> None:  # fmt: skip
+        self.reactor, self.services, self.info, self.gcs, self.store = reactor, services, info, gcs, store
+        config, node_id = reactor.config, info.node_id
+        status = self.status = NodeStatus()
+        clients = self.clients = Clients()
+        logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), config)
+        traces = self.traces = Traces(node_id)
+
+        exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
-        self.leases = Leases(self, scheduler, pool)
-        self.actors = Actors(self)
-        self.groups = PlacementGroups(self)
-        self.environments = Environments(reactor, services, gcs, info.session_dir)
-        self.setups = Setups(self)
-        self.processes = Processes(
-            reactor, services, template, template_spec, self.logs, self._worker_start, self._process_exited,
-            self.fork_failed, self.leases.settle_soon, self,
-        )  # fmt: skip
-        self._registered_payload = msgspec.msgpack.encode(config)
-        self.handlers: dict[type[Message], Callable[[Client, Any], None]] = {
-            m.LeaseDemand: self._demand,
-            m.ReturnLeases: lambda client, message: self.leases.returned(client, message.lease_ids),
-            m.WorkerBlocked: lambda client, message: self.leases.block(client, True),
-            m.WorkerUnblocked: lambda client, message: self.leases.block(client, False),
-            m.WorkerOwns: self.leases.owns,
-            m.WorkerKeeps: self.leases.keeps,
-            m.WorkerFree: self.leases.free,
-            m.CreateObject: store.create,
-            m.SealObject: self._sealed,
-            m.AbortObject: store.abort,
-            m.PinObjects: lambda client, message: self.pulls.pin(client, message),
-            m.ReleaseObjects: store.release,
-            m.FileDamaged: lambda client, message: store.damaged(message.object_id, message.why),
-            m.FreeObjects: lambda client, message: self.pulls.free(client, message),
-            m.FindCopies: lambda client, message: self.pulls.find(client, message),
-            m.MoveSeen: self._move_seen,
-            m.Inherited: lambda client, message: self.heirs.inherited(client),
-            PrefetchObjects: lambda client, message: self.prefetches.wanted(client, message),
-            SpareCopies: lambda client, message: self.pulls.spare(client, message),
-            AvoidNode: lambda client, message: self.cluster.avoid(client, message),
-            m.AskDeathCause: self._ask_death_cause,
-            m.AskLife: self.vouching.asked,
-            m.TraceEvents: self.traces.from_worker,
-            m.EnvironmentReady: self.setups.ready,
-            m.KillWorker: self._kill_worker,
-            m.Unregister: self._unregister,
-        }
-        self.asking = Asking(reactor)
-        self.draining = Draining(self)
-        self.memory = MemoryMonitor(self)
-        self.handlers[m.DoomedSeen] = self.memory.seen
-        self.handover = Handover(reactor, self._socket_of, lambda worker_id: self.heirs.is_coming(worker_id))
-        self.peers: PeerNodes = PeerNodes(
-            reactor, info.node_id, self.status, lambda node_id: self.cluster.greeting(node_id), transfers.take_progress
+        processes = Processes(reactor, services, info, template, template_spec, clients, logs, self._actor_owner)
+        self.processes = processes
+
+        peers = self.peers = PeerNodes(reactor, node_id, status, self._greeting, transfers.take_progress)
+        loads = self.loads = LoadReports(reactor, status, peers, self._own_load)
+        jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
+        self.quarantine = Quarantine(reactor, node_id, peers)
+        self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store)
+
+        copies = self.copies = RemoteCopies(reactor, node_id, clients, peers, store)
+        pulls = self.pulls = Pulls(
+            reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease
         )
-        self.copies = RemoteCopies(reactor, info.node_id, self.clients, self.peers, store)
-        self.cluster: Cluster = Cluster(self)
-        self.visitors = Visitors(self)
-        self.pulls = Pulls(
-            reactor, info.node_id, self.status, self.traces, self.peers, store, self.copies, transfers,
-            lambda client, message: self.leases.demand(client, message),
-        )  # fmt: skip
-        self.prefetches = Prefetches(info.node_id, self.clients, self.peers, self.pulls.ahead)
-        self.jobs = Jobs(self)
-        self.quarantine = Quarantine(reactor, self._on_quarantine)
-        store.on_full = self.quarantine.begin
+        self.prefetches = Prefetches(node_id, clients, peers, pulls.ahead)
+        environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
-    @property
-    def stopping(self) -> bool:
-        return self.status.stopping
+        scheduler = LeaseScheduler(info.resources, lease_base(node_id) if info.address else 0)
+        setups = self.setups = WorkerSetups(reactor, clients, processes, pool, exits, environments)
+        leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups)
+        actors = Actors(reactor, status, gcs, clients, processes, exits, environments, setups, leases)
+        groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
+        demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases)
+        self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
+        self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
+        self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
+        self.memory = MemoryMonitor(reactor, services, clients, processes, leases, actors, self.supervisor)
 
-    @stopping.setter
-    def stopping(self, stopping: bool) -> None:
-        self.status.stopping = stopping
+        successors = Successors(reactor, status, gcs, clients, processes, pool, exits, peers, loads, store, demand)
+        self.successors = successors
+        self.eviction = WorkerEviction(
+            reactor, status, clients, processes, setups, leases, actors, groups, successors, demand.view
+        )
+        self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, successors)
+        self.draining = NodeDrain(reactor, status, control, clients, demand, (self.eviction, self.migration))
 
-    def _on_quarantine(self, reason: str) -> None:
-        self.cluster.dividing.set_avoided(self.node_id, reason)
-        self.visitors.announce_load()  # first: owners must not ask this node to replace the leases that they return
-        if reason and self.cluster.others:
-            self.leases.reclaim_all()
+        self.liveness = Liveness(reactor, info, status, clients, processes, exits, successors)
+        self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand)
+        self.client_server = ClientServer(reactor, info, status, clients, processes, pool, jobs, self.relay)
+        self.handover = Handover(reactor, self._socket_of, successors.is_pending)
+        self.worker_queries = WorkerQueries(reactor)
+        self.query_server = self._query_server(control)
 
-    def adopt_config(self, config: Config) -> None:
-        """Adopts the cluster's settings on joining, before there are clients."""
-        self.config = config
-        self._registered_payload = msgspec.msgpack.encode(config)
+        self._route_clients()
+        self._route_peers()
+        self._subscribe_to_local_events()
+        self._subscribe_to_peer_events()
+        services.start(self.memory.run)
 
-    # --- links --------------------------------------------------------------------------------------------------------
+    # --- lower components' questions to higher ones ------------------------------------------------------------------
 
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        client: Client | None = link.peer
-        if client is None:
-            if type(message) is m.OpenStore:
-                give_memory(link, self.info.arena_fd)
-                return
-            if type(message) is not m.RegisterClient:
-                raise ProtocolError(f"the first message must be RegisterClient, not {type(message).__name__}")
-            self._register(link, message)
-            return
-        handler = self.handlers.get(type(message))
-        if handler is not None:
-            handler(client, message)
-        elif type(message) is m.ActorReady:
-            self.actors.ready(client, message, payload)
-        elif type(message) is m.Bequeath:
-            self.heirs.left(client, message, bytes(payload))
-        elif type(message) is m.ClientAnswer:
-            self.asking.answered(client, message, payload)
-        else:
-            raise ProtocolError(f"a raylet takes no {type(message).__name__} from a client")
+    def _actor_owner(self, worker_id: bytes) -> bytes | None:
+        return self.actors.owner_of(worker_id)
 
-    def on_closed(self, link: Link, reason: str) -> None:
-        client: Client | None = link.peer
-        if isinstance(client, Client) and not self.stopping:
-            self.client_gone(client, reason)
-            self._remove_socket(client)
+    def _demand_lease(self, client: Client, message: m.LeaseDemand) -> None:
+        self.leases.demand(client, message)
 
-    def _remove_socket(self, client: Client) -> None:
-        """Removes a dead client's socket file, which a killed process cannot do itself."""
-        path = place_of(client.endpoint).socket.removeprefix("unix:")
-        if os.path.dirname(path) == os.path.join(self.info.session_dir, "sockets"):
-            try:
-                system.unlink(path)
-            except OSError:
-                pass
+    def _own_load(self, asked: bool) -> n.NodeLoad:
+        return self.demand.own_load(asked, self.quarantine.reason)
 
-    def _register(self, link: Link, hello: m.RegisterClient) -> None:
-        if len(hello.worker_id) != WORKER_ID_BYTES or hello.worker_id in self.clients.by_id:
-            raise ProtocolError(f"a client registers as {hello.worker_id.hex() or 'nobody'}, which is not possible")
-        client = Client(link, hello)
-        client.endpoint = endpoint_at(Place(hello.endpoint, self.info.address, self.node_id))
-        if hello.driver:
-            link.peer = client
-            self.clients.by_id[client.worker_id] = client
-            self.jobs.add(client, hello)
-            return
-        process = self.processes.by_id.get(client.worker_id)
-        if process is None or process.pid not in (0, client.pid):
-            raise ProtocolError(f"pid {client.pid} registers as a worker that this node has not started")
-        self.processes.born(process, client.pid)
-        link.peer = client
-        self.clients.by_id[client.worker_id] = client
-        if not self.leases.worker_ready(client):
-            raise ProtocolError(f"worker {short(client.worker_id)} registers again")
-        self.answer(client, "")
-        self.heirs.registered(client)
-
-    def answer(self, client: Client, error: str, namespace: str = "", gcs_away: bool = False) -> None:
-        info = self.info
-        client.link.send(
-            m.Registered(
-                info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints,
-                info.session_dir, info.resources, namespace, error, gcs_away, client.endpoint,
-            ),
-            self._registered_payload,
-        )  # fmt: skip
-        self.cluster.send_states(client)
+    def _greeting(self, node_id: bytes) -> list[m.Message]:
+        leases = dict.fromkeys(sorted(self.successors.pending()), ()) | self.demand.leases_at(node_id)
+        successors = (n.OwnerHere(*each) for each in self.successors.local().items())
+        return [n.NodeHello(self.info.node_id, leases, node_id), *successors]
 
     def _socket_of(self, worker_id: bytes) -> str:
         client = self.clients.by_id.get(worker_id)
         return place_of(client.endpoint).socket if client is not None else ""
 
-    def _move_seen(self, client: Client, message: m.MoveSeen) -> None:
-        other = self.cluster.others.get(message.from_node)
-        if other is not None:
-            self.cluster.pass_on(other, client, message)
+    # --- messages ----------------------------------------------------------------------------------------------------
 
-    # --- small messages -----------------------------------------------------------------------------------------------
+    def accept(self, link: Link) -> Handler | None:
+        """The handler for an incoming link."""
+        if link.process:
+            return self.handover.accept(link)
+        if link.role == ROLE_TRANSFER:
+            return self.pulls.accept(link)
+        if link.role == ROLE_CLIENT:
+            return self.client_server
+        return self.query_server if link.role == ROLE_TOOL else self.peer_server if link.role == ROLE_RAYLET else None
 
-    def _ask_death_cause(self, client: Client, message: m.AskDeathCause) -> None:
-        def known(record: DeathCauseRecord | None) -> None:
-            cause = msgspec.structs.asdict(record) if record is not None else None
-            client.link.send(m.DeathCauseKnown(message.request, cause, node_lost=self.heirs.over))
+    def _route_clients(self) -> None:
+        leases, store, pulls, relay = self.leases, self.store, self.pulls, self.relay
+        local, remote = self.client_server.router, self.peer_server.client_router
+        local.register(m.LeaseDemand, self.demand.on_demand)
+        local.register(m.ReturnLeases, self.demand.on_return)
+        local.register(m.WorkerBlocked, lambda client, message: leases.set_blocked(client, True))
+        local.register(m.WorkerUnblocked, lambda client, message: leases.set_blocked(client, False))
+        local.register(m.WorkerOwns, leases.on_worker_owns)
+        local.register(m.WorkerKeeps, leases.on_worker_keeps)
+        local.register(m.WorkerFree, leases.on_worker_free)
+        local.register(m.EnvironmentReady, self.setups.on_ready)
+        local.register_with_payload(m.ActorReady, self.actors.on_ready)
+        local.register(m.CreateObject, store.create)
+        local.register(m.SealObject, self._on_sealed)
+        local.register(m.AbortObject, store.abort)
+        local.register(m.ReleaseObjects, store.release)
+        local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
+        local.register(m.PinObjects, pulls.pin)
+        local.register(m.FreeObjects, pulls.free)
+        local.register(m.FindCopies, pulls.find)
+        local.register(SpareCopies, pulls.spare)
+        local.register(PrefetchObjects, self.prefetches.wanted)
+        local.register(m.MoveSeen, relay.on_move_seen)
+        local.register(m.AskLife, relay.on_ask_life)
+        local.register(n.AvoidNode, self.quarantine.on_report)
+        local.register_with_payload(m.Bequeath, self.successors.on_owner_state)
+        local.register(m.Inherited, self.successors.on_inherited)
+        local.register(m.TraceEvents, self.traces.on_worker_events)
+        local.register_with_payload(m.ClientAnswer, self.worker_queries.on_reply)
+        remote.register(m.LeaseDemand, leases.demand)
+        remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
+        remote.register(PrefetchObjects, pulls.ahead)
+        remote.register(m.MoveSeen, self.migration.on_move_seen)
+        remote.register(m.AskLife, self.liveness.on_ask_life)
+        remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
+        about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
+            m.KillWorker: leases.on_kill_worker,
+            m.AskDeathCause: self.liveness.on_ask_death_cause,
+            m.DoomedSeen: self.memory.on_kill_acknowledged,
+        }
+        for kind, handler in about_workers.items():
+            local.register(kind, partial(relay.on_worker_request, handler))
+            remote.register(kind, handler)
 
-        self.deaths.ask(message.worker_id, ASK_CAUSE_MS, known)
+    def _route_peers(self) -> None:
+        requests, replies = self.peer_server.router, self.peers.router
+        requests.register(n.AskLoad, self.loads.on_request)
+        requests.register(n.AvoidNode, self.quarantine.on_report)
+        requests.register(n.FindObjects, self.copies.on_find)
+        requests.register(n.KeepCopies, self.copies.on_keep)
+        requests.register(n.DropCopies, lambda link, message: self.store.drop_copies(message.object_ids))
+        requests.register(n.CopiesFreed, lambda link, x: self.pulls.freed(x.owner, x.object_ids, x.attempt))
+        requests.register(n.TakeObjects, self.migration.on_take)
+        requests.register_with_payload(n.HostOwner, self.successors.on_host_request)
+        requests.register(n.OwnerHere, self.successors.on_announcement)
+        replies.register(n.NodeLoad, self.loads.on_report)
+        replies.register_with_payload(n.ClientTold, self.relay.on_reply)
+        replies.register(n.LeasesOver, lambda peer, message: self.demand.end_leases(message.lease_ids))
+        replies.register(n.ObjectsFound, self.copies.on_found)
+        replies.register(n.ObjectsTaken, self.migration.on_taken)
+        replies.register(n.OwnerHosted, self.successors.on_hosted)
 
-    def _demand(self, client: Client, message: m.LeaseDemand) -> None:
-        """Handles demand on a single node. Demand with placement constraints takes the cluster path."""
-        dividing = self.cluster.dividing
-        if message.where is not None or dividing.knows(client, message.class_id):
-            dividing.demand(client, message)
-        else:
-            self.leases.demand(client, message)
-
-    def _sealed(self, client: Client, message: m.SealObject) -> None:
-        self.store.seal(client, message)
-        client.sealed.append(message.object_id)
-        self.store.free_if_ownerless(message.object_id, self.cluster.dead)
-        if self.traces.jobs:
-            self.traces.holds(client.job_id, message.object_id)
-
-    def _kill_worker(self, client: Client, message: m.KillWorker) -> None:
-        worker = self.clients.by_id.get(message.worker_id)
-        if worker is None:
-            return
-        if worker is not client and self.leases.holder_of(worker) != client.worker_id:
-            log.warning("client %s wants a worker killed that it has not leased", short(client.worker_id))
-            return
-        self.processes.kill(message.worker_id, message.reason or "its owner wanted it killed")
-
-    def _unregister(self, client: Client, message: m.Unregister) -> None:
-        client.exit_code = message.code
-        client.goodbye = message.reason or ("its program ended" if client.driver else "it left")
-        if not client.driver:
-            self.leases.pool.retire(client.worker_id)
-        elif client.log_to_driver or client.job_id in self.traces.jobs:
-            workers = [process.logs for process in self.processes.by_id.values() if process.logs is not None]
-
-            def all_said() -> None:
-                if not self.logs.goodbye(client.job_id, workers):
-                    client.link.send(m.LogLines((), 0))
-
-            self.cluster.last_output(client, all_said)
-
-    # --- deaths -------------------------------------------------------------------------------------------------------
-
-    def what_it_runs(self, client: Client) -> str:
-        """For errors and status: the actor's class, or the task's name if known."""
-        if client.driver:
-            return "driver"
-        actor = self.actors.in_worker(client.worker_id)
-        if actor is not None:
-            return actor.class_name
-        process = self.processes.by_id.get(client.worker_id)
-        return (
-            client.running
-            or (process.running() if process is not None and client.lease_id else "")
-            or self.leases.task_name(client)
+    def _query_server(self, control: NodeControl) -> QueryServer:
+        reactor, gcs, clients, queries = self.reactor, self.gcs, self.clients, self.worker_queries
+        store, leases, actors, demand, supervisor = self.store, self.leases, self.actors, self.demand, self.supervisor
+        local = LocalStatus(
+            self.info, gcs, clients, self.processes, store, self.pulls, leases, actors, self.groups, demand, supervisor
+        )
+        reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
+        state = StateQueries(gcs, clients, self.peers, self.loads, leases, actors, demand, queries, reclaimer, local)
+        processes = ProcessQueries(reactor, gcs.node_id, clients, store, actors, supervisor, self.memory, queries)
+        return QueryServer(
+            {
+                "status": state.on_status,
+                "node": lambda query: query.reply(local.snapshot({})),
+                "resources": state.on_resources,
+                "list": state.on_list,
+                "logs": partial(on_logs, self.logs.directory),
+                "log_tail": partial(on_log_tail, self.logs.directory),
+                "drain": self.draining.on_drain_query,
+                "drain_watch": self.draining.on_watch_query,
+                "memory": processes.on_memory,
+                "pending": processes.on_pending,
+                "stack": processes.on_stack,
+                "timeline": processes.on_timeline,
+                "stop": partial(on_stop, control.stop),
+            }
         )
 
-    def client_gone(self, client: Client, reason: str) -> None:
-        if client.gone:
-            return
-        client.gone = True
-        worker_id = client.worker_id
-        if self.clients.by_id.get(worker_id) is client:
-            del self.clients.by_id[worker_id]
-        what = self.what_it_runs(client)
-        self.asking.gone(client, what)
-        heir = self.heirs.client_gone(client)
-        if not heir:
-            self.deaths.link_closed(client, what, reason)
-            self.vouching.gone(client)
-        self.handover.gone(worker_id)
-        self.cluster.client_gone(client, heir)
-        if client.driver:
-            self.traces.end(client.job_id)
-        if client.driver:
-            job = self.clients.jobs.get(client.job_id)
-            if job is not None:
-                self.jobs.finish(client, job, self.deaths.known(worker_id) if client.goodbye is None else None)
-        else:
-            wait_ms = self.actors.worker_gone(client)
-            self.leases.worker_gone(worker_id, client)
-            if not heir:
-                self._report_worker(client, what, wait_ms)
-            process = self.processes.by_id.get(worker_id)
-            self.reactor.call_later(LINGER_MS, lambda: self._linger(client, process))
-        self.leases.owner_gone(client)
-        self.pulls.client_gone(client)
-        self.prefetches.client_gone(client)
-        self.store.client_gone(client, heir)
-        self.copies.on_client_gone(client)
-
-    def _linger(self, client: Client, process: Process | None) -> None:
-        same = process is not None and self.processes.by_id.get(client.worker_id) is process
-        if same and not self.stopping:  # a worker that announced its exit may just be slow: keep its reason
-            self.processes.kill(client.worker_id, client.goodbye or "its connection to the node was closed")
-
-    def _report_worker(self, client: Client, what: str, wait_ms: int) -> None:
-        """Reports the death to the GCS if the worker served a job, since it may own actors and objects. For an actor,
-        `Actors` reports first."""
-        if not client.job_id:
-            return
-
-        def known(record: DeathCauseRecord | None) -> None:
-            cause = record or DeathCauseRecord(self.node_id.hex(), client.pid, client.worker_id.hex(), what=what)
-            self.gcs.command(WorkerDied(client.worker_id, self.node_id, cause), _ignored)
-
-        self.deaths.ask(client.worker_id, wait_ms, known)
-
-    def _process_exited(self, process: Process) -> None:
-        """The fork server has reaped a worker. Its link may or may not have closed yet."""
-        client = self.clients.by_id.get(process.worker_id)
-        what = ""
-        if client is not None:
-            self.read_rest(client.link)
-            what = self.what_it_runs(client)
-            if not process.kill_reason and process.status == 0:
-                process.kill_reason = client.goodbye or ""
-        self.deaths.reaped(process, what)
-        record = self.deaths.known(process.worker_id)
-        if record is not None:
-            doing = f" while running {record.what}" if record.what else ""
-            why = f": {record.reason}" if record.reason else ""
-            log.info("worker pid %d %s%s%s", process.pid, how(record), doing, why)
-        if client is not None:
-            self.reactor.drop(client.link, "its process has ended")
-        elif self.leases.worker_gone(process.worker_id, None):
-            self.leases.start_failed(process, how(record) if record is not None else "it died")
-        self.heirs.reaped(process.worker_id)
-
-    def read_rest(self, link: Link) -> None:
-        """Reads a dead process's last messages. A child that it left behind may hold the link open."""
-        for _ in range(DRAIN_READS):
-            if link.closed:
-                return
-            self.reactor._receive(link)
-
-    def fork_failed(self, worker_id: bytes, error: str) -> None:
-        """Handles a worker that could not be forked."""
-        log.error("cannot start a worker: %s", error)
-        if self.leases.worker_gone(worker_id, None):
-            self.leases.start_failed(None, error)
-        self.heirs.reaped(worker_id)
-
-    # --- from the GCS -------------------------------------------------------------------------------------------------
-
-    def gcs_connected(self) -> None:
-        """Resynchronizes after each GCS connection, since messages may have been lost."""
-        self.groups.gcs_connected()
-        self.jobs.gcs_connected()
-
-    def from_gcs(self, message: Message, payload: bytes | bytearray) -> None:
-        """Handles unsolicited messages from the GCS."""
-        if self.stopping:
+    def on_gcs_message(self, message: m.Message, payload: bytes | bytearray) -> None:
+        if self.status.stopping:
             return
         if isinstance(message, m.StartActor):
             self.jobs.with_job(message.job_id, partial(self.actors.start, message, bytes(payload)))
         elif isinstance(message, m.StopActor):
             self.actors.stop(message)
         elif isinstance(message, m.JobEnded):
-            self.jobs.ended(message.job_id)
+            self.jobs.end(message.job_id)
         elif isinstance(message, GroupMessage):
-            self.groups.from_gcs(message)
+            self.groups.on_request(message)
         else:
             log.warning("the GCS sent an unexpected %s", type(message).__name__)
 
-    # --- workers ------------------------------------------------------------------------------------------------------
+    def _on_sealed(self, client: Client, message: m.SealObject) -> None:
+        self.store.seal(client, message)
+        client.sealed.append(message.object_id)
+        self.store.free_if_ownerless(message.object_id, self.peers.dead)
+        if self.traces.jobs:
+            self.traces.holds(client.job_id, message.object_id)
 
-    def _worker_start(self, worker_id: bytes) -> bytes:
-        info = self.info
-        return msgspec.msgpack.encode(
-            {
-                "worker_id": worker_id,
-                "raylet_endpoint": info.raylet_endpoint,
-                "token": info.token,
-                "cluster_id": info.cluster_id,
-                "node_id": info.node_id,
-                "arena_fd": info.arena_fd,
-                "arena_bytes": info.arena_bytes,
-                "session_dir": info.session_dir,
-                "config": self.config,
-                "heir": self.heirs.is_coming(worker_id),
-            }
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def _subscribe_to_local_events(self) -> None:
+        node_id, leases, demand, successors = self.info.node_id, self.leases, self.demand, self.successors
+        self.client_server.on_worker_registered.subscribe(
+            lambda client: self.logs.set_warning([]),
+            lambda client: leases.dispatch_soon(),
+            successors.on_worker_registered,
         )
+        self.client_server.on_client_gone.subscribe(self._on_client_gone)
+        self.processes.on_exit.subscribe(self.supervisor.on_process_exit)
+        self.processes.on_fork_failed.subscribe(self.supervisor.on_fork_failed)
+        self.processes.on_restarted.subscribe(leases.dispatch_soon)
+        self.supervisor.on_reaped.subscribe(successors.on_reaped)
+        self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))
+        self.jobs.on_job_ended.subscribe(leases.kill_idle_of)
+        self.store.on_full = self.quarantine.begin
+        self.quarantine.on_changed.subscribe(self._on_quarantine)
+        self.setups.on_failed.subscribe(partial(demand.on_environment_failed, node_id))
+        leases.on_dispatch_due.subscribe(self.dispatcher.dispatch)
+        leases.on_lease_lost.subscribe(demand.on_lease_lost)
+        self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
+        self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
+        successors.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
+        successors.on_abandoned.subscribe(self.liveness.on_death)
+        self.draining.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
+        self.migration.on_refused.subscribe(self.draining.on_object_refused)
+        self.query_server.on_disconnected.subscribe(self.draining.on_watcher_gone)
 
-    def tell_drivers(self, reason: str) -> None:
-        """Tells connected drivers why the node stops, before their links close."""
-        for client in self.clients.by_id.values():
-            if client.driver:
-                client.link.send(m.ExitWorker(reason))
+    def _subscribe_to_peer_events(self) -> None:
+        peers, server, relay, leases, demand = self.peers, self.peer_server, self.relay, self.leases, self.demand
+        transfers, copies = self.pulls.transfers, self.copies
+        stop_waiting = (self.loads.queries.on_disconnected, relay.output_queries.on_disconnected, copies.on_unreachable)
+        peers.on_record.subscribe(demand.on_record)
+        peers.on_joined.subscribe(demand.on_joined)
+        peers.on_connected.subscribe(
+            demand.on_connected, lambda peer: self.prefetches.linked(peer.node_id), relay.on_connected
+        )
+        peers.on_disconnected.subscribe(
+            demand.on_disconnected, self.draining.on_disconnected, relay.on_unreachable, *stop_waiting
+        )
+        peers.on_suspects_changed.subscribe(relay.on_suspects_changed)
+        peers.on_suspect.subscribe(
+            leases.on_suspect, demand.on_suspect, lambda peer: transfers.node_died(peer.address), relay.on_unreachable,
+            copies.on_unreachable,
+        )  # fmt: skip
+        peers.on_recovered.subscribe(leases.on_recovered)
+        peers.on_checked.subscribe(demand.on_checked)
+        peers.on_listed_dead.subscribe(self.prefetches.node_died)
+        peers.on_node_death.subscribe(
+            lambda peer: transfers.node_died(peer.address), demand.on_node_death, copies.on_node_death,
+            relay.on_node_death, lambda peer: server.release_node(peer.node_id), self.successors.on_node_death,
+            self.migration.on_node_death, *stop_waiting,
+        )  # fmt: skip
+        server.on_hello.subscribe(leases.on_hello, self.loads.on_hello)
+        server.on_client_gone.subscribe(self.pulls.client_gone, leases.on_owner_gone)
+        server.on_owner_gone.subscribe(self.successors.on_owner_gone)
+        relay.on_prefetched.subscribe(self.prefetches.answered)
+        self.loads.on_received.subscribe(demand.on_load)
 
-    def stop_reading(self) -> None:
-        """The node is about to wait for its workers to exit: they must not wait for it to read their last messages."""
-        for client in self.clients.by_id.values():
-            if not client.link.closed:
-                client.link.stop_reading()
+    def _on_client_gone(self, client: Client, reason: str) -> None:
+        worker_id, activity = client.worker_id, self.supervisor.activity(client)
+        self.worker_queries.on_client_gone(client, activity)
+        has_successor = self.successors.on_client_gone(client)
+        if not has_successor:
+            self.exits.on_link_closed(client, activity, reason)
+            self.liveness.on_death(worker_id)
+        self.handover.gone(worker_id)
+        self.demand.on_client_gone(worker_id)
+        self.relay.on_client_gone(client, has_successor)
+        if client.driver:
+            self.jobs.on_driver_gone(client, self.exits.get(worker_id))
+        else:
+            self.supervisor.on_worker_gone(client, activity, has_successor)
+        self.leases.on_owner_gone(client)
+        self.pulls.client_gone(client)
+        self.prefetches.client_gone(client)
+        self.store.client_gone(client, has_successor)
+        self.copies.on_client_gone(client)
 
-    def tell_workers_to_exit(self, reason: str) -> None:
-        """Asks workers to exit at node shutdown. They get a moment to finish their work."""
-        self.heirs.over = True
-        for client in self.clients.by_id.values():
-            if not client.driver:
-                client.link.send(m.ExitWorker(reason))
+    def _on_quarantine(self, reason: str) -> None:
+        self.demand.set_avoided(self.info.node_id, reason)
+        self.loads.send()  # first: owners must not ask this node to replace the leases that they return
+        if reason and self.peers.alive:
+            self.leases.reclaim_all()
 
+    # --- from the node -----------------------------------------------------------------------------------------------
 
-def _ignored(result: Result) -> None:
-    """A refusal means that the GCS knows it already."""
+    def on_registered(self, first: bool) -> None:
+        """The GCS has accepted this node."""
+        if first and self.info.address:
+            self.demand.report_own()
+            self.peers.start(self.gcs)
+        self.groups.on_registered()
+
+    def on_gcs_connected(self) -> None:
+        """Resynchronizes after each GCS connection, since messages may have been lost."""
+        self.groups.on_gcs_connected()
+        self.jobs.on_gcs_connected()
+
+    def on_fenced(self, reason: str) -> None:
+        """Ends all work here, since other nodes have taken it over."""
+        for client in list(self.clients.by_id.values()):
+            self.processes.kill(client.worker_id, f"its node was fenced: {reason}")
+            self.reactor.drop(client.link, f"the node was fenced: {reason}")
+        self.peer_server.on_fenced()
+        self.groups.on_fenced("the node was declared dead")
+
+    def tidy(self) -> None:
+        """Expires idle workers and unconfirmed reservations. Call it about once a second."""
+        self.leases.tidy(self.reactor.now_ms())
+        self.groups.tidy(self.reactor.now_ms())
+
+    def close(self) -> None:
+        """Ends all workers. Call it without the lock, when the reactor no longer runs."""
+        self.status.stopping = True
+        self.client_server.stop_reading()
+        self.processes.close()

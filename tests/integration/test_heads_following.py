@@ -110,7 +110,7 @@ def test_the_last_head_serves_what_any_head_can(
             [sys.executable, "-c", program], env={**os.environ, **cluster.environ, "PYTHONPATH": str(ROOT)},
             capture_output=True, text=True, timeout=40, check=False,
         )  # fmt: skip
-        assert "GcsUnavailableError: the node refused this driver: the job could not be entered" in joining.stderr
+        assert "GcsUnavailableError: the node refused this driver: the job could not be registered" in joining.stderr
         assert "that takes 2 heads of 3" in joining.stderr
 
         text = wait_until(

@@ -204,5 +204,5 @@ def test_what_can_not_move_stays_and_is_named(cluster, tmp_path):
     successor = cluster.add_node(1, resources={"here": 1})
     wait_until(lambda: ftray.get(waits.add.remote(), timeout=LIMIT_S)[0] == id_of(successor), LIMIT_S)
     reasons = [each.partition("which ")[2] for each in cluster.drain(node, 0)["not_moved"]]
-    assert sorted(reasons) == ["may not be repeated", "may not be restarted", "no other node could host"]
+    assert sorted(reasons) == ["may not be restarted", "may not be retried", "no other node could host"]
     assert ftray.wait([task], timeout=LIMIT_S)[0]

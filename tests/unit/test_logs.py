@@ -226,25 +226,25 @@ def test_a_driver_that_does_not_read_loses_lines_and_is_told(hub: LogHub, reacto
     link = FakeLink()
     hub.forward(b"jobA", link)  # type: ignore[arg-type]
     link.out = bytearray(DRIVER_BACKLOG_BYTES_MAX + 1)
-    hub.tell(b"jobA", ["lost"])
-    hub.tell(b"jobA", ["lost too"])
+    hub.notify(b"jobA", ["lost"])
+    hub.notify(b"jobA", ["lost too"])
     reactor.run_timers()
     assert link.sent == []
     link.out = bytearray()
-    hub.tell(b"jobA", ["heard"])
+    hub.notify(b"jobA", ["heard"])
     reactor.run_timers()
     (message,) = link.sent
     assert message.dropped == 2
     assert [line[3] for line in message.lines] == ["heard"]
     link.out = bytearray(DRIVER_BACKLOG_BYTES_MAX + 1)
-    hub.tell(b"jobA", ["the last one"])
+    hub.notify(b"jobA", ["the last one"])
     reactor.run_timers()
     link.out = bytearray()
     while len(link.sent) < 2:
         reactor.poll(reactor.next_timer_s())
     assert (link.sent[1].lines, link.sent[1].dropped) == ((), 1), "also if no other line follows"
     hub.stop_forwarding(b"jobA")
-    hub.tell(b"jobA", ["to nobody"])
+    hub.notify(b"jobA", ["to nobody"])
 
 
 def test_the_tail_of_a_file(tmp_path: Path) -> None:

@@ -1,78 +1,60 @@
-"""The memory monitor goes on looking, whatever becomes of one look."""
+"""The memory monitor keeps polling after a failed poll."""
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
+from trio.testing import MockClock
 
 from ftray.config import Config
+from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.session import machine
-
-
-class Clock:
-    """Timers that fire when told to."""
-
-    def __init__(self) -> None:
-        self.due: list[Callable[[], None]] = []
-
-    def call_later(self, delay_ms: float, fn: Callable[[], None]) -> None:
-        assert delay_ms > 0
-        self.due.append(fn)
-
-    def tick(self) -> None:
-        (fn,) = self.due
-        self.due.clear()
-        fn()
+from ftray.wire.reactor import Reactor
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
+def reactor() -> Any:
+    reactor = Reactor(Config(), b"t" * 32, b"c" * 16)
+    yield reactor
+    reactor.close()
 
 
 @pytest.fixture
-def monitor(clock: Clock) -> MemoryMonitor:
-    raylet: Any = SimpleNamespace(
-        config=Config(), reactor=clock, stopping=False, processes=SimpleNamespace(by_id={}),
-        leases=SimpleNamespace(pool=SimpleNamespace(workers={})),
-    )  # fmt: skip
-    return MemoryMonitor(raylet)
+def monitor(reactor: Reactor) -> MemoryMonitor:
+    empty: Any = SimpleNamespace(by_id={}, pool=SimpleNamespace(workers={}))
+    return MemoryMonitor(reactor, Services(reactor), empty, empty, empty, empty, empty)
 
 
-def test_it_looks_again_when_it_could_not_look(
-    monitor: MemoryMonitor, clock: Clock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def run(monitor: MemoryMonitor, periods: float) -> None:
+    async def main() -> None:
+        with trio.move_on_after(periods * Config().memory_monitor_period_ms / 1000):
+            await monitor.run()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_read_error_is_logged_once_and_the_next_poll_works(
+    monitor: MemoryMonitor, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_descriptors(*args: Any) -> Any:
         raise OSError(errno.EMFILE, "Too many open files")
 
     with monkeypatch.context() as patch, caplog.at_level(logging.ERROR):
         patch.setattr(machine, "open", no_descriptors, raising=False)
-        clock.tick()
-        clock.tick()
+        run(monitor, periods=2.5)
     assert monitor.last is None
-    assert [record.getMessage() for record in caplog.records] == [
-        "cannot see how much memory is in use, and tries again: [Errno 24] Too many open files"
-    ]
-    clock.tick()
+    assert caplog.messages == ["cannot read the memory usage, and will retry: [Errno 24] Too many open files"]
+    run(monitor, periods=1.5)
     assert monitor.last is not None and monitor.last.used_bytes > 0
-    assert len(clock.due) == 1
 
 
-def test_it_looks_again_after_a_mistake_of_ours(monitor: MemoryMonitor, clock: Clock) -> None:
-    """The reactor logs what a timer raises."""
+def test_polling_continues_after_a_bug(monitor: MemoryMonitor, reactor: Reactor) -> None:
     monitor._gauge = None  # type: ignore[assignment]
-    with pytest.raises(AttributeError):
-        clock.tick()
-    assert len(clock.due) == 1
-
-
-def test_it_ends_with_the_node(monitor: MemoryMonitor, clock: Clock) -> None:
-    monitor._raylet.stopping = True
-    clock.tick()
-    assert not clock.due
+    run(monitor, periods=3.5)
+    assert len(reactor.handler_errors) == 3

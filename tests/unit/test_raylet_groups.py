@@ -1,10 +1,12 @@
-"""Placement groups on a node that begins anew: what it drops, and how it comes to be asked again."""
+"""Placement groups on a node that rejoins after it was fenced."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
 
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.group_messages import BundlesHeld, PrepareBundles, ReturnBundles
@@ -13,26 +15,27 @@ GROUP = b"g" * 16
 
 
 class Node:
-    """The reservations of a node with one CPU, and what it says."""
+    """The reservations of a node with one CPU, and its messages to the GCS."""
 
     def __init__(self) -> None:
-        self.said: list[Any] = []
-        leases = SimpleNamespace(scheduler=LeaseScheduler({"CPU": 1.0}), settle_soon=lambda: None)
-        gcs = SimpleNamespace(send=self.said.append, command=lambda command, told: self.said.append(command))
-        reactor = SimpleNamespace(now_ms=lambda: 0.0)
-        raylet: Any = SimpleNamespace(leases=leases, gcs=gcs, reactor=reactor, node_id=b"n" * 16, stopping="")
-        self.groups = PlacementGroups(raylet)
+        self.sent: list[Any] = []
+        leases: Any = SimpleNamespace(scheduler=LeaseScheduler({"CPU": 1.0}), dispatch_soon=lambda: None)
+        gcs: Any = SimpleNamespace(
+            node_id=b"n" * 16, send=self.sent.append, command=lambda x, done: self.sent.append(x)
+        )
+        reactor: Any = SimpleNamespace(now_ms=lambda: 0.0)
+        self.groups = PlacementGroups(reactor, NodeStatus(), gcs, Clients(), leases, actors=None)  # type: ignore[arg-type]
 
 
-def test_a_node_that_is_a_member_again_reports_what_it_holds_because_it_has_dropped_what_it_was_asked() -> None:
+def test_a_rejoined_node_reports_its_bundles_because_it_ignored_requests_while_fenced() -> None:
     node = Node()
-    node.groups.from_gcs(PrepareBundles(GROUP, 0, {0: {"CPU": 1.0}}))
-    node.groups.registered()
-    assert node.said == []  # it was a member all the time
-    node.groups.fenced("it was frozen")
-    node.groups.from_gcs(ReturnBundles(GROUP, 1, "removed by request"))  # registered, and does not know it yet
-    assert node.said == []
-    node.groups.registered()
-    assert node.said == [BundlesHeld(())]
-    node.groups.from_gcs(ReturnBundles(GROUP, 1, "removed by request"))
-    assert [type(each).__name__ for each in node.said[1:]] == ["BundlesReturned"]
+    node.groups.on_request(PrepareBundles(GROUP, 0, {0: {"CPU": 1.0}}))
+    node.groups.on_registered()
+    assert node.sent == []  # it was a member all the time
+    node.groups.on_fenced("it was frozen")
+    node.groups.on_request(ReturnBundles(GROUP, 1, "removed by request"))  # registered, and does not know it yet
+    assert node.sent == []
+    node.groups.on_registered()
+    assert node.sent == [BundlesHeld(())]
+    node.groups.on_request(ReturnBundles(GROUP, 1, "removed by request"))
+    assert [type(each).__name__ for each in node.sent[1:]] == ["BundlesReturned"]

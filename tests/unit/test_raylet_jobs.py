@@ -6,8 +6,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from ftray.config import Config
 from ftray.gcs.state.tables import JobRecord, JobState
 from ftray.raylet.base.clients import Clients, Job
+from ftray.raylet.base.logs import LogHub
+from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.jobs import Jobs
 
 DRIVER_HERE, DRIVER_THERE = b"h" * 16, b"t" * 16
@@ -18,7 +21,7 @@ class Node:
 
     def __init__(self) -> None:
         self.asked: dict[bytes, tuple[Callable[[Any], None], Callable[[str, str], None]]] = {}
-        self.let_go: list[bytes] = []
+        self.ended: list[bytes] = []
         clients = Clients()
         clients.by_id[DRIVER_HERE] = SimpleNamespace()  # type: ignore[assignment]
         for job_id, driver in ((b"own_", DRIVER_HERE), (b"runs", DRIVER_THERE), (b"over", DRIVER_THERE)):
@@ -28,11 +31,10 @@ class Node:
         def read(table: Any, job_id: bytes, callback: Any, on_error: Any) -> None:
             self.asked[job_id] = callback, on_error
 
-        raylet: Any = SimpleNamespace(
-            clients=clients, gcs=SimpleNamespace(read=read), leases=SimpleNamespace(kill_idle_of=self.let_go.append),
-            logs=SimpleNamespace(stop_forwarding=lambda job_id: None), traces=SimpleNamespace(end=lambda job_id: None),
-        )  # fmt: skip
-        self.jobs = Jobs(raylet)
+        unused: Any = None
+        gcs: Any = SimpleNamespace(read=read)
+        self.jobs = Jobs(unused, unused, gcs, clients, unused, LogHub(unused, "", Config()), Traces(b""))
+        self.jobs.on_job_ended.subscribe(self.ended.append)
 
 
 def record(job_id: bytes, state: JobState) -> JobRecord:
@@ -41,15 +43,15 @@ def record(job_id: bytes, state: JobState) -> JobRecord:
 
 def test_a_node_that_is_connected_again_asks_which_jobs_have_ended() -> None:
     node = Node()
-    node.jobs.gcs_connected()
+    node.jobs.on_gcs_connected()
     assert node.asked.keys() == {b"runs", b"over"}
     node.asked[b"runs"][0](record(b"runs", JobState.RUNNING))
     node.asked[b"over"][0](record(b"over", JobState.FINISHED))
-    assert node.let_go == [b"over"]
+    assert node.ended == [b"over"]
     node.asked.clear()
-    node.jobs.gcs_connected()
+    node.jobs.on_gcs_connected()
     assert node.asked.keys() == {b"runs"}
     node.asked[b"runs"][1]("UNAVAILABLE", "the head has gone again")
-    assert node.let_go == [b"over"]
+    assert node.ended == [b"over"]
     node.asked[b"runs"][0](None)  # so long ago that nothing is known of it
-    assert node.let_go == [b"over", b"runs"]
+    assert node.ended == [b"over", b"runs"]

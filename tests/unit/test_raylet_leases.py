@@ -1,4 +1,4 @@
-"""What becomes of workers whose leases end (ftray/raylet/leasing/leases.py)."""
+"""The fate of workers whose leases end (ftray/raylet/leasing/leases.py)."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ JOB, WORKER = b"job_", b"w" * 16
 
 @pytest.mark.parametrize("over", [False, True])
 def test_a_worker_that_was_busy_when_its_job_ended_ends_when_it_is_free(over: bool) -> None:
-    """It served another worker, which is dead: it says so itself that it is free, and that may come late."""
+    """It served another worker, which is dead: it reports itself free, and that report may come late."""
     killed: list[bytes] = []
     clients = Clients()
     clients.add_job(Job(JOB, b"d" * 16, ""))
-    raylet: Any = SimpleNamespace(
-        clients=clients, setups=SimpleNamespace(is_for_nobody=lambda worker: False),
-        reactor=SimpleNamespace(now_ms=lambda: 0.0, call_later=lambda delay_ms, work: None),
-        processes=SimpleNamespace(kill=lambda worker_id, reason: killed.append(worker_id)),
-    )  # fmt: skip
+    setups: Any = SimpleNamespace(is_abandoned=lambda worker: False)
+    reactor: Any = SimpleNamespace(now_ms=lambda: 0.0, call_later=lambda delay_ms, work: None)
+    processes: Any = SimpleNamespace(kill=lambda worker_id, reason: killed.append(worker_id))
+    unused: Any = None
     pool = WorkerPool(2, 1, 10_000)
-    leases = Leases(raylet, SimpleNamespace(), pool)  # type: ignore[arg-type]
+    leases = Leases(reactor, unused, unused, clients, unused, processes, pool, unused, unused, setups)
     pool.started(WORKER, 0)
     pool.registered(WORKER, 0)
     assert pool.acquire(JOB) is not None
@@ -34,6 +33,6 @@ def test_a_worker_that_was_busy_when_its_job_ended_ends_when_it_is_free(over: bo
         clients.jobs[JOB].ended = True
         leases.kill_idle_of(JOB)
     assert killed == []
-    leases.released(WORKER)
+    leases.release_worker(WORKER)
     assert killed == ([WORKER] if over else [])
     assert pool.workers[WORKER].state is (State.LEAVING if over else State.IDLE)

@@ -88,9 +88,9 @@ def test_the_session_is_found(node: NodeProcess) -> None:
         ({"head": False}, "address"),
         ({"head": False, "address": "127.0.0.1"}, "host:port"),
         ({"token": "xyz"}, "hexadecimal"),
-        ({"object_store_bytes": 5}, "least"),
+        ({"object_store_bytes": 5}, "the minimum"),
         ({"session_root": "/proc/nowhere"}, "session root"),
-        ({"hooks": [("ftray.chaos:nothing", "")]}, "'ftray.chaos:nothing' can't be called"),
+        ({"hooks": [("ftray.chaos:nothing", "")]}, "cannot load the hook 'ftray.chaos:nothing'"),
     ],
 )
 def test_a_wrong_specification_is_explained(spec: dict[str, Any], complaint: str) -> None:
@@ -435,7 +435,7 @@ def test_the_status_of_a_node_at_rest(node: NodeProcess, tool: Tool) -> None:
     assert status["gcs"]["counts"] == {"nodes": {"ALIVE": 1}, "jobs": {}, "actors": {}}
     assert status["store"]["used_bytes"] == 0
     tool.send(tool.link, m.ToolQuery(2, "weather"))
-    assert "ask for status" in tool.take(m.ToolReply)[0].error
+    assert "use one of status" in tool.take(m.ToolReply)[0].error
 
 
 # --- the end ----------------------------------------------------------------------------------------------------------
@@ -513,4 +513,4 @@ def test_a_killed_template_is_replaced(node: NodeProcess, connect: Connect) -> N
     wait_gone(grant.pid)
     cause = driver.cause(grant.worker_id)
     assert cause is not None
-    assert "template" in cause["reason"]
+    assert "fork server" in cause["reason"]

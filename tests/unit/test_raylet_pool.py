@@ -238,7 +238,7 @@ def used(made: WorkerPool, *names: bytes) -> None:
 def test_nobody_works_for_itself() -> None:
     made = pool(cpus=1, extra=0)
     used(made, b"a")
-    made.request("x", b"J", but=(b"a",))
+    made.request("x", b"J", excluded=(b"a",))
     assert made.match() == [] and made.forks(1) == 1
     made.request("y", b"J")
     assert [(token, worker.worker_id) for token, worker in made.match()] == [("y", b"a")]

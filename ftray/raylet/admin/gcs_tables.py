@@ -7,12 +7,10 @@ says so.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import Record, Table
-
-if TYPE_CHECKING:
-    from ftray.gcs.client import GcsClient
 
 GCS_WAIT_MS = 1_000
 

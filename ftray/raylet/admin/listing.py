@@ -1,23 +1,21 @@
 """Builds the actor and job rows of `ftray list` from GCS records.
 
-Role: pure, apart from reading this node's hosted actors.
+Role: shell, without I/O.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.lifecycle import WAITING
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, Record, Table
-
-if TYPE_CHECKING:
-    from ftray.raylet.leasing.actors import Hosted
+from ftray.raylet.leasing.actors import HostedActor
 
 
-def actor_rows(records: Mapping[bytes, Record], hosted: Iterable[Hosted], ended: bool) -> list[dict[str, Any]]:
+def actor_rows(records: Mapping[bytes, Record], hosted: Iterable[HostedActor], ended: bool) -> list[dict[str, Any]]:
     """Live and pending actors, local ones first; with `ended`, dead ones too.
 
     A local actor without a GCS record is listed without the GCS's fields.
@@ -41,7 +39,7 @@ def waiting_actors(tables: Mapping[Table, Mapping[bytes, Record]]) -> list[dict[
     ]
 
 
-def _actor(actor_id: bytes, known: Record | None, here: Hosted | None) -> dict[str, Any]:
+def _actor(actor_id: bytes, known: Record | None, here: HostedActor | None) -> dict[str, Any]:
     row: dict[str, Any] = {"actor_id": actor_id.hex(), "name": "", "namespace": "", "state": ""}
     if isinstance(known, ActorRecord):
         row |= {

@@ -11,43 +11,45 @@ bounded: an owner's interpreter may be busy, and an actor may have calls to fini
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from ftray.raylet.admin.worker_queries import WorkerQueries
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.workers.processes import Processes
 from ftray.wire.reactor import Reactor
 
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
-
 OWNERS_WAIT_MS = 200.0
-LOOK_AGAIN_MS = 2.0
+POLL_MS = 2.0
 
 
-def settle(raylet: Raylet, asker: bytes, ends_wait_ms: float, done: Callable[[], None]) -> None:
-    """Calls `done` once the resources are reclaimed. `asker` is the querying client, if any; its earlier messages are
-    handled first."""
-    owners = {lease.client_id for lease in raylet.leases.given.values()} | {asker}
-    clients = [client for owner in sorted(owners) if (client := raylet.clients.by_id.get(owner)) is not None]
-    reactor: Reactor = raylet.reactor
-    deadline_ms = reactor.now_ms() + OWNERS_WAIT_MS + ends_wait_ms
+class Reclaimer:
+    def __init__(
+        self, reactor: Reactor, clients: Clients, processes: Processes, leases: Leases, actors: Actors,
+        queries: WorkerQueries,
+    ) -> None:  # fmt: skip
+        self._reactor, self._clients, self._processes = reactor, clients, processes
+        self._leases, self._actors, self._queries = leases, actors, queries
 
-    def look() -> None:
-        if _somebody_ends(raylet) and reactor.now_ms() < deadline_ms:
-            reactor.call_later(LOOK_AGAIN_MS, look)
-        else:
-            done()
+    def reclaim(self, requester: bytes, exit_wait_ms: float, done: Callable[[], None]) -> None:
+        """Calls `done` once the resources are reclaimed. Earlier messages of the client `requester` come first."""
+        owners = {lease.client_id for lease in self._leases.given.values()} | {requester}
+        clients = [client for owner in sorted(owners) if (client := self._clients.by_id.get(owner)) is not None]
+        deadline_ms = self._reactor.now_ms() + OWNERS_WAIT_MS + exit_wait_ms
 
-    raylet.asking.ask(clients, "settle", {}, OWNERS_WAIT_MS, lambda said: look())
+        def poll() -> None:
+            if self._is_releasing() and self._reactor.now_ms() < deadline_ms:
+                self._reactor.call_later(POLL_MS, poll)
+            else:
+                done()
 
+        self._queries.ask(clients, "settle", {}, OWNERS_WAIT_MS, lambda replies: poll())
 
-def _somebody_ends(raylet: Raylet) -> bool:
-    """Whether a worker with resources is exiting, or is being granted to an owner that will return it."""
-    if any(actor.stopping for actor in raylet.actors.hosted.values()):
-        return True
-    if any(row.held > row.want and row.token is None for row in raylet.leases.scheduler.demands()):
-        return True
-    for process in raylet.processes.by_id.values():
-        if process.kill_reason:
-            client = raylet.clients.by_id.get(process.worker_id)
-            if client is not None and client.lease_id:
-                return True
-    return False
+    def _is_releasing(self) -> bool:
+        """Whether a worker with resources is exiting, or is being granted to an owner that will return it."""
+        killed = (self._clients.by_id.get(x) for x, process in self._processes.by_id.items() if process.kill_reason)
+        return (
+            any(actor.stopping for actor in self._actors.hosted.values())
+            or any(row.held > row.want and row.token is None for row in self._leases.scheduler.demands())
+            or any(client is not None and client.lease_id for client in killed)
+        )

@@ -17,8 +17,8 @@ from ftray.wire.reactor import Reactor
 
 STACK_SIGNAL = signal.SIGRTMIN + 9
 STACK_FILE = "ftray-stack"
-LOOK_MS = 20
-LOOKS_MAX = 25
+POLL_MS = 20
+POLLS_MAX = 25
 _FRESH_BYTES = 1 << 20
 
 
@@ -51,31 +51,31 @@ def dump_stack(reactor: Reactor, pid: int, done: Callable[[str], None]) -> None:
         done("(it has no stack file: it is starting, or gone)")
         return
     start = os.fstat(fd).st_size
-    looks = 0
+    polls = 0
     last = start
 
     def finish(text: str) -> None:
         os.close(fd)
         done(text)
 
-    def look() -> None:
-        nonlocal looks, last
-        looks += 1
+    def poll() -> None:
+        nonlocal polls, last
+        polls += 1
         size = os.fstat(fd).st_size
         if size > start and size == last:  # no growth since the last poll: the dump is complete
             finish(os.pread(fd, min(size - start, _FRESH_BYTES), start).decode("utf-8", "replace"))
-        elif looks >= LOOKS_MAX:
+        elif polls >= POLLS_MAX:
             finish(f"(no answer to the signal either: {_state(pid)})")
         else:
             last = size
-            reactor.call_later(LOOK_MS, look)
+            reactor.call_later(POLL_MS, poll)
 
     try:
         os.kill(pid, STACK_SIGNAL)
     except OSError as error:
         finish(f"(it cannot be signalled: {error.strerror})")
         return
-    reactor.call_later(LOOK_MS, look)
+    reactor.call_later(POLL_MS, poll)
 
 
 def _state(pid: int) -> str:

@@ -16,12 +16,12 @@ from ftray.raylet.base.clients import Client
 from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.reactor import Reactor, Timer
 
-LEFT_EVENTS_MAX = 100_000
-LIVES_MAX = 10_000
+EXITED_EVENTS_MAX = 100_000
+EXITS_MAX = 10_000
 BUSY = "it does not answer: its interpreter is busy, or it is stopped"
 
 
-class Said(NamedTuple):
+class Reply(NamedTuple):
     """One process's reply. Without one, `answer` is None and `error` says why."""
 
     worker_id: bytes
@@ -29,83 +29,80 @@ class Said(NamedTuple):
     driver: bool
     answer: dict[str, Any] | None
     error: str
+    timed_out: bool = False
 
 
-class _Question:
-    __slots__ = ("done", "said", "timer", "waiting")
+class _Query:
+    __slots__ = ("done", "replies", "timer", "waiting")
 
-    def __init__(self, done: Callable[[list[Said]], None]) -> None:
+    def __init__(self, done: Callable[[list[Reply]], None]) -> None:
         self.done = done
         self.waiting: dict[bytes, Client] = {}
-        self.said: list[Said] = []
+        self.replies: list[Reply] = []
         self.timer: Timer | None = None
 
 
-class Asking:
+class WorkerQueries:
     """The pending queries to local processes."""
 
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
-        self._questions: dict[int, _Question] = {}
+        self._queries: dict[int, _Query] = {}
         self._next = 0
-        self.left_events: deque[str] = deque(maxlen=LEFT_EVENTS_MAX)
+        self.exited_events: deque[str] = deque(maxlen=EXITED_EVENTS_MAX)
         """Task events of exited workers, as JSON: dicts take far more memory."""
-        self.lives: deque[tuple[float, int, str, str]] = deque(maxlen=LIVES_MAX)
-        """(seconds since the epoch, process id, "ended", what it ran) of processes that are gone."""
+        self.exits: deque[tuple[float, int, str]] = deque(maxlen=EXITS_MAX)
+        """(seconds since the epoch, process id, what it ran) of processes that are gone."""
 
     def ask(
-        self,
-        clients: Iterable[Client],
-        what: str,
-        arguments: dict[str, Any],
-        timeout_ms: float,
-        done: Callable[[list[Said]], None],
-    ) -> None:
+        self, clients: Iterable[Client], what: str, arguments: dict[str, Any], timeout_ms: float,
+        done: Callable[[list[Reply]], None],
+    ) -> None:  # fmt: skip
         """Queries the clients and calls `done` once with their replies, unordered."""
-        question = _Question(done)
+        query = _Query(done)
         self._next += 1
         request = self._next
         for client in clients:
-            question.waiting[client.worker_id] = client
+            query.waiting[client.worker_id] = client
             client.link.send(AskClient(request, what, arguments))
-        if not question.waiting:
+        if not query.waiting:
             done([])
             return
-        self._questions[request] = question
-        question.timer = self._reactor.call_later(timeout_ms, lambda: self._late(request))
+        self._queries[request] = query
+        query.timer = self._reactor.call_later(timeout_ms, lambda: self._on_timeout(request))
 
-    def answered(self, client: Client, message: ClientAnswer, payload: bytes | bytearray) -> None:
+    def on_reply(self, client: Client, message: ClientAnswer, payload: bytes) -> None:
         """Handles a reply. Request 0 is the unsolicited report of an exiting process."""
         if message.request == 0:
-            for row in json.loads(bytes(payload)).get("events", ()):
+            for row in json.loads(payload).get("events", ()):
                 row["pid"] = client.pid
-                self.left_events.append(json.dumps(row, separators=(",", ":")))
+                self.exited_events.append(json.dumps(row, separators=(",", ":")))
             return
-        question = self._questions.get(message.request)
-        if question is None or question.waiting.pop(client.worker_id, None) is None:
+        query = self._queries.get(message.request)
+        if query is None or query.waiting.pop(client.worker_id, None) is None:
             return  # it was late
-        answer = None if message.error else json.loads(bytes(payload))
-        question.said.append(Said(client.worker_id, client.pid, client.driver, answer, message.error))
-        self._finish_if_all(message.request, question)
+        answer = None if message.error else json.loads(payload)
+        query.replies.append(Reply(client.worker_id, client.pid, client.driver, answer, message.error))
+        self._finish_if_all(message.request, query)
 
-    def gone(self, client: Client, what: str) -> None:
+    def on_client_gone(self, client: Client, what: str) -> None:
         """Records a process's death and stops waiting for its replies."""
-        self.lives.append((system.wall_time(), client.pid, "ended", what))
-        for request, question in list(self._questions.items()):
-            if question.waiting.pop(client.worker_id, None) is not None:
-                question.said.append(Said(client.worker_id, client.pid, client.driver, None, "it has ended"))
-                self._finish_if_all(request, question)
+        self.exits.append((system.wall_time(), client.pid, what))
+        for request, query in list(self._queries.items()):
+            if query.waiting.pop(client.worker_id, None) is not None:
+                query.replies.append(Reply(client.worker_id, client.pid, client.driver, None, "it has ended"))
+                self._finish_if_all(request, query)
 
-    def _finish_if_all(self, request: int, question: _Question) -> None:
-        if not question.waiting:
-            del self._questions[request]
-            if question.timer is not None:
-                question.timer.cancel()
-            question.done(question.said)
+    def _finish_if_all(self, request: int, query: _Query) -> None:
+        if not query.waiting:
+            del self._queries[request]
+            if query.timer is not None:
+                query.timer.cancel()
+            query.done(query.replies)
 
-    def _late(self, request: int) -> None:
-        question = self._questions.pop(request, None)
-        if question is not None:
-            for client in question.waiting.values():
-                question.said.append(Said(client.worker_id, client.pid, client.driver, None, BUSY))
-            question.done(question.said)
+    def _on_timeout(self, request: int) -> None:
+        query = self._queries.pop(request, None)
+        if query is not None:
+            for client in query.waiting.values():
+                query.replies.append(Reply(client.worker_id, client.pid, client.driver, None, BUSY, True))
+            query.done(query.replies)

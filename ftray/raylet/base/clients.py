@@ -7,17 +7,19 @@ outlives its driver as long as detached actors do.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from ftray.wire.messages import RegisterClient
-from ftray.wire.reactor import Link
-
-if TYPE_CHECKING:
-    from ftray.raylet.cluster.peers import ProxyLink
-    from ftray.raylet.leasing.worker_setup import ClassEnvironment
-    from ftray.raylet.runtime_envs.environments import Environment
+from ftray.wire.messages import Message, RegisterClient
 
 JOBS_KEPT = 1_000
+
+
+class ClientLink(Protocol):
+    """A link to a local client, or a proxy link to a remote one."""
+
+    @property
+    def out(self) -> bytes | bytearray: ...
+    def send(self, message: Message, payload: bytes = b"") -> None: ...
 
 
 class Job:
@@ -44,15 +46,15 @@ class Client:
     """A driver or worker with a link to this raylet, identified by `worker_id`."""
 
     __slots__ = (
-        "class_names", "driver", "endpoint", "entrypoint", "environment", "environments", "exit_code", "goodbye",
-        "gone", "job_id", "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "once", "pid", "running",
-        "sealed", "since_ms", "wants_peer_states", "worker_id",
+        "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "lease_id",
+        "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms", "spread",
+        "wants_peer_states", "worker_id",
     )  # fmt: skip
 
-    def __init__(self, link: Link | ProxyLink, hello: RegisterClient, node_id: bytes = b"") -> None:
+    def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
         self.link: Any = link
         self.node_id = node_id
-        """The node of a remote client (`visitors.py`); empty for a local one."""
+        """The node of a remote client; empty for a local one."""
         self.worker_id = hello.worker_id
         self.pid = hello.pid
         self.endpoint = hello.endpoint
@@ -61,8 +63,8 @@ class Client:
         self.log_to_driver = hello.log_to_driver
         self.wants_peer_states = hello.wants_peer_states
         self.job_id = b""
-        self.goodbye: str | None = None
-        """The exit reason that it announced, if any."""
+        self.exit_reason: str | None = None
+        """The reason that it announced, if any."""
         self.exit_code = 0
         """The exit code that it announced."""
         self.gone = False
@@ -76,11 +78,7 @@ class Client:
         """Its most recently stored objects. If it dies, their owners may not know of them."""
         self.class_names: dict[int, str] = {}
         """Names of its scheduling classes, for status and for errors."""
-        self.environments: dict[int, ClassEnvironment] = {}
-        """By scheduling class, for those that have one."""
-        self.environment: Environment | None = None
-        """The environment that this worker has applied or is applying."""
-        self.once: set[int] = set()
+        self.spread: set[int] = set()
         """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
         self.not_retriable: set[int] = set()
         """Scheduling classes whose tasks cannot be retried."""
@@ -92,7 +90,7 @@ class Clients:
     def __init__(self) -> None:
         self.by_id: dict[bytes, Client] = {}
         """Local clients."""
-        self.elsewhere: dict[bytes, Client] = {}
+        self.remote: dict[bytes, Client] = {}
         """Remote clients that hold or have requested leases here."""
         self.jobs: OrderedDict[bytes, Job] = OrderedDict()
 
@@ -107,9 +105,19 @@ class Clients:
 
     def owner(self, worker_id: bytes) -> Client | None:
         """The local or remote client with this id."""
-        return self.by_id.get(worker_id) or self.elsewhere.get(worker_id)
+        return self.by_id.get(worker_id) or self.remote.get(worker_id)
 
-    def link_of(self, worker_id: bytes) -> Link | None:
-        """The link to a local or remote client."""
-        client = self.owner(worker_id)
-        return client.link if client is not None else None
+    def on_node(self, node_id: bytes) -> list[bytes]:
+        """The ids of that node's remote clients."""
+        return [worker_id for worker_id, client in self.remote.items() if client.node_id == node_id]
+
+    def send(self, worker_id: bytes, message: Message) -> None:
+        """Sends to a local or remote client, unless it is gone."""
+        if (client := self.owner(worker_id)) is not None:
+            client.link.send(message)
+
+    def broadcast(self, message: Message, drivers: bool | None = None) -> None:
+        """Sends to all local clients, or only to the drivers or workers."""
+        for client in self.by_id.values():
+            if drivers in (None, client.driver):
+                client.link.send(message)

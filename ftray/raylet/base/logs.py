@@ -24,21 +24,19 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.config import Config
+from ftray.raylet.base.clients import ClientLink
+from ftray.raylet.base.events import Debounced
 from ftray.wire.messages import LogLines
-from ftray.wire.reactor import Link, Reactor, Timer
-
-if TYPE_CHECKING:
-    from ftray.raylet.cluster.peers import ProxyLink
+from ftray.wire.reactor import Reactor, Timer
 
 READ_BYTES = 65536
 LINE_BYTES_MAX = 65536
 DRIVER_BACKLOG_BYTES_MAX = 4 << 20
 """Lines are dropped while more than this waits for the driver."""
-DROPPED_TOLD_MS = 100
+DROPPED_REPORT_MS = 100
 MARKER = b"\x01ftray-task:"
 MARKER_BYTES_MAX = 4096
 STDOUT, STDERR = 1, 2
@@ -203,7 +201,7 @@ class _Outlet:
 
     __slots__ = ("dropped", "lines", "link")
 
-    def __init__(self, link: Link | ProxyLink) -> None:
+    def __init__(self, link: ClientLink) -> None:
         self.link = link
         self.lines: list[Line] = []
         self.dropped = 0
@@ -217,38 +215,39 @@ class LogHub:
         self._reactor = reactor
         self._config = config
         self._outlets: dict[bytes, _Outlet] = {}
-        self._flush_due = self._dropped_due = False
+        self.warning: list[str] = []
+        """A lasting problem of the node, for drivers that connect later."""
+        self._flush_later = Debounced(reactor, self._flush)
+        self._report_dropped = Debounced(reactor, self._flush)
 
     # --- drivers -----------------------------------------------------------------------------------------------------
 
-    def forward(self, job_id: bytes, link: Link | ProxyLink) -> None:
+    def forward(self, job_id: bytes, link: ClientLink) -> None:
         """From now on the lines of the job's workers go to `link`."""
         self._outlets[job_id] = _Outlet(link)
 
     def stop_forwarding(self, job_id: bytes) -> None:
         self._outlets.pop(job_id, None)
 
-    def tell(self, job_id: bytes, lines: Iterable[str]) -> None:
+    def notify(self, job_id: bytes, lines: Iterable[str]) -> None:
         """Sends the node's own message to a driver, as stderr lines."""
         for text in lines:
             self._put(job_id, (STDERR, "raylet", system.getpid(), text))
 
-    def tell_all(self, lines: Iterable[str]) -> None:
-        """Sends the node's own message to all drivers."""
+    def set_warning(self, lines: list[str]) -> None:
+        """Sends the lines to all drivers, and keeps them as `warning`."""
+        self.warning = lines
         for job_id in self._outlets:
-            self.tell(job_id, lines)
+            self.notify(job_id, lines)
 
     def _put(self, job_id: bytes, line: Line) -> None:
         outlet = self._outlets.get(job_id)
         if outlet is None:
             return
         outlet.lines.append(line)
-        if not self._flush_due:
-            self._flush_due = True
-            self._reactor.call_later(0, self._flush)  # at the end of this iteration, to batch its lines
+        self._flush_later.schedule()  # to batch the lines of this iteration
 
     def _flush(self) -> None:
-        self._flush_due = False
         for outlet in self._outlets.values():
             if not outlet.lines and not outlet.dropped:
                 continue
@@ -258,16 +257,10 @@ class LogHub:
                 outlet.link.send(LogLines(tuple(outlet.lines), outlet.dropped))
                 outlet.dropped = 0
             outlet.lines = []
-            if outlet.dropped and not self._dropped_due:
-                self._dropped_due = True
-                self._reactor.call_later(DROPPED_TOLD_MS, self._tell_dropped)
+            if outlet.dropped:  # even if no more lines follow
+                self._report_dropped.schedule(DROPPED_REPORT_MS)
 
-    def _tell_dropped(self) -> None:
-        """Reports dropped lines even if no more lines follow."""
-        self._dropped_due = False
-        self._flush()
-
-    def goodbye(self, job_id: bytes, workers: Iterable[WorkerLogs]) -> bool:
+    def send_last_output(self, job_id: bytes, workers: Iterable[WorkerLogs]) -> bool:
         """Flushes workers' output, including unterminated lines, to an exiting driver, then sends an empty message.
         Returns False and sends nothing if the job's output is not forwarded."""
         outlet = self._outlets.get(job_id)
@@ -315,20 +308,20 @@ class LogHub:
         if not data:
             self._end(stream)
         elif stream.timer is None and stream.splitter.open:
-            self._look_again(logs, stream, OPEN_FIRST_MS)
+            self._forward_open_line(logs, stream, OPEN_FIRST_MS)
         return bool(data)
 
-    def _look_again(self, logs: WorkerLogs, stream: Stream, delay_ms: float) -> None:
-        def look() -> None:
+    def _forward_open_line(self, logs: WorkerLogs, stream: Stream, delay_ms: float) -> None:
+        def forward() -> None:
             stream.timer = None
             text = shown(stream.splitter.open)
             if text == stream.opened or not text.strip():
                 return
             stream.opened = text
             self._put(logs.job_id, (-stream.number, stream.splitter.name, logs.pid, text))
-            self._look_again(logs, stream, OPEN_AGAIN_MS)
+            self._forward_open_line(logs, stream, OPEN_AGAIN_MS)
 
-        stream.timer = self._reactor.call_later(delay_ms, look)
+        stream.timer = self._reactor.call_later(delay_ms, forward)
 
     def _lines(self, logs: WorkerLogs, stream: Stream, lines: list[tuple[str, bytes]]) -> None:
         if not lines:

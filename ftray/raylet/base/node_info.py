@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 
 import msgspec
 
 from ftray.session.gpus import NO_GPUS, Gpus
+from ftray.wire.process_endpoints import place_of
 
 
 class NodeInfo(msgspec.Struct, kw_only=True):
@@ -27,13 +29,17 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     address: str = ""
     """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""
 
+    def local_socket(self, endpoint: str) -> str:
+        """The path of the endpoint's socket file if it belongs to a process of this node, else ''."""
+        path = place_of(endpoint).socket.removeprefix("unix:")
+        return path if os.path.dirname(path) == os.path.join(self.session_dir, "sockets") else ""
+
 
 class NodeStatus(msgspec.Struct):
     """How far this node is on its way out of the cluster."""
 
     draining: bool = False
     """No new work starts, except tasks that local workers wait for and no other node can run."""
-    drain_reason: str = ""
     task_deadline_ms: float = math.inf
     """From this time on, a draining node starts no work at all."""
     ending_workers: bool = False

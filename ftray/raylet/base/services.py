@@ -81,7 +81,7 @@ class Services:
         async def repeat() -> None:
             while True:
                 await trio.sleep(period_ms / 1000.0)
-                with self._recording_errors(), self.locked():
+                with self.recording_errors(), self.locked():
                     callback()
 
         return self.start(repeat)
@@ -165,11 +165,11 @@ class Services:
 
     async def _run_task(self, scope: trio.CancelScope, task: Callable[..., Awaitable[object]], args: Any) -> None:
         self._urgent.remove(scope)
-        with self._recording_errors(), scope:
+        with self.recording_errors(), scope:
             await task(*args)
 
     @contextlib.contextmanager
-    def _recording_errors(self) -> Iterator[None]:
+    def recording_errors(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:

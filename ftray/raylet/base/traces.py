@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from ftray.ids import short_object
-from ftray.raylet.base.clients import Client
+from ftray.raylet.base.clients import Client, ClientLink
 from ftray.wire.messages import TraceEvents
 from ftray.wire.traces import event_line
 
@@ -22,12 +22,12 @@ class Traces:
 
     def __init__(self, node_id: bytes) -> None:
         self._node_id = node_id
-        self.jobs: dict[bytes, Any] = {}
+        self.jobs: dict[bytes, ClientLink] = {}
         """Traced jobs -> the links to their drivers."""
         self._objects: dict[bytes, bytes] = {}
         """Local objects of traced jobs -> the job, which the owner's free message does not name."""
 
-    def begin(self, job_id: bytes, link: Any) -> None:
+    def begin(self, job_id: bytes, link: ClientLink) -> None:
         """Starts sending the job's events to `link`."""
         self.jobs[job_id] = link
 
@@ -52,7 +52,7 @@ class Traces:
         if job_id is not None:
             self.note(job_id, "object_freed", object=short_object(object_id))
 
-    def from_worker(self, client: Client, message: TraceEvents) -> None:
+    def on_worker_events(self, client: Client, message: TraceEvents) -> None:
         """Forwards a worker's events."""
         if client.job_id in self.jobs:
             self._send(client.job_id, message.lines)

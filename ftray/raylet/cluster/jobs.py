@@ -8,26 +8,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
 from ftray.gcs.state.tables import Code, JobRecord, JobState, KvRecord, Record, Result, Table, kv_key
 from ftray.ids import JOB_ID_BYTES
-from ftray.raylet.base.clients import Client, Job
-from ftray.raylet.cluster.peers import ProxyLink
+from ftray.raylet.base.clients import Client, Clients, Job
+from ftray.raylet.base.events import Event
+from ftray.raylet.base.logs import LogHub
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.traces import Traces
+from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import RegisterClient
-from ftray.wire.reactor import Timer
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
+from ftray.wire.reactor import Reactor, Timer
 
 JOBS = "ftray.jobs"
 """The key-value namespace with each job's settings for workers on other nodes."""
 
 
-class JobFacts(msgspec.Struct, array_like=True):
+class JobSettings(msgspec.Struct, array_like=True):
     """A job's entry in `JOBS`."""
 
     sys_path: tuple[str, ...]
@@ -38,100 +39,100 @@ class JobFacts(msgspec.Struct, array_like=True):
 class Jobs:
     """Registers, looks up and finishes jobs."""
 
-    def __init__(self, raylet: Raylet) -> None:
-        self.raylet = raylet
+    def __init__(
+        self, reactor: Reactor, info: NodeInfo, gcs: GcsClient, clients: Clients, peers: PeerNodes, logs: LogHub,
+        traces: Traces,
+    ) -> None:  # fmt: skip
+        self._reactor, self._info, self._gcs, self._clients = reactor, info, gcs, clients
+        self._peers, self._logs, self._traces = peers, logs, traces
+        self.on_job_ended: Event[[bytes]] = Event()
+        """May be emitted more than once for a job."""
         self._reading: dict[bytes, list[Callable[[], None]]] = {}
         """Jobs being read from the GCS -> waiting callbacks."""
 
     # --- drivers here ------------------------------------------------------------------------------------------------
 
-    def add(self, client: Client, hello: RegisterClient) -> None:
-        """Registers a driver's job, and replies when the GCS has committed it."""
-        raylet = self.raylet
-        job_id = raylet.reactor.draw(JOB_ID_BYTES)
+    def add(self, client: Client, hello: RegisterClient, reply: Callable[[str, str, bool], None]) -> None:
+        """Registers a driver's job. `reply(namespace, error, gcs_away)` is called when the GCS has committed it."""
+        job_id = self._reactor.draw(JOB_ID_BYTES)
         # The default namespace is unique, so that names of different drivers never collide.
-        namespace = hello.namespace or raylet.reactor.draw(16).hex()
+        namespace = hello.namespace or self._reactor.draw(16).hex()
         timer: Timer
 
-        def late() -> None:
+        def on_timeout() -> None:
             nonlocal timer
-            if raylet.gcs.responsive and not client.gone:  # A leader answers, so the writes are only slow.
-                timer = raylet.reactor.call_later(raylet.config.job_wait_ms, late)
+            if self._gcs.responsive and not client.gone:  # A leader answers, so the writes are only slow.
+                timer = self._reactor.call_later(self._reactor.config.job_wait_ms, on_timeout)
             elif not client.gone:
-                why = f"the job could not be entered: {raylet.gcs.unavailable()}"
-                raylet.answer(client, why, gcs_away=True)
-                client.link.close("the GCS does not answer")
-                raylet.client_gone(client, "the GCS does not answer")
+                reply("", f"the job could not be registered: {self._gcs.unavailable()}", True)
 
         def committed(result: Result) -> None:
             timer.cancel()
             if result.code == Code.EXISTS and not client.gone:
-                self.add(client, hello)
+                self.add(client, hello, reply)
             elif not result.ok:
-                raylet.answer(client, f"the job was refused: {result.message}")
-                client.link.close("the job was refused")
-                raylet.client_gone(client, "the job was refused")
+                reply("", f"the job was refused: {result.message}", False)
             else:
                 client.job_id = job_id
-                job = Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd)
-                raylet.clients.add_job(job)
+                self._clients.add_job(Job(job_id, client.worker_id, namespace, hello.sys_path, hello.cwd))
                 if client.gone:  # while the job was being written
-                    self.finish(client, job, None)
+                    self.on_driver_gone(client, None)
                     return
                 if hello.trace:
-                    raylet.traces.begin(job_id, client.link)
+                    self._traces.begin(job_id, client.link)
                 if client.log_to_driver:
-                    raylet.logs.forward(job_id, client.link)
-                    raylet.logs.tell(job_id, raylet.leases.failing)
-                raylet.answer(client, "", namespace)
+                    self._logs.forward(job_id, client.link)
+                    self._logs.notify(job_id, self._logs.warning)
+                reply(namespace, "", False)
 
-        command = AddJob(job_id, client.worker_id, client.pid, raylet.node_id, hello.entrypoint, namespace)
-        timer = raylet.reactor.call_later(raylet.config.job_wait_ms, late)
-        if not raylet.info.address:
-            raylet.gcs.command(command, committed)
+        command = AddJob(job_id, client.worker_id, client.pid, self._info.node_id, hello.entrypoint, namespace)
+        timer = self._reactor.call_later(self._reactor.config.job_wait_ms, on_timeout)
+        if not self._info.address:
+            self._gcs.command(command, committed)
             return
-        facts = msgspec.msgpack.encode(JobFacts(hello.sys_path, hello.cwd, hello.trace))
+        settings = msgspec.msgpack.encode(JobSettings(hello.sys_path, hello.cwd, hello.trace))
         added: list[Result] = []
-        raylet.gcs.command(command, added.append)
+        self._gcs.command(command, added.append)
         # Other nodes may ask for this as soon as the driver is answered.
-        described = JobKvPut(job_id, JOBS, job_id, facts, False)
-        raylet.gcs.command(described, lambda result: committed(added[0] if added else result))
+        described = JobKvPut(job_id, JOBS, job_id, settings, False)
+        self._gcs.command(described, lambda result: committed(added[0] if added else result))
 
-    def finish(self, client: Client, job: Job, cause: DeathCauseRecord | None) -> None:
-        """Finishes the job of an exited driver. A `cause` means that it died."""
-        raylet = self.raylet
-        job.ended = True
-        raylet.logs.stop_forwarding(job.job_id)
-        raylet.gcs.command(FinishJob(job.job_id, cause), _ignored)
-        if cause is not None:
-            raylet.gcs.command(WorkerDied(client.worker_id, raylet.node_id, cause), _ignored)
-        raylet.leases.kill_idle_of(job.job_id)
+    def receives_output(self, driver: Client) -> bool:
+        return driver.log_to_driver or driver.job_id in self._traces.jobs
+
+    def on_driver_gone(self, driver: Client, cause: DeathCauseRecord | None) -> None:
+        """Finishes the driver's job. The cause counts only if it did not announce its exit."""
+        if driver.job_id in self._clients.jobs:
+            cause = cause if driver.exit_reason is None else None
+            self._gcs.command(FinishJob(driver.job_id, cause), _ignored)
+            if cause is not None:
+                self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), _ignored)
+            self.end(driver.job_id)
 
     # --- jobs of other nodes -----------------------------------------------------------------------------------------
 
     def with_job(self, job_id: bytes, then: Callable[[], None]) -> None:
         """Calls `then` once the job's settings are known. Its driver may be on another node."""
-        raylet = self.raylet
         waiting = self._reading.get(job_id)
         if waiting is not None:
             waiting.append(then)
             return
-        if job_id in raylet.clients.jobs:
+        if job_id in self._clients.jobs:
             then()
             return
         self._reading[job_id] = waiting = [then]
 
         def described(job: JobRecord, record: Record | None) -> None:
-            facts = JobFacts((), "", False)
+            settings = JobSettings((), "", False)
             if isinstance(record, KvRecord):
-                facts = msgspec.msgpack.decode(record.value, type=JobFacts)
+                settings = msgspec.msgpack.decode(record.value, type=JobSettings)
             driver = job.driver_worker_id
-            raylet.clients.add_job(Job(job_id, driver, job.namespace, facts.sys_path, facts.cwd))
-            if job.node_id != raylet.node_id and job.state is JobState.RUNNING:
-                link = ProxyLink(raylet.peers, job.node_id, driver)
-                raylet.logs.forward(job_id, link)
-                if facts.trace:
-                    raylet.traces.begin(job_id, link)
+            self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd))
+            if job.node_id != self._info.node_id and job.state is JobState.RUNNING:
+                link = ProxyLink(self._peers, job.node_id, driver)
+                self._logs.forward(job_id, link)
+                if settings.trace:
+                    self._traces.begin(job_id, link)
             known()
 
         def known() -> None:
@@ -141,32 +142,30 @@ class Jobs:
 
         def read(record: Record | None) -> None:
             if isinstance(record, JobRecord):
-                raylet.gcs.read(Table.KV, kv_key(JOBS, job_id), partial(described, record), immutable=True)
+                self._gcs.read(Table.KV, kv_key(JOBS, job_id), partial(described, record), immutable=True)
             else:
                 known()
 
-        raylet.gcs.read(Table.JOBS, job_id, read, immutable=True)  # the fields used here are immutable
+        self._gcs.read(Table.JOBS, job_id, read, immutable=True)  # the fields used here are immutable
 
-    def ended(self, job_id: bytes) -> None:
+    def end(self, job_id: bytes) -> None:
         """The job's driver has exited, on any node."""
-        raylet = self.raylet
-        job = raylet.clients.jobs.get(job_id)
+        job = self._clients.jobs.get(job_id)
         if job is not None:
             job.ended = True
-        raylet.logs.stop_forwarding(job_id)
-        raylet.traces.end(job_id)
-        raylet.leases.kill_idle_of(job_id)
+        self._logs.stop_forwarding(job_id)
+        self._traces.end(job_id)
+        self.on_job_ended.emit(job_id)
 
-    def gcs_connected(self) -> None:
+    def on_gcs_connected(self) -> None:
         """Rechecks remote jobs, since announcements were lost while disconnected."""
-        raylet = self.raylet
-        for job in raylet.clients.jobs.values():
-            if not job.ended and job.driver_id not in raylet.clients.by_id:
-                raylet.gcs.read(Table.JOBS, job.job_id, partial(self._looked, job.job_id), on_error=_no_answer)
+        for job in self._clients.jobs.values():
+            if not job.ended and job.driver_id not in self._clients.by_id:
+                self._gcs.read(Table.JOBS, job.job_id, partial(self._on_record, job.job_id), on_error=_no_answer)
 
-    def _looked(self, job_id: bytes, record: Record | None) -> None:
+    def _on_record(self, job_id: bytes, record: Record | None) -> None:
         if not isinstance(record, JobRecord) or record.state is JobState.FINISHED:
-            self.ended(job_id)
+            self.end(job_id)
 
 
 def _ignored(result: Result) -> None:

@@ -56,20 +56,20 @@ class Membership:
         self._about = about
         self._available = available
         self._beat_share = beat_share
-        self._asking = self._lost = self._over = False
+        self._registering = self._lost = self._stopping = False
         self._accepted = -1
         """The incarnation that the GCS has accepted."""
-        self._said: dict[str, float] = {}
+        self._reported: dict[str, float] = {}
         self._beat: Timer | None = None
         self._beat_due_ms = 0.0
 
     def register(self) -> None:
-        if not self._asking:
-            self._asking = True
-            self._gcs.command(self._about(self.incarnation), partial(self._answered, self.incarnation))
+        if not self._registering:
+            self._registering = True
+            self._gcs.command(self._about(self.incarnation), partial(self._on_result, self.incarnation))
 
-    def _answered(self, incarnation: int, result: Result) -> None:
-        self._asking = False
+    def _on_result(self, incarnation: int, result: Result) -> None:
+        self._registering = False
         if incarnation != self.incarnation:  # fenced meanwhile
             self.register()
         elif result.ok:
@@ -80,64 +80,64 @@ class Membership:
             first, self.registered = not self.registered, True
             self.on_registered(first)
             if first:
-                self._beat = self._reactor.call_later(0, self._give_sign)
+                self._beat = self._reactor.call_later(0, self._beat_now)
         elif result.code == Code.FENCED:
             self.on_fenced(result.message)
-        elif not self._over:
-            refused = f"the GCS refuses this node: {result.message or result.code}"
+        elif not self._stopping:
+            refused = f"the GCS refused this node: {result.message or result.code}"
             log.error("%s", refused)
             self.on_refused(refused)
 
     def connected(self, connected: bool) -> None:
         """The GCS connection was established or lost."""
-        if not self.registered or self._over:
+        if not self.registered or self._stopping:
             return
         if connected:
             self.register()
             self._send_heartbeat()
         elif not self._lost:
             self._lost = True
-            log.warning("the connection to the GCS is lost; what runs here goes on")
+            log.warning("the connection to the GCS is lost; tasks and actors on this node keep running")
 
     def begin_anew(self) -> None:
         """Rejoins as a new incarnation, since other nodes have taken over its work."""
         self.incarnation += 1
         self.register()
 
-    def drain(self, reason: str, heads: tuple[str, ...], told: Callable[[Result], None]) -> None:
+    def drain(self, reason: str, heads: tuple[str, ...], done: Callable[[Result], None]) -> None:
         """Tells the GCS that this node is draining. `heads` lists all heads, if it hosts one of several."""
-        self._gcs.command(DrainNode(self._gcs.node_id, self.incarnation, reason, heads), told)
+        self._gcs.command(DrainNode(self._gcs.node_id, self.incarnation, reason, heads), done)
 
     # --- heartbeats --------------------------------------------------------------------------------------------------
 
     def _send_heartbeat(self) -> None:
-        self._said = dict(self._available())
+        self._reported = dict(self._available())
         if self._accepted == self.incarnation:
-            self._gcs.send(GcsHeartbeat(self._gcs.node_id, self._said, self.is_avoided()))
+            self._gcs.send(GcsHeartbeat(self._gcs.node_id, self._reported, self.is_avoided()))
 
-    def _give_sign(self) -> None:
+    def _beat_now(self) -> None:
         config = self._reactor.config
         self._send_heartbeat()
-        self._again_in(max(float(config.heartbeat_period_ms), config.node_late_ms * self._beat_share()))
+        self._schedule_beat(max(float(config.heartbeat_period_ms), config.node_late_ms * self._beat_share()))
 
-    def _again_in(self, period_ms: float) -> None:
+    def _schedule_beat(self, period_ms: float) -> None:
         self._beat_due_ms = self._reactor.now_ms() + period_ms
-        self._beat = self._reactor.call_later(period_ms, self._give_sign)
+        self._beat = self._reactor.call_later(period_ms, self._beat_now)
 
     def load_changed(self) -> None:
         """Sends the next heartbeat early if the free resources have changed."""
         soon_ms = self._reactor.config.heartbeat_period_ms
         if self._beat is None or self._beat_due_ms <= self._reactor.now_ms() + soon_ms:
             return
-        if self._available() != self._said:
+        if self._available() != self._reported:
             self._beat.cancel()
-            self._again_in(soon_ms)
+            self._schedule_beat(soon_ms)
 
     # --- shutdown ----------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
         """Ignores further GCS replies, since the node is stopping."""
-        self._over = True
+        self._stopping = True
 
     def leave(self, cause: DeathCauseRecord, left: Callable[[Result], None]) -> None:
         """Reports the node's exit, which the cluster would otherwise detect later."""

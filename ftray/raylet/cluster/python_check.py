@@ -48,4 +48,4 @@ class PythonCheck:
         """Only the handshake matters."""
 
     def on_closed(self, link: Link, reason: str) -> None:
-        """A member that does not answer has no say."""
+        """A member that does not answer is ignored."""

@@ -9,8 +9,10 @@ runs here.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
+from ftray.raylet.base.events import Event
+from ftray.raylet.cluster.peers import PeerNodes
+from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
@@ -19,13 +21,19 @@ REASON_CHARS_MAX = 300
 
 
 class Quarantine:
-    """Calls `changed(reason)` when the node becomes avoided, and `changed("")` when that ends."""
-
-    def __init__(self, reactor: Reactor, changed: Callable[[str], None]) -> None:
+    def __init__(self, reactor: Reactor, node_id: bytes, peers: PeerNodes) -> None:
+        self._reactor, self._node_id, self._peers = reactor, node_id, peers
         self.reason = ""
-        self._reactor = reactor
-        self._changed = changed
+        self.on_changed: Event[[str]] = Event()
+        """Emitted with the reason when the node becomes avoided, and with '' when that ends."""
         self._timer: Timer | None = None
+
+    def on_report(self, sender: object, message: AvoidNode) -> None:
+        """Handles an owner's report, or forwards it to the node that it is about."""
+        if message.node_id == self._node_id:
+            self.begin(message.reason)
+        elif (peer := self._peers.alive.get(message.node_id)) is not None and peer.avoidable:
+            self._peers.send(peer.node_id, message)
 
     def begin(self, reason: str) -> None:
         """Starts or extends the period."""
@@ -38,9 +46,9 @@ class Quarantine:
         if not self.reason:
             self.reason = reason[:REASON_CHARS_MAX]
             log.warning("this node is avoided for %g s: %s", length_ms / 1000, self.reason)
-            self._changed(self.reason)
+            self.on_changed.emit(self.reason)
 
     def _end(self) -> None:
         self.reason, self._timer = "", None
         log.info("this node is no longer avoided")
-        self._changed("")
+        self.on_changed.emit("")

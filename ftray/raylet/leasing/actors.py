@@ -20,24 +20,27 @@ from __future__ import annotations
 import enum
 import logging
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
 from ftray.gcs.state.tables import Code, Result
 from ftray.ids import short
-from ftray.raylet.base.clients import Client
-from ftray.raylet.leasing.leases import key_of
-from ftray.raylet.runtime_envs.environments import Environment
-from ftray.raylet.workers.exit_records import with_what
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.task_lease import pool_key
+from ftray.raylet.leasing.worker_setup import WorkerSetups
+from ftray.raylet.runtime_envs.environments import Environment, Environments
+from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.pool import Worker
+from ftray.raylet.workers.processes import Processes
 from ftray.runtime_env import SETUP
 from ftray.scheduling.leases import DemandError
 from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, ExitWorker, StartActor, StopActor
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
+from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
@@ -55,7 +58,7 @@ class Stage(enum.IntEnum):
     ALIVE = 4
 
 
-class Hosted:
+class HostedActor:
     """One incarnation of an actor on this node."""
 
     __slots__ = (
@@ -89,18 +92,26 @@ class Hosted:
 class Actors:
     """The actors hosted on this node."""
 
-    def __init__(self, raylet: Raylet) -> None:
-        self.raylet = raylet
-        self.hosted: dict[tuple[bytes, int], Hosted] = {}
-        self._lives: dict[bytes, dict[int, Hosted]] = {}
+    def __init__(
+        self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, processes: Processes,
+        exits: ExitRecords, environments: Environments, setups: WorkerSetups, leases: Leases,
+    ) -> None:  # fmt: skip
+        self._reactor, self._status, self._gcs, self._clients = reactor, status, gcs, clients
+        self._processes, self._exits, self._environments = processes, exits, environments
+        self._setups, self._leases = setups, leases
+        self.hosted: dict[tuple[bytes, int], HostedActor] = {}
+        self._incarnations: dict[bytes, dict[int, HostedActor]] = {}
         """The same by actor and incarnation."""
-        self._in_worker: dict[bytes, Hosted] = {}
-        self._awaiting_arguments: dict[bytes, Hosted] = {}
+        self._in_worker: dict[bytes, HostedActor] = {}
+        self._awaiting_arguments: dict[bytes, HostedActor] = {}
         """By the id of the waiting worker."""
 
-    def in_worker(self, worker_id: bytes) -> Hosted | None:
+    def in_worker(self, worker_id: bytes) -> HostedActor | None:
         """The actor that this worker is or is becoming."""
         return self._in_worker.get(worker_id)
+
+    def owner_of(self, worker_id: bytes) -> bytes | None:
+        return actor.owner if (actor := self._in_worker.get(worker_id)) is not None else None
 
     # --- from the GCS ------------------------------------------------------------------------------------------------
 
@@ -112,17 +123,17 @@ class Actors:
             if known.stage is Stage.ALIVE:
                 self._report_alive(known)  # the GCS retries because it missed the report
             return
-        for other in list(self._lives.get(message.actor_id, {}).values()):
+        for other in list(self._incarnations.get(message.actor_id, {}).values()):
             if other.incarnation > message.incarnation:
                 return  # a delayed, stale request
             self._kill(other, "a later life of the actor begins")
-        actor = Hosted(message, creation)
+        actor = HostedActor(message, creation)
         environment = environment_in(creation)
         if not environment:
             self._allocate(actor)
             return
         try:
-            actor.environment = self.raylet.environments.hold(environment)
+            actor.environment = self._environments.hold(environment)
         except ValueError as error:
             self._environment_failed(actor, str(error))
             return
@@ -137,117 +148,104 @@ class Actors:
             else:
                 self._allocate(actor)
 
-        self.raylet.environments.prepare(actor.environment, prepared)
+        self._environments.prepare(actor.environment, prepared)
 
-    def _allocate(self, actor: Hosted) -> None:
-        scheduler = self.raylet.leases.scheduler
+    def _allocate(self, actor: HostedActor) -> None:
+        scheduler = self._leases.scheduler
         try:
-            scheduler.allocate_dedicated(actor.token, actor.resources, self.raylet.reactor.now_ms())
+            scheduler.allocate_dedicated(actor.token, actor.resources, self._reactor.now_ms())
         except DemandError as error:
             self._forget(actor)
-            self._unplaced(actor, str(error))
+            self._report_unplaced(actor, str(error))
             return
         self._host(actor)
-        self.raylet.leases.settle_soon()
+        self._leases.dispatch_soon()
 
     def stop(self, message: StopActor) -> None:
         """Stops an incarnation and reports its death, even if it never ran here."""
         actor = self.hosted.get((message.actor_id, message.incarnation))
         if actor is None:
-            cause = DeathCauseRecord(self.raylet.node_id.hex(), reason=message.reason)
-            self._report_died(message.actor_id, message.incarnation, cause)
+            self._report_died(message.actor_id, message.incarnation, self._cause("", message.reason))
             return
-        client = self.raylet.clients.by_id.get(actor.worker_id) if actor.worker_id else None
+        client = self._clients.by_id.get(actor.worker_id) if actor.worker_id else None
         if actor.stage is Stage.ALIVE and message.graceful and client is not None:
             if not actor.stopping:
-                actor.stopping = message.reason or "it is not needed any more"
+                actor.stopping = message.reason or "it is no longer needed"
                 client.link.send(ExitWorker(actor.stopping))
             return
         self._kill(actor, message.reason or "it was stopped")
 
-    def move(self, token: Hashable, reason: str, now: bool) -> None:
-        """Ends an actor of a draining node, for the GCS to move. With `now` it finishes no calls."""
+    def begin_move(self, token: Hashable, reason: str) -> Client | None:
+        """Marks an actor of a draining node for the GCS to move. Returns its worker, which the caller must end."""
         actor = self._of_token(token)
         if actor is None:
-            return
-        client = self.raylet.clients.by_id.get(actor.worker_id)
+            return None
+        client = self._clients.by_id.get(actor.worker_id)
         if client is None:  # not started yet
-            self.raylet.leases.pool.cancel(actor.token)
+            self._leases.pool.cancel(actor.token)
             self._forget(actor)
-            self._unplaced(actor, reason)
-            return
-        actor.moving = reason
-        if now or self.raylet.setups.is_under_way(client):
-            self.raylet.draining.interrupt(client, reason, moves=True)
+            self._report_unplaced(actor, reason)
         else:
-            client.link.send(ExitWorker(reason, moves=True))
-
-    def end(self, token: Hashable, reason: str) -> None:
-        """Permanently ends a non-restartable actor of a draining node."""
-        actor = self._of_token(token)
-        client = self.raylet.clients.by_id.get(actor.worker_id) if actor is not None else None
-        if actor is not None and client is not None:
             actor.moving = reason
-            self.raylet.draining.interrupt(client, reason)
+        return client
 
-    def _kill(self, actor: Hosted, reason: str) -> None:
+    def _kill(self, actor: HostedActor, reason: str) -> None:
         actor.stopping = reason
         if actor.worker_id:
-            self.raylet.leases.pool.retire(actor.worker_id)
-            if self.raylet.processes.kill(actor.worker_id, reason):
+            self._leases.pool.retire(actor.worker_id)
+            if self._processes.kill(actor.worker_id, reason):
                 return  # the death is reported after the exit
-        self.raylet.leases.pool.cancel(actor.token)
-        cause = DeathCauseRecord(self.raylet.node_id.hex(), what=actor.class_name, reason=reason)
-        self._report_died(actor.actor_id, actor.incarnation, cause)
+        self._leases.pool.cancel(actor.token)
+        self._report_died(*actor.token, self._cause(actor.class_name, reason))
         self._forget(actor)
 
     # --- resources, worker, constructor ------------------------------------------------------------------------------
 
-    def granted(self, token: Hashable, lease_id: int, gpus: tuple[int, ...]) -> None:
+    def on_granted(self, token: Hashable, lease_id: int, gpus: tuple[int, ...]) -> None:
         """The scheduler has allocated the actor's resources."""
         actor = self._of_token(token)
         if actor is None:
-            self.raylet.leases.scheduler.end_lease(lease_id)
+            self._leases.scheduler.end_lease(lease_id)
             return
         actor.lease_id = lease_id
         actor.stage = Stage.WAITING
         actor.gpus = gpus
-        key = key_of(actor.environment, gpus)
-        self.raylet.leases.pool.request(token, actor.job_id, dedicated=True, environment=key)
+        key = pool_key(actor.environment, gpus)
+        self._leases.pool.request(token, actor.job_id, dedicated=True, environment=key)
 
-    def end_lease(self, lease_id: int, reason: str) -> None:
+    def revoke_lease(self, lease_id: int, reason: str) -> None:
         """Kills the actor whose lease was revoked. It restarts if its options allow."""
         for actor in list(self.hosted.values()):
             if actor.lease_id == lease_id:
                 self._kill(actor, reason)
 
-    def infeasible(self, token: Hashable, missing: str) -> None:
+    def on_infeasible(self, token: Hashable, missing: str) -> None:
         """The actor can never fit on this node: the GCS must choose another."""
         actor = self._of_token(token)
         if actor is not None:
             self._forget(actor)
-            self._unplaced(actor, missing)
+            self._report_unplaced(actor, missing)
 
-    def served(self, token: Hashable, worker: Worker, client: Client) -> None:
+    def on_worker_found(self, token: Hashable, worker: Worker, client: Client) -> None:
         """The pool has provided a worker."""
         actor = self._of_token(token)
         if actor is None:
-            self.raylet.leases.released(worker.worker_id)
+            self._leases.release_worker(worker.worker_id)
             return
         actor.worker_id = worker.worker_id
         actor.stage = Stage.CREATING
         self._in_worker[worker.worker_id] = actor
         environment = actor.environment
-        if self.raylet.leases.assign(worker, client, actor.lease_id, actor.num_cpus, environment, actor.gpus):
+        if self._leases.assign(worker, client, actor.lease_id, actor.num_cpus, environment, actor.gpus):
             assert environment is not None
-            self.raylet.setups.begin(client, environment, lambda error: self._set_up(actor, client, error))
+            self._setups.begin(client, environment, lambda error: self._on_setup_done(actor, client, error))
         else:
             self._create(actor, client)
 
-    def _create(self, actor: Hosted, client: Client) -> None:
-        client.link.send(CreateActor(actor.actor_id, actor.incarnation, actor.job_id, actor.owner), actor.creation)
+    def _create(self, actor: HostedActor, client: Client) -> None:
+        client.link.send(CreateActor(*actor.token, actor.job_id, actor.owner), actor.creation)
 
-    def _set_up(self, actor: Hosted, client: Client, error: str) -> None:
+    def _on_setup_done(self, actor: HostedActor, client: Client, error: str) -> None:
         """The worker has applied the environment, or failed to (and is killed)."""
         if self.hosted.get(actor.token) is not actor:
             return
@@ -257,16 +255,14 @@ class Actors:
         else:
             self._create(actor, client)
 
-    def _environment_failed(self, actor: Hosted, error: str, client: Client | None = None) -> None:
-        pid, worker_id = (client.pid, client.worker_id.hex()) if client is not None else (0, "")
-        cause = DeathCauseRecord(self.raylet.node_id.hex(), pid, worker_id, what=SETUP, reason=error)
-        self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=False)
+    def _environment_failed(self, actor: HostedActor, error: str, client: Client | None = None) -> None:
+        self._report_died(*actor.token, self._cause(SETUP, error, client), may_restart=False)
 
-    def ready(self, client: Client, message: ActorReady, payload: bytes | bytearray) -> None:
+    def on_ready(self, client: Client, message: ActorReady, payload: bytes) -> None:
         """The constructor has returned or raised."""
         actor = self._in_worker.get(client.worker_id)
         if actor is None or actor.token != (message.actor_id, message.incarnation):
-            log.warning("worker %s says it is an actor that it is not", short(client.worker_id))
+            log.warning("worker %s reports readiness for an actor that it does not host", short(client.worker_id))
             return
         if actor.stage is not Stage.CREATING:
             return
@@ -278,23 +274,20 @@ class Actors:
             actor.stage = Stage.ALIVE
             self._report_alive(actor)
             return
-        cause = DeathCauseRecord(
-            self.raylet.node_id.hex(), client.pid, client.worker_id.hex(), what=actor.class_name,
-            reason=bytes(payload).decode("utf-8", "replace"),
-        )  # fmt: skip
-        self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=False)
-        self.raylet.leases.pool.retire(client.worker_id)  # it exits by itself, which ends its lease
+        cause = self._cause(actor.class_name, payload.decode("utf-8", "replace"), client)
+        self._report_died(*actor.token, cause, may_restart=False)
+        self._leases.pool.retire(client.worker_id)  # it exits by itself, which ends its lease
         self._forget(actor, with_lease=False)
 
-    def _await_arguments(self, actor: Hosted, client: Client) -> None:
+    def _await_arguments(self, actor: HostedActor, client: Client) -> None:
         self._awaiting_arguments[client.worker_id] = self._in_worker.pop(client.worker_id)
-        self.raylet.leases.pool.retire(client.worker_id)
-        self.raylet.leases.scheduler.end_lease(actor.lease_id)
-        self.raylet.leases.settle_soon()
+        self._leases.pool.retire(client.worker_id)
+        self._leases.scheduler.end_lease(actor.lease_id)
+        self._leases.dispatch_soon()
         actor.stage, actor.worker_id, actor.gpus = Stage.QUEUED, b"", ()
         actor.lease_id = client.lease_id = 0
 
-    def worker_gone(self, client: Client) -> int:
+    def on_worker_gone(self, client: Client) -> int:
         """Ends the actor, if any, of a disconnected worker. Returns the longest wait for its exit status, in ms."""
         if (waiting := self._awaiting_arguments.pop(client.worker_id, None)) is not None:
             self._allocate(waiting)
@@ -302,86 +295,85 @@ class Actors:
         if actor is None:
             return CAUSE_WAIT_MS
         self._forget(actor)
-        if actor.moving and (client.goodbye in (None, actor.moving) or client.exit_code):  # else it exited itself
+        if actor.moving and (client.exit_reason in (None, actor.moving) or client.exit_code):  # else it exited itself
             self._report_moved(actor, client)
             return CAUSE_WAIT_MS
         code = client.exit_code
-        left = client.goodbye is not None and not actor.stopping and not code
+        exited = client.exit_reason is not None and not actor.stopping and not code
         wait_ms = CAUSE_WAIT_MS if actor.restartable and not actor.stopping else GONE_WAIT_MS
 
-        def known(record: DeathCauseRecord | None) -> None:
-            cause = with_what(record or DeathCauseRecord(self.raylet.node_id.hex(), client.pid), actor.class_name)
+        def report(record: DeathCauseRecord | None) -> None:
+            cause = record or DeathCauseRecord(self._gcs.node_id.hex(), client.pid)
+            cause = msgspec.structs.replace(cause, what=cause.what or actor.class_name)
             if code and cause.exit_code is None and cause.signal is None:
                 cause = msgspec.structs.replace(cause, exit_code=code)
-            self._report_died(actor.actor_id, actor.incarnation, cause, may_restart=not left)
+            self._report_died(*actor.token, cause, may_restart=not exited)
 
-        self.raylet.deaths.ask(client.worker_id, wait_ms, known)
+        self._exits.wait(client.worker_id, wait_ms, report)
         return wait_ms
 
-    def _of_token(self, token: Hashable) -> Hosted | None:
+    def _of_token(self, token: Hashable) -> HostedActor | None:
         return self.hosted.get(token) if isinstance(token, tuple) else None
 
-    def _host(self, actor: Hosted) -> None:
+    def _host(self, actor: HostedActor) -> None:
         self.hosted[actor.token] = actor
-        self._lives.setdefault(actor.actor_id, {})[actor.incarnation] = actor
+        self._incarnations.setdefault(actor.actor_id, {})[actor.incarnation] = actor
 
-    def _forget(self, actor: Hosted, with_lease: bool = True) -> None:
+    def _forget(self, actor: HostedActor, with_lease: bool = True) -> None:
         if self.hosted.pop(actor.token, None) is not None:
-            lives = self._lives[actor.actor_id]
-            del lives[actor.incarnation]
-            if not lives:
-                del self._lives[actor.actor_id]
+            incarnations = self._incarnations[actor.actor_id]
+            del incarnations[actor.incarnation]
+            if not incarnations:
+                del self._incarnations[actor.actor_id]
         if actor.environment is not None:
-            self.raylet.environments.drop(actor.environment)
+            self._environments.drop(actor.environment)
             actor.environment = None
         if self._in_worker.get(actor.worker_id) is actor:
             del self._in_worker[actor.worker_id]
         for worker_id in [x for x, each in self._awaiting_arguments.items() if each is actor]:
             del self._awaiting_arguments[worker_id]
-            self.raylet.processes.kill(worker_id, "the actor does not start here any more")
+            self._processes.kill(worker_id, "the actor no longer starts on this node")
         if with_lease:
-            scheduler = self.raylet.leases.scheduler
+            scheduler = self._leases.scheduler
             lease_id = scheduler.cancel_dedicated(actor.token)
             if lease_id is not None:
                 scheduler.end_lease(lease_id)
-        self.raylet.leases.settle_soon()
+        self._leases.dispatch_soon()
 
     # --- to the GCS --------------------------------------------------------------------------------------------------
 
-    def _report_alive(self, actor: Hosted) -> None:
-        client = self.raylet.clients.by_id.get(actor.worker_id)
+    def _cause(self, what: str, reason: str, worker: Client | None = None) -> DeathCauseRecord:
+        pid, worker_id = (worker.pid, worker.worker_id.hex()) if worker is not None else (0, "")
+        return DeathCauseRecord(self._gcs.node_id.hex(), pid, worker_id, what=what, reason=reason)
+
+    def _report_alive(self, actor: HostedActor) -> None:
+        client = self._clients.by_id.get(actor.worker_id)
         if client is None:
             return  # already dead; that report follows
 
-        def told(result: Result) -> None:
-            if not result.ok and actor.token in self.hosted and not self.raylet.stopping:
-                self._kill(actor, f"this life of the actor is not wanted ({result.message or result.code})")
+        def on_result(result: Result) -> None:
+            if not result.ok and actor.token in self.hosted and not self._status.stopping:
+                self._kill(actor, f"the GCS rejected this incarnation of the actor ({result.message or result.code})")
 
-        self.raylet.gcs.command(
-            ActorAlive(
-                actor.actor_id, actor.incarnation, client.worker_id, client.endpoint, self.raylet.node_id, client.pid
-            ),
-            told,
-        )
+        alive = ActorAlive(*actor.token, client.worker_id, client.endpoint, self._gcs.node_id, client.pid)
+        self._gcs.command(alive, on_result)
 
     def _report_died(
         self, actor_id: bytes, incarnation: int, cause: DeathCauseRecord, may_restart: bool = True
     ) -> None:
-        self.raylet.gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), _ignored)
+        self._gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), _ignored)
 
-    def _report_moved(self, actor: Hosted, client: Client) -> None:
-        cause = DeathCauseRecord(
-            self.raylet.node_id.hex(), client.pid, client.worker_id.hex(), what=actor.class_name, reason=actor.moving
-        )
+    def _report_moved(self, actor: HostedActor, client: Client) -> None:
+        cause = self._cause(actor.class_name, actor.moving, client)
 
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
-                self._report_died(actor.actor_id, actor.incarnation, cause)
+                self._report_died(*actor.token, cause)
 
-        self.raylet.gcs.command(ActorMoved(actor.actor_id, actor.incarnation, cause), told)
+        self._gcs.command(ActorMoved(*actor.token, cause), on_result)
 
-    def _unplaced(self, actor: Hosted, reason: str) -> None:
-        self.raylet.gcs.command(ActorUnplaced(actor.actor_id, actor.incarnation, self.raylet.node_id, reason), _ignored)
+    def _report_unplaced(self, actor: HostedActor, reason: str) -> None:
+        self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), _ignored)
 
 
 def environment_in(creation: bytes) -> str:

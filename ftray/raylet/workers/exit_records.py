@@ -9,8 +9,7 @@ from __future__ import annotations
 import signal
 from collections import OrderedDict
 from collections.abc import Callable
-
-from msgspec.structs import replace
+from typing import NamedTuple
 
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.raylet.base.clients import Client
@@ -19,36 +18,33 @@ from ftray.wire.reactor import Reactor, Timer
 
 CAUSES_KEPT = 1_000
 
-Told = Callable[[DeathCauseRecord | None], None]
+OnCause = Callable[[DeathCauseRecord | None], None]
 
 
-class _Question:
-    __slots__ = ("callback", "timer")
-
-    def __init__(self, callback: Told) -> None:
-        self.callback = callback
-        self.timer: Timer | None = None
+class _Waiter(NamedTuple):
+    callback: OnCause
+    timer: Timer
 
 
-class Deaths:
+class ExitRecords:
     """Recent death causes and the queries that wait for them. Under the reactor's lock."""
 
     def __init__(self, reactor: Reactor, node_id: bytes) -> None:
         self._reactor = reactor
         self._node = node_id.hex()
-        self._whole: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
+        self._complete: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
         self._partial: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
-        self._questions: dict[bytes, list[_Question]] = {}
+        self._waiters: dict[bytes, list[_Waiter]] = {}
 
-    def link_closed(self, client: Client, what: str, reason: str) -> None:
+    def on_link_closed(self, client: Client, what: str, reason: str) -> None:
         """Records a partial cause: the link has closed, but the exit status is unknown."""
-        if client.worker_id in self._whole:
+        if client.worker_id in self._complete:
             return
-        text = client.goodbye if client.goodbye is not None else f"its connection was closed ({reason})"
+        text = client.exit_reason if client.exit_reason is not None else f"its connection was closed ({reason})"
         record = DeathCauseRecord(self._node, client.pid, client.worker_id.hex(), what=what, reason=text)
         _keep(self._partial, client.worker_id, record)
 
-    def reaped(self, process: Process, what: str) -> None:
+    def on_reaped(self, process: Process, what: str) -> DeathCauseRecord:
         """Records the full cause, once the exit status is known and all output is read."""
         partial = self._partial.pop(process.worker_id, None)
         status = process.status
@@ -61,37 +57,37 @@ class Deaths:
             self._node, process.pid, process.worker_id.hex(), code, signum,
             what or (partial.what if partial is not None else ""), process.stderr_tail(), reason,
         )  # fmt: skip
-        _keep(self._whole, process.worker_id, record)
-        for question in self._questions.pop(process.worker_id, ()):
-            if question.timer is not None:
-                question.timer.cancel()
-            question.callback(record)
+        _keep(self._complete, process.worker_id, record)
+        waiters = self._waiters.pop(process.worker_id, ())
+        for waiter in waiters:
+            waiter.timer.cancel()
+        for waiter in waiters:
+            waiter.callback(record)
+        return record
 
-    def known(self, worker_id: bytes) -> DeathCauseRecord | None:
+    def get(self, worker_id: bytes) -> DeathCauseRecord | None:
         """The cause as known now, possibly partial."""
-        return self._whole.get(worker_id) or self._partial.get(worker_id)
+        return self._complete.get(worker_id) or self._partial.get(worker_id)
 
-    def ask(self, worker_id: bytes, wait_ms: float, callback: Told) -> None:
+    def wait(self, worker_id: bytes, wait_ms: float, callback: OnCause) -> None:
         """Calls back with the full cause, or after `wait_ms` with the partial one or None."""
-        record = self._whole.get(worker_id)
+        record = self._complete.get(worker_id)
         if record is not None:
             callback(record)
             return
-        question = _Question(callback)
-        self._questions.setdefault(worker_id, []).append(question)
 
-        def late() -> None:
-            waiting = self._questions.get(worker_id, [])
-            if question in waiting:
-                waiting.remove(question)
-                if not waiting:
-                    del self._questions[worker_id]
-                callback(self.known(worker_id))
+        def on_timeout() -> None:
+            waiters = self._waiters[worker_id]
+            waiters.remove(waiter)
+            if not waiters:
+                del self._waiters[worker_id]
+            callback(self.get(worker_id))
 
-        question.timer = self._reactor.call_later(wait_ms, late)
+        waiter = _Waiter(callback, self._reactor.call_later(wait_ms, on_timeout))
+        self._waiters.setdefault(worker_id, []).append(waiter)
 
 
-def how(record: DeathCauseRecord) -> str:
+def describe_exit(record: DeathCauseRecord) -> str:
     """For display: 'was killed by SIGKILL', 'exited with code 1', or 'died'."""
     if record.signal is not None:
         try:
@@ -101,9 +97,10 @@ def how(record: DeathCauseRecord) -> str:
     return f"exited with code {record.exit_code}" if record.exit_code is not None else "died"
 
 
-def with_what(record: DeathCauseRecord, what: str) -> DeathCauseRecord:
-    """The record, with `what` filled in if missing."""
-    return replace(record, what=what) if what and not record.what else record
+def describe_death(record: DeathCauseRecord) -> str:
+    """The same, with what the process ran and why it ended."""
+    doing = f" while running {record.what}" if record.what else ""
+    return f"{describe_exit(record)}{doing}" + (f": {record.reason}" if record.reason else "")
 
 
 def _keep(table: OrderedDict[bytes, DeathCauseRecord], worker_id: bytes, record: DeathCauseRecord) -> None:

@@ -1,92 +1,89 @@
-"""Answers liveness queries about this node's drivers and workers, from clients that lost a connection to one.
+"""Answers whether a driver or worker of this node is alive, and how it died, for clients that lost their link to it.
 
-Role: shell, under the reactor's lock. A process is alive until its link closes or the fork server reaps it
-(`raylet.py`). The reply includes the cause of death, if that is known within a moment.
+Role: shell, under the reactor's lock. A process is alive until its link closes or the fork server reaps it. The reply
+includes the cause of death, if that is known within a moment.
 """
 
 from __future__ import annotations
 
-import os
-from typing import TYPE_CHECKING
+from typing import Protocol
+
+from msgspec.structs import asdict
 
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.ownership.failure_detector import Word
-from ftray.raylet.base.clients import Client
-from ftray.raylet.workers.exit_records import how
-from ftray.wire.messages import AskLife, LifeKnown
-from ftray.wire.process_endpoints import place_of
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.workers.exit_records import ExitRecords, describe_death
+from ftray.raylet.workers.processes import Processes
+from ftray.wire.messages import AskDeathCause, AskLife, DeathCauseKnown, LifeKnown
+from ftray.wire.reactor import Reactor
 
 CAUSE_MS = 20
 """The longest wait for the cause. A process is usually reaped a millisecond after its connections close."""
+ASK_CAUSE_MS = 500
+"""The same for `AskDeathCause`."""
 
 
-class Vouching:
-    """Answers liveness queries, and notifies the askers of a later death or successor."""
+class SuccessorTable(Protocol):
+    """The processes that take over the objects of exited owners."""
 
-    def __init__(self, raylet: Raylet) -> None:
-        self._raylet = raylet
-        self._asked: dict[bytes, set[bytes]] = {}
+    endpoints: dict[bytes, str]
+
+    def is_pending(self, worker_id: bytes) -> bool: ...
+
+
+class Liveness:
+    """Answers liveness queries, and notifies their senders of a later death or successor."""
+
+    def __init__(
+        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, processes: Processes,
+        exits: ExitRecords, successors: SuccessorTable,
+    ) -> None:  # fmt: skip
+        self._reactor, self._info, self._status, self._clients = reactor, info, status, clients
+        self._processes, self._exits, self._successors = processes, exits, successors
+        self._watchers: dict[bytes, set[bytes]] = {}
         """Live local process -> the clients to notify when it ends."""
 
-    def asked(self, client: Client, message: AskLife) -> None:
-        """A client has lost a connection to another process."""
-        raylet, worker_id = self._raylet, message.worker_id
-        other = raylet.clients.by_id.get(worker_id)
-        if other is not None and other.link.hung_up:
-            raylet.read_rest(other.link)  # it is dead, but that was not yet noticed
-            other = raylet.clients.by_id.get(worker_id)
-        if other is not None:
-            self._asked.setdefault(worker_id, set()).add(client.worker_id)
-            client.link.send(LifeKnown(worker_id, Word.HERE, endpoint=other.endpoint))
-        elif raylet.heirs.is_coming(worker_id):
-            self._asked.setdefault(worker_id, set()).add(client.worker_id)
-            client.link.send(LifeKnown(worker_id, Word.HERE))
-        elif (endpoint := raylet.heirs.endpoints.get(worker_id)) is not None:
+    def on_ask_life(self, client: Client, message: AskLife) -> None:
+        worker_id = message.worker_id
+        target = self._clients.by_id.get(worker_id)
+        if target is not None and target.link.hung_up:
+            self._reactor.read_rest(target.link)  # it is dead, but that was not yet noticed
+            target = self._clients.by_id.get(worker_id)
+        if target is not None or self._successors.is_pending(worker_id):
+            self._watchers.setdefault(worker_id, set()).add(client.worker_id)
+            client.link.send(LifeKnown(worker_id, Word.HERE, endpoint=target.endpoint if target else ""))
+        elif (endpoint := self._successors.endpoints.get(worker_id)) is not None:
             client.link.send(LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
-        elif raylet.deaths.known(worker_id) is not None or self._is_ours(message.endpoint):
-            self._tell(worker_id, {client.worker_id})
+        elif self._exits.get(worker_id) is not None or self._info.local_socket(message.endpoint):
+            self._report_death(worker_id, {client.worker_id})
         else:
             client.link.send(LifeKnown(worker_id, Word.UNKNOWN))
 
-    def gone(self, client: Client) -> None:
-        """A process of this node is dead."""
-        self.ended(client.worker_id)
+    def on_ask_death_cause(self, client: Client, message: AskDeathCause) -> None:
+        def reply(record: DeathCauseRecord | None) -> None:
+            cause = asdict(record) if record is not None else None
+            client.link.send(DeathCauseKnown(message.request, cause, node_lost=self._status.ending_workers))
 
-    def ended(self, worker_id: bytes) -> None:
-        """The same, by its id."""
-        askers = self._asked.pop(worker_id, None)
-        if askers:
-            self._tell(worker_id, askers)
+        self._exits.wait(message.worker_id, ASK_CAUSE_MS, reply)
 
-    def goes_on(self, worker_id: bytes, endpoint: str) -> None:
-        """Sends a ready successor's endpoint to the clients that asked about its predecessor."""
-        for asker in sorted(self._asked.get(worker_id, ())):
-            link = self._raylet.clients.link_of(asker)
-            if link is not None:
-                link.send(LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
+    def on_death(self, worker_id: bytes) -> None:
+        """A process of this node is dead, and has no successor."""
+        if watchers := self._watchers.pop(worker_id, None):
+            self._report_death(worker_id, watchers)
 
-    def _is_ours(self, endpoint: str) -> bool:
-        """Whether the endpoint belonged to a process of this node."""
-        sockets = os.path.join(self._raylet.info.session_dir, "sockets")
-        return os.path.dirname(place_of(endpoint).socket.removeprefix("unix:")) == sockets
+    def on_successor_ready(self, worker_id: bytes, endpoint: str) -> None:
+        for watcher in sorted(self._watchers.get(worker_id, ())):
+            self._clients.send(watcher, LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
 
-    def _tell(self, worker_id: bytes, askers: set[bytes]) -> None:
-        def known(record: DeathCauseRecord | None) -> None:
-            why = "it is gone"
-            if record is not None:
-                doing = f" while running {record.what}" if record.what else ""
-                why = f"its process, pid {record.pid}, {how(record)}{doing}"
-                why += f": {record.reason}" if record.reason else ""
-            for asker in sorted(askers):
-                link = self._raylet.clients.link_of(asker)
-                if link is not None:
-                    link.send(LifeKnown(worker_id, Word.GONE, why))
+    def _report_death(self, worker_id: bytes, watchers: set[bytes]) -> None:
+        def report(record: DeathCauseRecord | None) -> None:
+            why = f"its process, pid {record.pid}, {describe_death(record)}" if record is not None else "it is gone"
+            for watcher in sorted(watchers):
+                self._clients.send(watcher, LifeKnown(worker_id, Word.GONE, why))
 
-        waits = worker_id in self._raylet.processes.by_id  # a driver is not a child of this node
-        if waits:
-            self._raylet.deaths.ask(worker_id, CAUSE_MS, known)
-        else:
-            known(self._raylet.deaths.known(worker_id))
+        if worker_id in self._processes.by_id:
+            self._exits.wait(worker_id, CAUSE_MS, report)
+        else:  # a driver is not a child of this node
+            report(self._exits.get(worker_id))

@@ -1,7 +1,7 @@
 """The worker pool: assigns workers to requests, and decides how many to keep.
 
-Role: pure. The pool tracks each worker's state, matches requests with idle workers, and says how many to fork and which
-should exit. The shell (`processes.py`) forks and kills. Times are milliseconds of a monotonic clock.
+Role: pure. The pool tracks each worker's state, matches requests with idle workers, and decides how many to fork and
+which should exit. The shell (`processes.py`) forks and kills. Times are milliseconds of a monotonic clock.
 
     STARTING ──registered──► IDLE ──acquire──► BUSY ──release──► IDLE        any ──gone──► forgotten
                               │ ▲                             │ keep
@@ -77,18 +77,18 @@ class Worker:
 
 
 class Request:
-    """A request for a worker of a job and environment, excluding those in `but`."""
+    """A request for a worker of a job and environment, other than those in `excluded`."""
 
-    __slots__ = ("but", "dedicated", "environment", "job_id", "token")
+    __slots__ = ("dedicated", "environment", "excluded", "job_id", "token")
 
     def __init__(
-        self, token: Hashable, job_id: bytes, dedicated: bool, environment: str, but: Collection[bytes]
+        self, token: Hashable, job_id: bytes, dedicated: bool, environment: str, excluded: Collection[bytes]
     ) -> None:
         self.token = token
         self.job_id = job_id
         self.dedicated = dedicated
         self.environment = environment
-        self.but = but
+        self.excluded = excluded
 
 
 class WorkerPool:
@@ -130,7 +130,7 @@ class WorkerPool:
     # --- events from the shell ---------------------------------------------------------------------------------------
 
     def started(self, worker_id: bytes, now_ms: float) -> None:
-        """A fork was asked for."""
+        """A fork was requested."""
         self.workers[worker_id] = Worker(worker_id, now_ms)
         self._starting += 1
 
@@ -164,13 +164,13 @@ class WorkerPool:
     # --- serving -----------------------------------------------------------------------------------------------------
 
     def acquire(
-        self, job_id: bytes, dedicated: bool = False, environment: str = "", but: Collection[bytes] = ()
+        self, job_id: bytes, dedicated: bool = False, environment: str = "", excluded: Collection[bytes] = ()
     ) -> Worker | None:
         """Takes an idle worker for the job and marks it busy; None if there is none."""
         key = (job_id, environment)
-        worker = _last(self._idle.get(key), but) or _last(self._fresh, but)
+        worker = _last(self._idle.get(key), excluded) or _last(self._fresh, excluded)
         if worker is None and self._owners_idle and not dedicated and self._may_use_owners():
-            worker = _last(self._owners_idle.get(key), but)
+            worker = _last(self._owners_idle.get(key), excluded)
         if worker is None:
             return None
         self._take_idle(worker)
@@ -183,11 +183,11 @@ class WorkerPool:
         job_id: bytes,
         dedicated: bool = False,
         environment: str = "",
-        but: Collection[bytes] = (),
+        excluded: Collection[bytes] = (),
     ) -> None:
-        """Queues a request for a worker not in `but`, for `match` to serve. Idempotent per token."""
+        """Queues a request for a worker not in `excluded`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
-            self._requests[token] = Request(token, job_id, dedicated, environment, but)
+            self._requests[token] = Request(token, job_id, dedicated, environment, excluded)
             self._task_requests += not dedicated
 
     def cancel(self, token: Hashable) -> bool:
@@ -203,7 +203,7 @@ class WorkerPool:
         found: list[tuple[Hashable, Worker]] = []
         if self._requests and (self._fresh or self._idle or self._owners_idle):
             for request in list(self._requests.values()):
-                worker = self.acquire(request.job_id, request.dedicated, request.environment, request.but)
+                worker = self.acquire(request.job_id, request.dedicated, request.environment, request.excluded)
                 if worker is not None:
                     self.cancel(request.token)
                     found.append((request.token, worker))
@@ -395,10 +395,10 @@ class WorkerPool:
                 self._task_busy += change
 
 
-def _last(idle: dict[bytes, Worker] | None, but: Collection[bytes]) -> Worker | None:
-    """The most recently idle worker not in `but`."""
+def _last(idle: dict[bytes, Worker] | None, excluded: Collection[bytes]) -> Worker | None:
+    """The most recently idle worker not in `excluded`."""
     if idle:
         for worker_id in reversed(idle):
-            if worker_id not in but:
+            if worker_id not in excluded:
                 return idle[worker_id]
     return None

@@ -4,8 +4,8 @@ Role: shell around `pool.py`. Tracks each process, with its pipes and exit statu
 reaped. It does not know what a worker runs.
 
 Rules: a worker left over from a finished job exits gracefully, so the user's `atexit` functions run. Others are killed
-at once. `on_exit` is called once per process, when it is reaped or the fork server is lost, after all its output is
-read. `on_failed` is called once per failed fork.
+at once. `on_exit` is emitted once per process, when it is reaped or the fork server is lost, after all its output is
+read. `on_fork_failed` is emitted once per failed fork.
 """
 
 from __future__ import annotations
@@ -13,18 +13,19 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+
+import msgspec
 
 from ftray import system
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub, WorkerLogs
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import Forker, TemplateProcess, TemplateSpec
 from ftray.raylet.workers.fork_server import End, Fork, Forked, ForkFailed, Kill, Report
-from ftray.wire.messages import EndInOrder
+from ftray.wire.messages import EndInOrder, LogLines
 from ftray.wire.reactor import Reactor
-
-if TYPE_CHECKING:
-    from ftray.raylet.raylet import Raylet
 
 log = logging.getLogger("ftray.raylet")
 
@@ -64,31 +65,23 @@ class Process:
 
 
 class Processes:
-    """All worker processes of the node, under the reactor's lock."""
+    """All worker processes of the node. `actor_owner(worker_id)` is None for no actor, and empty for a detached one."""
 
     def __init__(
-        self,
-        reactor: Reactor,
-        services: Services,
-        template: TemplateProcess,
-        spec: TemplateSpec,
-        logs: LogHub,
-        make_start: Callable[[bytes], bytes],
-        on_exit: Callable[[Process], None],
-        on_failed: Callable[[bytes, str], None],
-        on_restarted: Callable[[], None],
-        raylet: Raylet,
-    ) -> None:
+        self, reactor: Reactor, services: Services, info: NodeInfo, template: TemplateProcess, spec: TemplateSpec,
+        clients: Clients, logs: LogHub, actor_owner: Callable[[bytes], bytes | None],
+    ) -> None:  # fmt: skip
+        self._reactor, self._info = reactor, info
+        self._clients, self._logs, self.actor_owner = clients, logs, actor_owner
         self.by_id: dict[bytes, Process] = {}
-        self.forker = Forker(reactor, services, spec, template, self._on_report, self._on_lost, on_restarted)
-        self._logs = logs
-        self._make_start = make_start
-        self._on_exit = on_exit
-        self._on_failed = on_failed
-        self._raylet = raylet
+        self.on_exit: Event[[Process]] = Event()
+        self.on_fork_failed: Event[[bytes, str]] = Event()
+        self.on_restarted: Event[[]] = Event()
+        """A new fork server is running."""
+        self.forker = Forker(reactor, services, spec, template, self._on_report, self._on_lost, self.on_restarted.emit)
 
-    def fork(self, worker_id: bytes) -> str:
-        """Requests a worker from the fork server, which must be running. Returns an error text, or ""."""
+    def fork(self, worker_id: bytes, successor: bool = False) -> bool:
+        """Requests a worker from the fork server, which must be running. False if that has failed at once."""
         fds: list[int] = []
         error = ""
         try:
@@ -98,18 +91,22 @@ class Processes:
             error = problem.strerror or str(problem)
         else:
             # Reserve descriptors for unconnected workers; otherwise even runnable work would wait.
-            unconnected = sum(worker_id not in self._raylet.clients.by_id for worker_id in self.by_id)
+            unconnected = sum(worker_id not in self._clients.by_id for worker_id in self.by_id)
             limit = system.descriptor_limit()
             if 0 <= limit <= max(fds) + LINKS * unconnected + DESCRIPTORS_SPARE:
                 error = f"the node may have {limit} files open at a time, which are used up: raise `ulimit -n`"
         if error:
             for fd in fds:
                 system.close(fd)
-            return error
+            self.on_fork_failed.emit(worker_id, error)
+            return False
         out_r, out_w, err_r, err_w = fds
         self.by_id[worker_id] = Process(worker_id, out_r, err_r)
-        self.forker.send(Fork(worker_id, self._make_start(worker_id)), (out_w, err_w))
-        return ""
+        shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
+        start = {name: getattr(self._info, name) for name in shared}
+        start.update(worker_id=worker_id, config=self._reactor.config, heir=successor)
+        self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start)), (out_w, err_w))
+        return True
 
     def kill(self, worker_id: bytes, reason: str) -> bool:
         """Ends the worker and its child processes. False if it is already gone."""
@@ -118,24 +115,35 @@ class Processes:
             return False
         if not process.kill_reason:
             process.kill_reason = reason
-            in_order = self.is_left_over(worker_id)
-            client = self._raylet.clients.by_id.get(worker_id)
-            if in_order and client is not None:
+            gracefully = self.is_left_over(worker_id)
+            client = self._clients.by_id.get(worker_id)
+            if gracefully and client is not None:
                 client.link.send(EndInOrder())
                 client.link.flush()  # must arrive before the signal
-            self.forker.send(End(worker_id) if in_order else Kill(worker_id))
+            self.forker.send(End(worker_id) if gracefully else Kill(worker_id))
         return True
 
     def is_left_over(self, worker_id: bytes) -> bool:
         """Whether the worker's job is over, and it is no detached actor."""
         process = self.by_id.get(worker_id)
-        job = self._raylet.clients.jobs.get(process.logs.job_id) if process and process.logs is not None else None
-        if job is None or not job.ended:
-            return False
-        actor = self._raylet.actors.in_worker(worker_id)
-        return actor is None or bool(actor.owner)
+        job = self._clients.jobs.get(process.logs.job_id) if process and process.logs is not None else None
+        return job is not None and job.ended and self.actor_owner(worker_id) != b""
 
-    def born(self, process: Process, pid: int) -> None:
+    def send_last_output(self, driver: Client) -> None:
+        """Sends an exiting driver its workers' output so far, then an empty message."""
+        workers = [process.logs for process in self.by_id.values() if process.logs is not None]
+        if not self._logs.send_last_output(driver.job_id, workers):
+            driver.link.send(LogLines((), 0))
+
+    def close(self) -> None:
+        """Ends the fork server and all workers, and reads their last output. Call it without the lock."""
+        self.forker.close()
+        with self._reactor.lock:
+            for process in self.by_id.values():
+                if process.logs is not None:
+                    self._logs.finish(process.logs)
+
+    def set_pid(self, process: Process, pid: int) -> None:
         """Records the pid, from the fork server's report or the worker's registration, whichever is first."""
         if not process.pid:
             process.pid = pid
@@ -146,10 +154,10 @@ class Processes:
         if process is None:
             return
         if isinstance(report, Forked):
-            self.born(process, report.pid)
+            self.set_pid(process, report.pid)
         elif isinstance(report, ForkFailed):
-            self._forget_unborn(process)
-            self._on_failed(process.worker_id, report.error)
+            self._forget_unforked(process)
+            self.on_fork_failed.emit(process.worker_id, report.error)
         else:
             self._reaped(process, report.status)
 
@@ -158,9 +166,9 @@ class Processes:
         if process.logs is not None:
             self._logs.finish(process.logs)
         del self.by_id[process.worker_id]
-        self._on_exit(process)
+        self.on_exit.emit(process)
 
-    def _forget_unborn(self, process: Process) -> None:
+    def _forget_unforked(self, process: Process) -> None:
         del self.by_id[process.worker_id]
         system.close(process.out_r)
         system.close(process.err_r)
@@ -168,8 +176,8 @@ class Processes:
     def _on_lost(self, how: str) -> None:
         for process in list(self.by_id.values()):
             if process.pid:
-                process.kill_reason = process.kill_reason or f"its template process {how}"
+                process.kill_reason = process.kill_reason or f"its fork server {how}"
                 self._reaped(process, -9)
             else:
-                self._forget_unborn(process)
-                self._on_failed(process.worker_id, f"the template process {how}")
+                self._forget_unforked(process)
+                self.on_fork_failed.emit(process.worker_id, f"the fork server {how}")

@@ -1,0 +1,163 @@
+"""Describes this node for `ftray status`: its resources, processes, leases, actors and store."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftray import system
+from ftray.gcs.client import GcsClient
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.cluster_demand import ClusterDemand
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
+from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.workers.processes import Processes
+from ftray.scheduling.bundles import BundleToken
+
+
+class LocalStatus:
+    def __init__(
+        self, info: NodeInfo, gcs: GcsClient, clients: Clients, processes: Processes, store: StoreService, pulls: Pulls,
+        leases: Leases, actors: Actors, groups: PlacementGroups, demand: ClusterDemand, supervisor: WorkerSupervisor,
+    ) -> None:  # fmt: skip
+        self._info, self._gcs, self._clients, self._processes = info, gcs, clients, processes
+        self._store, self._pulls, self._leases, self._actors = store, pulls, leases, actors
+        self._groups, self._demand, self._supervisor = groups, demand, supervisor
+
+    def snapshot(self, running: dict[bytes, str]) -> dict[str, Any]:
+        """This node's own status, with the tasks that its workers reported in `running`."""
+        info, scheduler = self._info, self._leases.scheduler
+        return {
+            "node": {
+                "node_id": info.node_id.hex(),
+                "pid": system.getpid(),
+                "head": info.head,
+                "labels": info.labels,
+                "session_dir": info.session_dir,
+                "raylet_endpoint": info.raylet_endpoint,
+                "gcs_endpoints": list(info.gcs_endpoints),
+                "gcs_connected": self._gcs.connected,
+            },
+            "resources": {"total": node_resources(scheduler.total), "available": node_resources(scheduler.available)},
+            "bundles": [
+                {
+                    "group_id": row.group_id.hex(),
+                    "attempt": row.attempt,
+                    "stage": row.stage,
+                    "bundles": {str(index): resources for index, resources in row.bundles.items()},
+                    "reason": row.reason,
+                }
+                for row in self._groups.bundles.rows()
+            ],
+            "workers": self._worker_rows(running),
+            "drivers": [
+                {
+                    "worker_id": client.worker_id.hex(),
+                    "pid": client.pid,
+                    "job_id": client.job_id.hex(),
+                    "entrypoint": client.entrypoint,
+                    "namespace": job.namespace if (job := self._clients.jobs.get(client.job_id)) is not None else "",
+                }
+                for client in self._clients.by_id.values()
+                if client.driver
+            ],
+            "leases": [self._lease_row(row) for row in scheduler.leases()],
+            "demands": [self._demand_row(row) for row in scheduler.demands()],
+            "infeasible": [
+                {
+                    "client": client_id.hex(),
+                    "class_id": class_id,
+                    "name": self._class_name(client_id, class_id),
+                    "missing": text,
+                }
+                for (client_id, class_id), text in self._leases.infeasible.items()
+            ],
+            "waiting_tasks": self._demand.awaiting(),
+            "actors": [
+                {
+                    "actor_id": actor.actor_id.hex(),
+                    "incarnation": actor.incarnation,
+                    "class_name": actor.class_name,
+                    "stage": actor.stage.name,
+                    "job_id": actor.job_id.hex(),
+                    "worker_id": actor.worker_id.hex(),
+                    "stopping": actor.stopping,
+                }
+                for actor in self._actors.hosted.values()
+            ],
+            "store": self._store.usage(),
+            "transfers": self._pulls.usage(),
+        }
+
+    def _worker_rows(self, running: dict[bytes, str]) -> list[dict[str, Any]]:
+        rows = []
+        for worker in self._leases.pool.workers.values():
+            process = self._processes.by_id.get(worker.worker_id)
+            client = self._clients.by_id.get(worker.worker_id)
+            actor = self._actors.in_worker(worker.worker_id)
+            runs = running.get(worker.worker_id)
+            if runs is None:
+                runs = self._supervisor.activity(client) if client is not None else ""
+            rows.append(
+                {
+                    "worker_id": worker.worker_id.hex(),
+                    "pid": process.pid if process is not None else 0,
+                    "state": worker.state.name,
+                    "job_id": worker.job_id.hex(),
+                    "blocked": worker.blocked,
+                    "lease_id": client.lease_id if client is not None else 0,
+                    "running": runs,
+                    "actor_id": actor.actor_id.hex() if actor is not None else "",
+                    "node_id": self._gcs.node_id.hex(),
+                }
+            )
+        return rows
+
+    def _lease_row(self, row: Any) -> dict[str, Any]:
+        lease = self._leases.given.get(row.lease_id)
+        return {
+            "lease_id": row.lease_id,
+            "owner": row.client.hex(),
+            "name": "a placement group"
+            if type(row.token) is BundleToken
+            else self._class_name(row.client, row.class_id),
+            "actor": _actor_id(row.token),
+            "job_id": row.job_id.hex(),
+            "worker_id": lease.worker_id.hex() if lease is not None else "",
+            "resources": dict(row.resources),
+            "blocked": row.blocked,
+            "recalled": row.recalled,
+            "gpus": list(row.gpus),
+        }
+
+    def _demand_row(self, row: Any) -> dict[str, Any]:
+        return {
+            "client": row.client.hex(),
+            "class_id": row.class_id,
+            "name": "a placement group"
+            if type(row.token) is BundleToken
+            else self._class_name(row.client, row.class_id),
+            "actor": _actor_id(row.token),
+            "job_id": row.job_id.hex(),
+            "want": row.want,
+            "held": row.held,
+            "resources": dict(row.resources),
+            "missing": row.missing,
+        }
+
+    def _class_name(self, client_id: bytes, class_id: int) -> str:
+        client = self._clients.owner(client_id)
+        return client.class_names.get(class_id, "") if client is not None else ""
+
+
+def node_resources(amounts: dict[str, float]) -> dict[str, float]:
+    """The amounts without the resources that placement group bundles add."""
+    return {name: amount for name, amount in amounts.items() if "_group_" not in name}
+
+
+def _actor_id(token: Any) -> str:
+    return token[0].hex() if isinstance(token, tuple) and type(token) is not BundleToken else ""

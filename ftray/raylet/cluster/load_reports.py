@@ -1,0 +1,77 @@
+"""Exchanges load reports with the other nodes: after a change, periodically as a heartbeat, and on request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.cluster.peer_queries import PeerQueries
+from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.wire.node_messages import AskLoad, NodeLoad
+from ftray.wire.reactor import Link, Reactor
+
+PERIOD_MS = 300.0
+BATCH_MS = 3.0
+"""The delay before a load change is reported, to batch several."""
+NODES_AT_ONCE = 8
+"""Above this many nodes the delay grows in proportion, so each node receives reports at a constant rate."""
+NAMES_AT_ONCE = 50
+"""The same for the number of resource names; each placement group adds its own."""
+REPLY_MS = 200.0
+
+
+class LoadReports:
+    """`measure(asked)` returns this node's load."""
+
+    def __init__(
+        self, reactor: Reactor, status: NodeStatus, peers: PeerNodes, measure: Callable[[bool], NodeLoad]
+    ) -> None:
+        self._reactor, self._status, self._links, self._measure = reactor, status, peers.inbound, measure
+        self.on_received: Event[[bytes, NodeLoad]] = Event()
+        self.queries = PeerQueries(reactor, peers, always_answered=True)
+        self._send_later = Debounced(reactor, self.send)
+        self._sent: NodeLoad | None = None
+        self._beating = False
+
+    def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
+        """Calls `done` when all peers have processed earlier messages and reported their load, or at the timeout."""
+        self.queries.start(lambda peer: peer.link.send(AskLoad()) if peer.link else None, done, timeout_ms)
+
+    def on_report(self, peer: Peer, message: NodeLoad) -> None:
+        peer.avoidable = message.avoided is not None
+        self.on_received.emit(peer.node_id, message)
+        if message.asked:
+            self.queries.on_reply(peer)
+
+    def on_request(self, link: Link, message: AskLoad) -> None:
+        link.send(self._measure(True))
+
+    def on_hello(self, link: Link, leases: object) -> None:
+        link.send(self._measure(False))
+        if not self._beating:
+            self._beating = True
+            self._reactor.call_later(self._period_ms(), self._beat)
+
+    def on_load_changed(self) -> None:
+        if self._links:
+            names = len(self._sent.total) if self._sent is not None else 0
+            slower = max(1.0, len(self._links) / NODES_AT_ONCE) * max(1.0, names / NAMES_AT_ONCE)
+            self._send_later.schedule(min(BATCH_MS * slower, PERIOD_MS))
+
+    def send(self, heartbeat: bool = False) -> None:
+        """Sends the load to all nodes, if it has changed or as a heartbeat."""
+        load = self._measure(False)
+        if heartbeat or load != self._sent:
+            self._sent = load
+            for link in self._links.values():
+                link.send(load)
+
+    def _period_ms(self) -> float:
+        return min(PERIOD_MS, self._reactor.config.node_late_ms / 3)
+
+    def _beat(self) -> None:
+        self._beating = bool(self._links) and not self._status.stopping
+        if self._beating:
+            self.send(heartbeat=True)
+            self._reactor.call_later(self._period_ms(), self._beat)

@@ -1,0 +1,166 @@
+"""Relays local clients' requests to other nodes (`ClientSays`), and the replies back (`ClientTold`).
+
+Role: shell, under the reactor's lock. Clients talk only to their own node, which also notifies them of suspect and dead
+nodes. A query that cannot reach its node is answered here, or resent after the reconnect.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from msgspec.structs import asdict
+
+from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.ownership.failure_detector import Word
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Event
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.cluster.peer_queries import PeerQueries
+from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.raylet.workers.liveness import Liveness, SuccessorTable
+from ftray.wire import messages as m
+from ftray.wire.node_messages import ClientGone, ClientSays, ClientTold, NodeGone, PeerStates
+from ftray.wire.process_endpoints import place_of
+from ftray.wire.reactor import Reactor
+from ftray.wire.store_messages import ObjectsPrefetched
+
+WORKERS_MAX = 100_000
+"""How many remote workers' nodes are remembered, since a former lease holder may ask how one died."""
+LAST_OUTPUT_MS = 2_000.0
+"""The timeout for an exiting driver's last output; later lines are lost."""
+
+
+class RemoteLeases(Protocol):
+    """The record of local clients' leases on other nodes."""
+
+    def accept_grant(self, node_id: bytes, client: Client, message: m.LeaseGranted) -> bool: ...
+    def on_environment_failed(self, node_id: bytes, client: Client, message: m.LeaseEnvironmentFailed) -> None: ...
+    def write_off(self, worker_id: bytes, lease_id: int) -> None: ...
+
+
+class ClientRelay:
+    def __init__(
+        self, reactor: Reactor, info: NodeInfo, clients: Clients, peers: PeerNodes, liveness: Liveness,
+        successors: SuccessorTable, leases: RemoteLeases,
+    ) -> None:  # fmt: skip
+        self._info, self._clients, self._peers = info, clients, peers
+        self._liveness, self._successors, self._leases = liveness, successors, leases
+        self.on_prefetched: Event[[bytes, Client, ObjectsPrefetched]] = Event()
+        self.output_queries = PeerQueries(reactor, peers, always_answered=False)
+        self._workers: OrderedDict[bytes, bytes] = OrderedDict()
+        """Remote worker that a local client has or had leased -> its node."""
+        self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
+        """By node: (local client, remote process) -> its endpoint."""
+        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.AskDeathCause]] = defaultdict(dict)
+        """By node, then by local client and request."""
+
+    # --- from local clients ------------------------------------------------------------------------------------------
+
+    def on_worker_request(self, local: Callable[[Client, Any], None], client: Client, message: Any) -> None:
+        """Routes a request about a worker to the node that runs or ran it; `local` is this node's handler."""
+        node_id = self._workers.get(message.worker_id)
+        if node_id is None:
+            local(client, message)
+        elif not isinstance(message, m.AskDeathCause):
+            self._peers.send(node_id, ClientSays(client.worker_id, client.job_id, m.encode(message)))
+        elif (peer := self._peers.reachable(node_id)) is not None and peer.link is not None:
+            self._cause_queries[node_id][client.worker_id, message.request] = message
+            self._peers.forward(peer, client, message)
+        else:
+            self._reply_node_lost(node_id, client, message)
+
+    def on_ask_life(self, client: Client, message: m.AskLife) -> None:
+        message.endpoint = self._successors.endpoints.get(message.worker_id, message.endpoint)
+        node_id = place_of(message.endpoint).node_id or self._workers.get(message.worker_id, b"")
+        peer = self._peers.alive.get(node_id)
+        if node_id in self._peers.dead:
+            client.link.send(m.LifeKnown(message.worker_id, Word.GONE, self._peers.dead[node_id]))
+        elif peer is None:
+            self._liveness.on_ask_life(client, message)
+        else:
+            self._liveness_queries[node_id][client.worker_id, message.worker_id] = message.endpoint
+            if peer.link is not None:
+                self._peers.forward(peer, client, message)
+            else:  # its node is not known to be dead
+                client.link.send(m.LifeKnown(message.worker_id, Word.HERE))
+
+    def on_move_seen(self, client: Client, message: m.MoveSeen) -> None:
+        if (peer := self._peers.alive.get(message.from_node)) is not None:
+            self._peers.forward(peer, client, message)
+
+    def request_last_output(self, driver: Client, done: Callable[[], object]) -> None:
+        """Calls `done` when all nodes have sent the output of the driver's workers."""
+        request = m.Unregister("the driver exits")
+        self.output_queries.start(lambda peer: self._peers.forward(peer, driver, request), done, LAST_OUTPUT_MS)
+
+    def on_client_gone(self, client: Client, has_successor: bool) -> None:
+        for queries in self._liveness_queries.values():
+            for key in [key for key in queries if key[0] == client.worker_id]:
+                del queries[key]
+        self._peers.broadcast(ClientGone(client.worker_id, has_successor))
+
+    # --- from other nodes --------------------------------------------------------------------------------------------
+
+    def on_reply(self, peer: Peer, reply: ClientTold, payload: bytes) -> None:
+        client, message, node_id = self._clients.by_id.get(reply.worker_id), m.decode(reply.header), peer.node_id
+        if type(message) is m.LogLines and not message.lines and not message.dropped:
+            self.output_queries.on_reply(peer)
+            return
+        if client is None or isinstance(message, m.LeaseInfeasible):  # demand stays within that node's resources
+            return
+        if isinstance(message, ObjectsPrefetched):
+            self.on_prefetched.emit(node_id, client, message)
+            return
+        if isinstance(message, m.LeaseEnvironmentFailed):
+            self._leases.on_environment_failed(node_id, client, message)
+            return
+        if isinstance(message, m.LeaseGranted):
+            if not self._leases.accept_grant(node_id, client, message):
+                # An unreachable node missed that the class was dropped, and would grant again.
+                self._peers.forward(peer, client, m.LeaseDemand(message.class_id, 0, last=True))
+                self._peers.forward(peer, client, m.ReturnLeases((message.lease_id,)))
+                return
+            self._workers[message.worker_id] = node_id
+            if len(self._workers) > WORKERS_MAX:
+                self._workers.popitem(last=False)
+        elif type(message) is m.LogLines:
+            host = peer.address.rpartition(":")[0]
+            if host != self._info.address.rpartition(":")[0]:
+                message.host = host.removeprefix("tcp:")
+        elif isinstance(message, m.DeathCauseKnown):
+            self._cause_queries[node_id].pop((reply.worker_id, message.request), None)
+        elif isinstance(message, m.LifeKnown) and message.word != Word.HERE:
+            self._liveness_queries[node_id].pop((reply.worker_id, message.worker_id), None)
+        client.link.send(message, payload)
+
+    def on_connected(self, peer: Peer) -> None:
+        for (client_id, worker_id), endpoint in self._liveness_queries[peer.node_id].items():
+            self._peers.forward(peer, self._clients.by_id[client_id], m.AskLife(worker_id, endpoint))
+
+    def on_unreachable(self, peer: Peer) -> None:
+        """Answers the peer's pending death-cause queries, since tasks wait for them before they fail."""
+        for (client_id, _), message in reversed(self._cause_queries.pop(peer.node_id, {}).items()):
+            if client_id in self._clients.by_id:
+                self._reply_node_lost(peer.node_id, self._clients.by_id[client_id], message)
+
+    def on_node_death(self, peer: Peer) -> None:
+        self.on_unreachable(peer)  # before `NodeGone`, whose summary counts these tasks
+        self._liveness_queries.pop(peer.node_id, None)
+        why = self._peers.dead[peer.node_id]
+        self._clients.broadcast(NodeGone(peer.node_id, why, self._successors.endpoints, peer.routine_exit))
+
+    def on_suspects_changed(self) -> None:
+        for client in self._clients.by_id.values():
+            self.send_suspects(client)
+
+    def send_suspects(self, client: Client) -> None:
+        if self._peers.alive and client.wants_peer_states:
+            client.link.send(PeerStates(tuple(self._peers.suspicion.suspects)))
+
+    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.AskDeathCause) -> None:
+        self._leases.write_off(client.worker_id, message.lease_id)
+        why = self._peers.dead.get(node_id, "its node can't be reached")
+        cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
+        client.link.send(m.DeathCauseKnown(message.request, asdict(cause), node_lost=True))

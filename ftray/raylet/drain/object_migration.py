@@ -1,0 +1,110 @@
+"""Moves primary copies off a draining node, and takes them over from other nodes. A shell, under the reactor's lock.
+
+    draining node ──TakeObjects──► another node ──fetches, keeps──► ObjectsTaken
+    draining node ──ObjectsMoved──► their owner ──► MoveSeen: the copy here may go
+
+Rules
+- Requests to owners go through their nodes, and may be delivered twice.
+- An object has moved once its owner knows the new location, so no search is needed afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence, Set
+
+from ftray.ids import short
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Event
+from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.raylet.drain.draining import DrainProgress
+from ftray.raylet.drain.successors import Successors
+from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.remote_copies import RemoteCopies
+from ftray.raylet.objects.store_service import StoreService
+from ftray.scheduling import draining as d
+from ftray.wire.messages import MoveSeen
+from ftray.wire.node_messages import ObjectsTaken, TakeObjects
+from ftray.wire.reactor import Link, Reactor
+from ftray.wire.store_messages import Whereabouts
+
+log = logging.getLogger("ftray.raylet")
+
+RESEND_MS = 1_000.0
+"""The period for resending new locations to an owner that has not replied."""
+
+
+class ObjectMigration:
+    """A `Drainable`."""
+
+    def __init__(
+        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService, pulls: Pulls,
+        copies: RemoteCopies, successors: Successors,
+    ) -> None:  # fmt: skip
+        self._reactor, self._node_id, self._clients, self._peers = reactor, node_id, clients, peers
+        self._store, self._pulls, self._copies, self._successors = store, pulls, copies, successors
+        self.on_refused: Event[[bytes]] = Event()
+        self._unacknowledged: dict[bytes, tuple[bytes, float]] = {}
+        """Moved objects -> their new node, and when their owners were notified."""
+        self._received: dict[bytes, list[bytes]] = {}
+        """Primary copies that this node has taken over, by the draining node that they came from."""
+
+    def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
+        objects = {
+            object_id: d.Primary(size, self._pulls.asked_for(object_id))
+            for object_id, size, owner in self._store.primaries()
+            if owner not in self._clients.by_id and not self._successors.is_pending(owner)  # its new node is unknown
+        }
+        return here._replace(objects=objects)
+
+    def evict(self, effects: Sequence[d.Effect], here: d.Here, progress: DrainProgress) -> None:
+        for effect in effects:
+            if isinstance(effect, d.Send) and (peer := self._peers.alive.get(effect.node_id)) and peer.link:
+                owners = {object_id: owner for object_id, _, owner in self._store.primaries()}
+                objects = {
+                    x: Whereabouts(self._node_id, here.objects[x].size, owners[x], self._store.home_of(owners[x]))
+                    for x in effect.object_ids
+                }
+                peer.link.send(TakeObjects(objects))
+        late_ms = self._reactor.now_ms() - RESEND_MS
+        late: dict[bytes, list[bytes]] = {}
+        for object_id, (node_id, sent_ms) in list(self._unacknowledged.items()):
+            if sent_ms < late_ms:
+                del self._unacknowledged[object_id]  # re-added if the object is still here
+                late.setdefault(node_id, []).append(object_id)
+        for node_id, object_ids in late.items():
+            self._notify_owners(node_id, object_ids)
+
+    def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
+        for object_id, why in message.failed.items():
+            log.warning("object %s was not taken by node %s: %s", object_id.hex(), short(peer.node_id), why)
+            self.on_refused.emit(object_id)
+        self._notify_owners(peer.node_id, message.object_ids)
+
+    def _notify_owners(self, node_id: bytes, object_ids: Iterable[bytes]) -> None:
+        sent = self._copies.announce_primaries(self._node_id, node_id, object_ids)
+        self._unacknowledged.update(dict.fromkeys(sent, (node_id, self._reactor.now_ms())))
+
+    def on_move_seen(self, owner: Client, message: MoveSeen) -> None:
+        for object_id in message.object_ids:
+            self._unacknowledged.pop(object_id, None)
+        self._store.demote(message.object_ids)
+
+    # --- the receiving node ------------------------------------------------------------------------------------------
+
+    def on_take(self, link: Link, message: TakeObjects) -> None:
+        received = self._received.setdefault(link.peer, [])
+
+        def on_fetched(object_id: bytes, error: str) -> None:
+            if error:
+                link.send(ObjectsTaken((), {object_id: error}))
+            else:
+                received.append(object_id)
+                link.send(ObjectsTaken((object_id,)))
+
+        self._pulls.take_over(message.objects, on_fetched)
+
+    def on_node_death(self, peer: Peer) -> None:
+        """A draining node may die before it has notified the owners, who would then never free the copies here."""
+        if received := self._received.pop(peer.node_id, None):
+            self._copies.announce_primaries(peer.node_id, self._node_id, received)

@@ -1,0 +1,177 @@
+"""Moves tasks, actors, bundles and owning workers off a draining node.
+
+Role: shell, under the reactor's lock. At the deadline workers are interrupted, not killed, so that those that own
+objects leave successors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence, Set
+from functools import partial
+
+from ftray.ids import group_among, short
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.drain.draining import DrainProgress
+from ftray.raylet.drain.successors import Successors
+from ftray.raylet.leasing.actors import Actors, HostedActor
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.raylet.leasing.worker_setup import WorkerSetups
+from ftray.raylet.workers.pool import State
+from ftray.raylet.workers.processes import Processes
+from ftray.scheduling import draining as d
+from ftray.scheduling.cluster import ClusterView
+from ftray.scheduling.resources import ResourceSet
+from ftray.wire.messages import ExitWorker, LeaseReclaim, WorkerDoomed
+from ftray.wire.reactor import Reactor
+
+ACK_WAIT_MS = 1_000.0
+"""How long a task's owner may take to acknowledge that its worker will be ended."""
+EXIT_MS = 2_000.0
+"""An interrupted worker is killed after this time."""
+OWNER_EXIT_MS = 30_000.0
+"""Extra time for a worker whose objects others hold. It exits sooner by itself, unless native code holds the GIL."""
+
+
+class WorkerEviction:
+    """A `Drainable`."""
+
+    def __init__(
+        self, reactor: Reactor, status: NodeStatus, clients: Clients, processes: Processes, setups: WorkerSetups,
+        leases: Leases, actors: Actors, groups: PlacementGroups, successors: Successors, view: ClusterView,
+    ) -> None:  # fmt: skip
+        self._reactor, self._status, self._clients, self._processes = reactor, status, clients, processes
+        self._setups, self._leases, self._actors, self._groups = setups, leases, actors, groups
+        self._successors, self._view = successors, view
+        self._why = ""
+        self._marked: set[bytes] = set()
+        """Workers that are interrupted once their lease holders have acknowledged."""
+        self._exiting: dict[bytes, Client] = {}
+        """Workers that were told to exit. A successor has the same id, but is another client."""
+        self._transferring: dict[bytes, Client] = {}
+        """The exiting workers that were idle."""
+
+    def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
+        hosted = self._actors.hosted.values()
+        actors: dict[Hashable, bool] = {
+            actor.token: actor.restartable or not actor.owner or not actor.worker_id
+            for actor in hosted
+            if actor.job_id not in ending_jobs or not actor.owner
+        }
+        owners = {
+            worker.worker_id for worker in self._leases.pool.workers.values()
+            if (worker.owns or worker.state is State.KEEPING)
+            and worker.state is not State.BUSY and worker.job_id not in ending_jobs
+        } | {
+            client.worker_id for client in self._clients.by_id.values()
+            if not client.driver and client.job_id not in ending_jobs and self._is_exiting(client)
+        }  # fmt: skip
+        return here._replace(
+            tasks=[lease.lease_id for lease in self._leases.given.values() if lease.job_id not in ending_jobs],
+            actors=actors,
+            bundles={d.Bundles(*token): busy for token, busy in self._groups.bundles.in_use().items()},
+            owners=sorted(owners | self._successors.pending()),
+            homeless={actor.token for actor in hosted if self._is_unschedulable(actor)},
+        )
+
+    def _is_exiting(self, client: Client) -> bool:
+        """Only a worker's very last message shows whether it needs a successor."""
+        return client.exit_reason is not None or self._exiting.get(client.worker_id) is client
+
+    def _is_unschedulable(self, actor: HostedActor) -> bool:
+        """Whether no other node could host the actor. One in a placement group waits for the group indefinitely."""
+        if not actor.worker_id or group_among(actor.resources) is not None:
+            return False
+        return not self._view.has_place_for(ResourceSet.of(actor.resources), actor.where)
+
+    def evict(self, effects: Sequence[d.Effect], here: d.Here, progress: DrainProgress) -> None:
+        why = self._why = f"its node is drained ({progress.reason})"
+        hosted = self._actors.hosted.values()
+        ending = {each.token for each in effects if isinstance(each, d.MoveActor | d.EndActor)}
+        progress.not_moved += [text for actor in hosted if actor.token in ending and (text := _obstacle(actor, here))]
+        for effect in effects:
+            match effect:
+                case d.AskBack(lease_id):
+                    self._reclaim(lease_id)
+                case d.EndTask(lease_id):
+                    self._end_task(lease_id, progress)
+                case d.MoveActor(token, now) if client := self._actors.begin_move(token, why):
+                    if now or self._setups.is_under_way(client):
+                        self._interrupt(client, why, moves=True)
+                    else:
+                        client.link.send(ExitWorker(why, moves=True))
+                case d.EndActor(token):
+                    reason = f"{why}, and it may not be restarted"
+                    if client := self._actors.begin_move(token, reason):
+                        self._interrupt(client, reason)
+                case d.GiveBack(bundles):
+                    self._groups.return_bundles(bundles.group_id, bundles.attempt, why)
+                case d.HandOver(worker_id, now):
+                    self._transfer_ownership(worker_id, now)
+        progress.staying = [text for actor in hosted if not actor.moving and (text := _obstacle(actor, here))]
+
+    def on_successor_ready(self, worker_id: bytes, endpoint: str) -> None:
+        if self._status.draining:  # the drain began after the successor was requested
+            self._transfer_ownership(worker_id, now=False)
+
+    def _transfer_ownership(self, worker_id: bytes, now: bool) -> None:
+        """Makes a worker leave a successor on another node; `now`: without waiting for its tasks."""
+        client = self._clients.by_id.get(worker_id)
+        if client is None or client.exit_reason is not None:
+            return
+        if not self._is_exiting(client) or (now and self._transferring.get(worker_id) is client):
+            self._exiting[worker_id] = self._transferring[worker_id] = client
+            client.link.send(ExitWorker(self._why, moves=True, now=now))
+
+    def _interrupt(self, client: Client, why: str, moves: bool = False) -> None:
+        """Makes a worker abandon what it runs, transfer ownership and exit. It is killed if that takes too long.
+        `moves`: it is an actor that restarts on another node."""
+        if self._setups.is_under_way(client):
+            self._processes.kill(client.worker_id, why)
+            return
+        self._exiting[client.worker_id] = client
+        client.link.send(ExitWorker(why, moves=moves, now=True))
+        self._reactor.call_later(EXIT_MS, partial(self._on_exit_timeout, client, why, spare_owner=True))
+
+    def _on_exit_timeout(self, client: Client, why: str, spare_owner: bool = False) -> None:
+        if client.gone:
+            return
+        worker = self._leases.pool.workers.get(client.worker_id)
+        if spare_owner and worker is not None and worker.owns:
+            self._reactor.call_later(OWNER_EXIT_MS, partial(self._on_exit_timeout, client, why))
+        else:
+            self._processes.kill(client.worker_id, why)
+
+    def _reclaim(self, lease_id: int) -> None:
+        lease = self._leases.given[lease_id]
+        worker = self._clients.by_id.get(lease.worker_id)
+        if worker is None or self._setups.is_under_way(worker):
+            self._leases.revoke(lease, self._why)  # its owner does not have it yet
+        else:
+            self._clients.send(lease.client_id, LeaseReclaim(lease_id))
+
+    def _end_task(self, lease_id: int, progress: DrainProgress) -> None:
+        lease = self._leases.given[lease_id]
+        self._marked.add(lease.worker_id)
+        if not lease.retriable and self._clients.owner(lease.client_id) is not None:
+            progress.not_moved.append(f"a task in worker {short(lease.worker_id)}, which may not be retried")
+        self._clients.send(lease.client_id, WorkerDoomed(lease.worker_id, self._why, drained=True))
+        self._reactor.call_later(ACK_WAIT_MS, partial(self.interrupt_marked, lease.worker_id))
+
+    def interrupt_marked(self, worker_id: bytes) -> None:
+        """The worker's lease holder has acknowledged, or is late."""
+        if worker_id in self._marked:
+            self._marked.discard(worker_id)
+            self._leases.pool.retire(worker_id)
+            if (client := self._clients.by_id.get(worker_id)) is not None:
+                self._interrupt(client, self._why)
+
+
+def _obstacle(actor: HostedActor, here: d.Here) -> str:
+    """For display; empty if the actor can move, or ends with its driver."""
+    movable = here.actors.get(actor.token)
+    if movable is None or (movable and actor.token not in here.homeless):
+        return ""
+    why = "no other node could host" if movable else "may not be restarted"
+    return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"

@@ -1,0 +1,97 @@
+"""Handles the death of workers, and their failure to start: frees what they held, and reports the cause.
+
+Role: shell, under the reactor's lock. A worker's link may close before or after the fork server reaps it.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import DeathCauseRecord, WorkerDied
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Event
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.workers.exit_records import ExitRecords, describe_death, describe_exit
+from ftray.raylet.workers.pool import FAILURES_MAX
+from ftray.raylet.workers.processes import Process, Processes
+from ftray.wire.reactor import Reactor
+
+log = logging.getLogger("ftray.raylet")
+
+LINGER_MS = 50
+"""A process whose link has closed, but which is still there after this time, is killed."""
+
+
+class WorkerSupervisor:
+    def __init__(
+        self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, processes: Processes,
+        exits: ExitRecords, leases: Leases, actors: Actors,
+    ) -> None:  # fmt: skip
+        self._reactor, self._status, self._gcs, self._clients = reactor, status, gcs, clients
+        self._processes, self._exits, self._leases, self._actors = processes, exits, leases, actors
+        self.on_start_failures: Event[[list[str]]] = Event()
+        """Workers keep dying before they register. The first line is a summary."""
+        self.on_reaped: Event[[bytes]] = Event()
+        """The worker's id can be used again."""
+
+    def activity(self, client: Client) -> str:
+        """For errors and status: the actor's class, or the task's name if known."""
+        if client.driver:
+            return "driver"
+        actor = self._actors.in_worker(client.worker_id)
+        if actor is not None:
+            return actor.class_name
+        process = self._processes.by_id.get(client.worker_id)
+        marked = process.running() if process is not None and client.lease_id else ""
+        return client.running or marked or self._leases.task_name(client)
+
+    def on_worker_gone(self, client: Client, activity: str, has_successor: bool) -> None:
+        """Reports the death to the GCS if the worker served a job, since it may own actors and objects. For an actor,
+        `Actors` reports first."""
+        worker_id, node_id = client.worker_id, self._gcs.node_id
+        wait_ms = self._actors.on_worker_gone(client)
+        self._leases.on_worker_gone(worker_id, client)
+
+        def report(record: DeathCauseRecord | None) -> None:
+            cause = record or DeathCauseRecord(node_id.hex(), client.pid, worker_id.hex(), what=activity)
+            self._gcs.command(WorkerDied(worker_id, node_id, cause), lambda result: None)
+
+        if client.job_id and not has_successor:
+            self._exits.wait(worker_id, wait_ms, report)
+        self._reactor.call_later(LINGER_MS, partial(self._kill_lingering, client, self._processes.by_id.get(worker_id)))
+
+    def _kill_lingering(self, client: Client, process: Process | None) -> None:
+        same = process is not None and self._processes.by_id.get(client.worker_id) is process
+        if same and not self._status.stopping:  # a worker that announced its exit may just be slow: keep its reason
+            self._processes.kill(client.worker_id, client.exit_reason or "its connection to the node was closed")
+
+    def on_process_exit(self, process: Process) -> None:
+        client = self._clients.by_id.get(process.worker_id)
+        activity = ""
+        if client is not None:
+            self._reactor.read_rest(client.link)
+            activity = self.activity(client)
+            if not process.kill_reason and process.status == 0:
+                process.kill_reason = client.exit_reason or ""
+        record = self._exits.on_reaped(process, activity)
+        log.info("worker pid %d %s", process.pid, describe_death(record))
+        if client is not None:
+            self._reactor.drop(client.link, "its process has ended")
+        elif self._leases.on_worker_gone(process.worker_id, None):
+            self._report_failures(f"ended before they had registered ({describe_exit(record)})", process.stderr_tail())
+        self.on_reaped.emit(process.worker_id)
+
+    def on_fork_failed(self, worker_id: bytes, error: str) -> None:
+        log.error("cannot start a worker: %s", error)
+        if self._leases.on_worker_gone(worker_id, None):
+            self._report_failures(f"could not be started ({error})", [])
+        self.on_reaped.emit(worker_id)
+
+    def _report_failures(self, outcome: str, stderr: list[str]) -> None:
+        text = f"workers do not start: {FAILURES_MAX} in a row {outcome}"
+        log.error("%s", text)
+        self.on_start_failures.emit([text, *(f"    {line}" for line in stderr)])
