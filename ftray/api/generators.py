@@ -204,11 +204,11 @@ def _wake_future(event: asyncio.Future[None]) -> None:
 class NextItem:
     """An object that need not exist yet, for `ObjectPlane.wait`."""
 
-    __slots__ = ("_core", "_id")
+    __slots__ = ("_id", "_objects")
 
     def __init__(self, object_id: bytes, core: Core) -> None:
         self._id = object_id
-        self._core = core
+        self._objects = core.objects
 
 
 def wait_mixed(

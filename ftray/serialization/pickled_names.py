@@ -17,6 +17,7 @@ PICKLED_AS = {
     "ftray.serialization.pickler": "ftray.worker.pickler",
     "ftray.serialization.by_value": "ftray.worker.by_value",
     "ftray.serialization.deferred_names": "ftray.worker.late_names",
+    "ftray.worker.rpc.function_table": "ftray.worker.exports",
     "ftray.worker.objects.refs": "ftray.worker.refs",
     "ftray.worker.submission.streams": "ftray.worker.streams",
     "ftray.worker.submission.ownership_transfer": "ftray.worker.succession",

@@ -16,6 +16,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.tables import Code
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
+from ftray.serialization.pickled_names import stable_name
 from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.gcs_access import GcsAccess
@@ -40,6 +41,7 @@ ASK_SUBMITTER_MS = 100.0
 """How long a worker waits for the GCS alone."""
 
 
+@stable_name
 class Refused(NamedTuple):
     """Stored in the GCS in place of a function that it refused."""
 
