@@ -89,7 +89,7 @@ class Spreading(RuleBasedStateMachine):
         sent = theirs[arrival.have : arrival.have + count]
         if not sent or count > SIZE - arrival.have:
             for wrong in (0, SIZE - arrival.have + 1):
-                with pytest.raises(ValueError, match="a piece of"):
+                with pytest.raises(ValueError, match="a chunk of"):
                     arrival.received(wrong)
             return
         arrival.received(len(sent))

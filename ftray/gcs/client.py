@@ -207,7 +207,7 @@ class GcsClient:
     def add_watch_key(self, watch: Watch, key: bytes) -> None:
         """Adds a key to a watch that was made with keys."""
         if watch.keys is None:
-            raise ValueError("this watch is of whole tables: it hears of all keys already")
+            raise ValueError("this watch covers whole tables, so keys can't be added or removed")
         if key in watch.keys:
             return
         watch.keys.add(key)
@@ -320,7 +320,7 @@ class GcsClient:
     def unavailable(self) -> GcsUnavailableError:
         """The error for a GCS timeout. It names each endpoint and its failure."""
         tried = "; ".join(f"{endpoint}: {self.failures.get(endpoint, 'no answer yet')}" for endpoint in self.endpoints)
-        return GcsUnavailableError(f"the GCS does not answer ({tried}): tasks that run already go on")
+        return GcsUnavailableError(f"the GCS does not answer ({tried}): running tasks continue")
 
     def close(self) -> None:
         """Closes the client. Pending requests fail with `session_expired`: their outcome is unknown."""
@@ -330,7 +330,7 @@ class GcsClient:
         self._links.close()
         commands, self._commands = self._commands, deque()
         reads, self._reads = self._reads, {}
-        text = "the client was closed before the answer came"
+        text = "the client was closed before the reply arrived"
         for _, callback in commands:
             self._call(callback, Result(Code.SESSION_EXPIRED, text, self.revision))
         for read in reads.values():

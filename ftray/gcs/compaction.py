@@ -315,7 +315,7 @@ class Compaction:
         while self._copied_offset - start < at_least_bytes:
             body = self._journal.frame_body_at(self._copied_offset)
             if body is None:
-                raise OSError(errno.EIO, f"what is at byte {self._copied_offset} can't be read back")
+                raise OSError(errno.EIO, f"the frame at byte {self._copied_offset} is damaged")
             bodies.append(body)
             size += len(body)
             self._copied_offset += FRAME_HEAD_BYTES + len(body)

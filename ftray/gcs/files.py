@@ -208,7 +208,7 @@ class OsFiles:
             os.close(fd)
             journal = path.with_name(path.name.removesuffix(".lock"))
             raise JournalLockedError(
-                f"the journal {journal} is open in another process ({error}): is this head running already?"
+                f"the journal {journal} is open in another process ({error}): is this head already running?"
             ) from None
         except OSError as error:
             os.close(fd)

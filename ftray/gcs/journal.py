@@ -65,21 +65,21 @@ from ftray.gcs.sync_policy import SyncPolicy
 _CHUNK_BYTES = 1 << 20
 
 _NO_LOCKS = (
-    "locks keep two heads from writing one journal: start this head with a directory on a local disk, or mount that "
+    "locks prevent two heads from writing one journal: start this head with a directory on a local disk, or mount that "
     "one with locks"
 )
 _OPEN_REMEDIES = {
-    errno.EACCES: "let it belong to the user that runs this head",
-    errno.EPERM: "let it belong to the user that runs this head",
+    errno.EACCES: "change its owner to the user that runs this head",
+    errno.EPERM: "change its owner to the user that runs this head",
     errno.EROFS: "mount that disk for writing, or start this head with another directory",
-    errno.ENOSPC: "make room on the disk",
-    errno.EDQUOT: "make room on the disk, or have the quota raised",
+    errno.ENOSPC: "free some disk space",
+    errno.EDQUOT: "free some disk space, or raise the quota",
     errno.ENOTDIR: "a part of that path is a file: start this head with a directory",
-    errno.EEXIST: "a part of that path is a file, or a link to what is not there: start this head with a directory",
-    errno.EISDIR: "a directory lies where the file should be: move it away, or start this head with another directory",
+    errno.EEXIST: "a part of that path is a file, or a dangling link: start this head with a directory",
+    errno.EISDIR: "the path is a directory: move it away, or start this head with another directory",
     errno.ELOOP: "it is a symbolic link, which the first compaction would replace: link the directory instead",
-    errno.ESPIPE: "something that is no file lies there: move it away",
-    errno.ENXIO: "something that is no file lies there: move it away",
+    errno.ESPIPE: "the path is not a regular file: move it away",
+    errno.ENXIO: "the path is not a regular file: move it away",
     errno.ENOLCK: _NO_LOCKS,
     errno.ENOSYS: _NO_LOCKS,
     errno.EOPNOTSUPP: _NO_LOCKS,
@@ -167,7 +167,7 @@ class Journal:
             return cls(target, cluster_id, replica_id, fsync, lock_fd, files, now_ms)
         except OSError as error:
             raise JournalOpenError(
-                f"the journal {target} can't be opened or made: {error.strerror or error}"
+                f"the journal {target} can't be opened or created: {error.strerror or error}"
                 f"{f' ({error.filename})' if error.filename not in (None, str(target)) else ''}; "
                 f"{_OPEN_REMEDIES.get(error.errno or 0, 'check the directory and its disk')}"
             ) from error
@@ -203,7 +203,7 @@ class Journal:
             raise JournalClosedError(f"the journal {self.path} is closed")
         end = self.files.size(file.fd)
         if end < file.initial_bytes:
-            raise self._corrupt(end, f"it was made with {file.initial_bytes} bytes and has fewer")
+            raise self._corrupt(end, f"it is shorter than the {file.initial_bytes} bytes that it was created with")
         offset, sequence, sealed = HEADER_BYTES, 0, False
         while offset < end:
             frame = self._read_frame(file, offset, end)
@@ -249,8 +249,9 @@ class Journal:
             )
         if header.replica_id != self.replica_id and not any_replica:
             raise JournalIdentityError(
-                f"the journal {self.path} belongs to replica {header.replica_id.hex()}, not to {self.replica_id.hex()}:"
-                " a head must not come back with another head's disk; replace it (ftray heads replace)"
+                f"the journal {self.path} belongs to replica {header.replica_id.hex()}, not to "
+                f"{self.replica_id.hex()}: a head must not restart with another head's disk; replace it (ftray heads "
+                "replace)"
             )
         self.replica_id = header.replica_id
         self._file = _File(fd, zlib.crc32(header.salt), header.initial_bytes, 0, 0)
@@ -275,7 +276,7 @@ class Journal:
     def _truncate_tail(self, file: _File, offset: int, end: int) -> None:
         """Truncates the bad tail of the file, after checking that none of it was acknowledged."""
         if offset < file.initial_bytes:
-            raise self._corrupt(offset, "a bad frame that was there when the file was made")
+            raise self._corrupt(offset, "a bad frame in the data that the file was created with")
         later = self._find_frame(file, offset + 1, end)
         if later is not None:
             raise self._corrupt(offset, f"a bad frame, though the one at byte {later} is good")
@@ -283,10 +284,12 @@ class Journal:
             self.files.ftruncate(file.fd, offset)
             self._make_durable(file.fd)
         except OSError as error:
-            raise JournalWriteError(f"the unfinished end of journal {self.path} can't be cut off: {error}") from error
+            raise JournalWriteError(
+                f"the incomplete tail of journal {self.path} can't be truncated: {error}"
+            ) from error
         self.note = (
-            f"the journal {self.path} ended in an unfinished write, which was never acknowledged: "
-            f"{end - offset} bytes from byte {offset} on were cut off"
+            f"the journal {self.path} ended in an unfinished write, which was never acknowledged: {end - offset} bytes "
+            f"from byte {offset} on were truncated"
         )
 
     def _find_frame(self, file: _File, start: int, end: int) -> int | None:
@@ -519,7 +522,7 @@ class Journal:
                     partial(files.sync_directory, directory), partial(files.begin_sync_directory, directory)
                 )
         except OSError as error:
-            self._fail(f"given its name ({error})", error)
+            self._fail(f"renamed durably ({error})", error)
         if self._syncing is None:
             self._close_replaced(files.close if wait else files.close_later)
 
@@ -528,17 +531,17 @@ class Journal:
         try:
             self.files.ftruncate(file.fd, file.size_bytes)
         except OSError:
-            self._fail(f"written ({error}) nor cut back to what it was", error)
+            self._fail(f"written ({error}) nor rolled back", error)
         self._file = file._replace(sealed=False)
         raise JournalWriteError(
-            f"the journal {self.path} could not be written ({error}): nothing of the batch took effect; "
-            "make room on the disk"
+            f"the journal {self.path} could not be written ({error}): nothing of the batch took effect; free some disk "
+            "space"
         ) from error
 
     def _fail(self, what: str, error: OSError) -> NoReturn:
         self._release()
         raise JournalFailedError(
-            f"the journal {self.path} could not be {what}, so nobody knows what is on the disk: check it, then start "
+            f"the journal {self.path} could not be {what}, so its state on disk is unknown: check the disk, then start "
             "this head again, or replace it (ftray heads replace)"
         ) from error
 

@@ -82,7 +82,7 @@ def encode_header(cluster_id: bytes, replica_id: bytes, salt: bytes, initial_byt
 def decode_header(data: bytes) -> Header | str:
     """The header, or an error description. The caller checks version and ids."""
     if len(data) < HEADER_BYTES:
-        return "the header is cut short"
+        return "the header is truncated"
     header = Header(*_HEADER.unpack(data))
     if header.magic != MAGIC:
         return f"it begins with {header.magic!r} instead of {MAGIC!r}"
@@ -140,7 +140,7 @@ def decode_records(body: bytes) -> Iterator[Record]:
     position, size = 0, len(body)
     while position < size:
         if size - position < _RECORD.size:
-            raise ValueError("a record is cut short inside a good frame")
+            raise ValueError("a record is truncated inside a good frame")
         length, kind, term, index = _RECORD.unpack_from(body, position)
         position += _RECORD.size
         if length > size - position:

@@ -206,7 +206,7 @@ class _Probe:
         if done is not None:
             self._timer.cancel()
             if self._link is not None:
-                self._link.close("it was only a probe")
+                self._link.close("the probe is complete")
             done(self._probe, found)
 
     def _on_open(self, link: Link) -> None:

@@ -144,12 +144,12 @@ class HeadLinks:
         self._client_id = client_id
         self._stop_search()
         if self.link is not None:
-            self._reactor.drop(self.link, "this client has taken a new id")
+            self._reactor.drop(self.link, "this client has a new id")
 
     def redirect(self, link: Link, hint: str) -> None:
         """The head has refused a command because it does not lead. Moves to the one that it names, or to the next."""
         self.search.on_follower(hint, ())
-        self.on_closed(link, f"it does not lead (it names {hint or 'nobody'})")
+        self.on_closed(link, f"it is not the leader (its leader is {hint or 'nobody'})")
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class HeadLinks:
             self._silent_since_ms = NEVER_MS
         else:
             self._silent_since_ms = min(self._silent_since_ms, now_ms)
-            self.failures[link.peer] = f"it has said nothing for {now_ms - self._ping_sent_ms:.0f} ms"
+            self.failures[link.peer] = f"it has not responded for {now_ms - self._ping_sent_ms:.0f} ms"
             self._search()
 
     def wait_for_answer(self) -> None:
@@ -358,7 +358,7 @@ class HeadLinks:
             self._drop_probe(endpoint, role.reason)
         elif expired:
             self._timeouts.on_probe_timeout()
-            self._drop_probe(endpoint, f"it has said nothing for {now_ms - probe.started_ms:.0f} ms")
+            self._drop_probe(endpoint, f"it has not responded for {now_ms - probe.started_ms:.0f} ms")
 
     def _is_better(self, probe: _Probe, now_ms: float) -> bool:
         """Whether an open probe that has not found the leader should still replace the link."""
@@ -395,4 +395,4 @@ class HeadLinks:
     def _stop_search(self) -> None:
         self._cancel_search_timer()
         while self._probes:
-            self._probes.popitem()[1].link.close("the search for the leader is over")
+            self._probes.popitem()[1].link.close("the leader search has ended")

@@ -97,11 +97,11 @@ class RaftHost:
         path = Path(directory)
         if files.exists(path / JOURNAL_NAME):
             raise MembershipMismatchError(
-                f"the directory {path} is that of a head that is alone in its cluster: it can't become one of several. "
-                "Start this head with another directory"
+                f"the directory {path} belongs to a single-head cluster, which can't become a multi-head one. Start "
+                "this head with another directory"
             )
         if not heads and not files.exists(path / HEADS_JOURNAL_NAME):
-            raise MembershipMismatchError(f"the directory {path} knows no heads: say which there are (--heads)")
+            raise MembershipMismatchError(f"the directory {path} has no membership: list the heads (--heads)")
         journal = Journal.open(
             path / HEADS_JOURNAL_NAME, reactor.cluster_id if cluster_id is None else cluster_id, replica_id,
             fsync=fsync, files=files, now_ms=reactor.now_ms,
@@ -207,7 +207,7 @@ class RaftHost:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is not RaftPacket:
-            raise ProtocolError(f"{type(message).__name__} is not what heads say to each other")
+            raise ProtocolError(f"{type(message).__name__} is not a valid message between heads")
         if self.replica.link_message(link, payload):
             self.server.wake()
         if self.replica.members is not self._dials_checked_at:
@@ -287,7 +287,7 @@ class HeadAdmin:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is not ToolQuery:
-            raise ProtocolError(f"a head takes no {type(message).__name__} from a tool")
+            raise ProtocolError(f"a head does not accept {type(message).__name__} from a CLI client")
         request = message.request
         if message.what in OF_NODE and (handler := self._host.other_tools(link)) is not None:
             link.handler = handler
@@ -339,7 +339,7 @@ class HeadAdmin:
             replica.remove_head(old, lambda result: self._changed(link, query.request, result))
             host.server.wake()
         else:
-            raise ValueError(f"{query.what!r} is no query to a head: ask for heads, add, remove or transfer")
+            raise ValueError(f"{query.what!r} is not a head query: use heads, add, remove or transfer")
 
     def _member(self, text: str) -> bytes:
         """Finds a member by endpoint or id prefix. Of two at one endpoint, prefers the voter."""
@@ -349,7 +349,7 @@ class HeadAdmin:
             found = [each for each in found if each.voter] or found
         ids = {each.replica_id for each in found}
         if len(ids) != 1:
-            raise ValueError(f"{text!r} names {len(ids) or 'none'} of the heads, which are {show(members)}")
+            raise ValueError(f"{text!r} matches {len(ids) or 'none'} of the heads, which are {show(members)}")
         member = find(members, ids.pop())
         assert member is not None
         return member.replica_id
@@ -374,5 +374,5 @@ class HeadAdmin:
 def _text(query: ToolQuery, name: str, default: str | None = None) -> str:
     value = query.arguments.get(name, default)
     if not isinstance(value, str):
-        raise ValueError(f"{query.what} needs {name!r}, a text")
+        raise ValueError(f"{query.what} needs {name!r}, a string")
     return value

@@ -244,7 +244,7 @@ class SingleReplica:
         if the disk failed: the replica is closed, and the commands fail with `not_leader`.
         """
         if self._busy:
-            raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
+            raise RuntimeError("flush inside a callback of the replica: call only propose; the next flush runs it")
         try:
             if self._journal is not None:
                 self._advance(self._journal)
@@ -269,7 +269,7 @@ class SingleReplica:
                 self._written = self._write(journal, [request for request, _ in batch])
             except JournalWriteError as error:
                 log.error("%s", error)
-                self._fail_batch(Code.UNAVAILABLE, f"the command was not carried out: {error}")
+                self._fail_batch(Code.UNAVAILABLE, f"the command was not executed: {error}")
                 continue
             if not journal.busy:
                 self._finish_batch()

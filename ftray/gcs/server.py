@@ -215,7 +215,7 @@ class GcsServer:
             former = self._nodes.get(message.node_id)
             self._nodes[message.node_id] = link
             if former is not None:
-                former.close("the node has connected anew")
+                former.close("the node has reconnected")
                 self._forget(former)
             if self._leader is not None:
                 self._leader.on_node_connected(message.node_id)
@@ -266,7 +266,7 @@ class GcsServer:
 
     def _on_heartbeat(self, link: Link, client: Client, message: GcsHeartbeat) -> None:
         if message.node_id != client.node_id:
-            raise ProtocolError("a heartbeat for another node than the one that this link is of")
+            raise ProtocolError("a heartbeat for a node that this link does not belong to")
         leader = self._leader
         if leader is None or leader.on_heartbeat(client.node_id, message.available, message.avoided):
             if self.loads.get(client.node_id) != message.available:

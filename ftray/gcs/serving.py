@@ -92,7 +92,7 @@ class ReadService:
 
     def _defer(self, link: Link, seen: int, message: GcsRead | GcsWatch | GcsUnwatch) -> None:
         if not self._deferred.add(seen, link, message):
-            raise ProtocolError(f"more than {DEFERRED_MAX} questions wait for this head to get as far as their client")
+            raise ProtocolError(f"more than {DEFERRED_MAX} requests wait for this head to catch up with their client")
 
     def answer_deferred(self) -> None:
         """Answers the held requests that the state has caught up with."""
@@ -190,7 +190,7 @@ class ReadService:
         payload = encode_changes(rows, whole)
         revision, limit = self._replica.state.revision, self._bytes_max()
         if len(payload) > limit + 65536:  # room for a maximum-size value and its framing
-            text = f"the answer takes {len(payload)} bytes, more than the limit of {limit}: read single keys"
+            text = f"the reply takes {len(payload)} bytes, more than the limit of {limit}: read single keys"
             link.send(GcsResult(request, revision, Code.TOO_LARGE.value, text))
             return
         link.send(GcsResult(request, revision), payload)

@@ -152,7 +152,7 @@ class Lives:
         if suspect.refusals and suspect.word is Word.UNKNOWN:
             self._declare_dead(worker_id, f"its process is gone ({suspect.why})")
         elif suspect.refusals > REFUSALS_MAX and suspect.word is Word.HERE:
-            self._declare_dead(worker_id, "its process is there, but takes no connections any more")
+            self._declare_dead(worker_id, "its process is running, but no longer accepts connections")
         elif suspect.word is not None:
             self.effects.append(TryAgain(worker_id))
 

@@ -46,7 +46,9 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     if task.actor is not None:
         what = f"{task.actor.name}.{task.method}"
         if task.actor.state == DEAD:
-            error = ObjectReconstructionFailedError(name, f"{why}; {what} made it, and the actor is dead", node_id=node)
+            error = ObjectReconstructionFailedError(
+                name, f"{why}; {what} created it, and the actor is dead", node_id=node
+            )
             error.__cause__ = ActorDiedError("", actor_id=task.actor.actor_id.hex(), class_name=task.actor.name)
             return error
     if task.has_node_retry:
@@ -54,9 +56,9 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     runs = task.last_attempt + 1 - task.unstarted
     if runs == 1 and task.node_retries_left is None:
         option = "max_task_retries" if task.actor is not None else "max_retries"
-        text = f"{why}; {what} made it, which may not run twice ({option} is 0)"
+        text = f"{why}; {what} created it and may not run twice ({option} is 0)"
         return ObjectReconstructionFailedError(name, text, node_id=node)
-    text = f"{why}; {what} made it, which has run {runs} times"
+    text = f"{why}; {what} created it and has run {runs} times"
     text += "" if task.node_retries_left is None else " (the limit is the setting task_node_retries)"
     return ObjectReconstructionFailedMaxAttemptsExceededError(name, text, node_id=node)
 

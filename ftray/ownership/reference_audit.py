@@ -57,7 +57,7 @@ def audit(
         raise AssertionError("the index of receivers names replies that are not handed off")
     for key, wait in waits.items():
         if wait.remaining != waiting[key]:
-            raise AssertionError(f"{wait.effect!r} waits for {wait.remaining} answers, {waiting[key]} are under way")
+            raise AssertionError(f"{wait.effect!r} waits for {wait.remaining} answers, {waiting[key]} are in flight")
     for name, counts in (("contained", contained), ("covering", covering), ("handed off", handed)):
         for object_id in counts:
             _require(object_id in entries, object_id, f"counted as {name}, but not in the table")

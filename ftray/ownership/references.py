@@ -208,7 +208,7 @@ class ReferenceTable:
     def begin_task(self, token: Token) -> None:
         """Records the start of a task. Raises ValueError if its token is in use."""
         if token in self._tasks:
-            raise ValueError(f"task {token!r} is running already; end it before it begins again")
+            raise ValueError(f"task {token!r} is already running; end it before it restarts")
         self._tasks[token] = None
 
     def note_task_ref(self, token: Token, object_id: bytes, owner: bytes, owner_endpoint: str) -> Entry:

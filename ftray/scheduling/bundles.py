@@ -164,7 +164,7 @@ class NodeBundles:
         if reservation is None:
             return [BundlesReturned(*token, self._node_id, "the node does not hold it")]
         if reservation.stage is Stage.QUEUED:  # it was never reported as prepared
-            return self._give_back(reservation, "it was to be committed before it was prepared")
+            return self._give_back(reservation, "it was committed before it was prepared")
         if reservation.stage is Stage.RETURNING:
             return []  # answered when it is returned
         if reservation.stage is Stage.PREPARED:

@@ -166,15 +166,15 @@ class ClusterView:
             allowed = [x for x in self._nodes if where.allows(x, self._labels[x])]
             if not allowed:
                 return f"it may only run where {where}, which is true of none of the {len(self._nodes)} nodes"
-            return f"none of the nodes on which it may run, where {where}, has what it needs"
+            return f"none of the nodes on which it may run, where {where}, has the requested resources"
         asked = request.amounts()
         need = ", ".join(f"{amount:g} {name}" for name, amount in sorted(asked.items()))
         most = {name: max((node.total.get(name, 0) for node in self._nodes.values()), default=0) for name in asked}
         nowhere = ", ".join(sorted(name for name, units in most.items() if not units))
         if nowhere:
-            return f"{need} asked, and none of the {len(self._nodes)} nodes has any {nowhere}"
+            return f"{need} requested, and none of the {len(self._nodes)} nodes has any {nowhere}"
         has = ", ".join(f"{units / UNITS_PER_ONE:g} {name}" for name, units in sorted(most.items()))
-        return f"{need} asked on one node; the most that any of the {len(self._nodes)} nodes has is {has}"
+        return f"{need} requested on one node; the most that any of the {len(self._nodes)} nodes has is {has}"
 
     def forget(self, who: Hashable) -> None:
         """Drops a requester's pending leases."""

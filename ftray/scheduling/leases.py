@@ -169,7 +169,7 @@ class LeaseScheduler:
         if demand is None:
             if resources is None:
                 if want:
-                    raise DemandError(f"class {class_id} is new: say its resources with the first demand")
+                    raise DemandError(f"class {class_id} is new: its first demand must declare its resources")
                 return
             shape = self._shape(class_id, resources)
             if owner is None:

@@ -75,11 +75,11 @@ def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidate
     largest = sorted(candidates, key=lambda one: one.used_bytes, reverse=True)[:LISTED_MAX]
     listed = ", ".join(f"pid {one.pid} {_size(one.used_bytes)} ({one.what or 'idle'})" for one in largest)
     if victim.idle:
-        chosen = "it was idle" + (", though others held objects that it owned" if victim.owns else "")
+        chosen = "it was idle" + (", although other processes held objects that it owned" if victim.owns else "")
     elif victim.retriable and not victim.owns:
-        chosen = "of those whose work may be repeated it was started last"
+        chosen = "it was the newest process with retriable work"
     else:
-        chosen = "no process has work that may be repeated without a loss, and it was started last"
+        chosen = "it was the newest process, and none had retriable work"
     return (
         f"killed by the memory monitor: {_size(usage.used_bytes)} of {_size(usage.limit_bytes)} of {usage.where} "
         f"were in use, over the threshold of {threshold_percent:g} %; this process used {_size(victim.used_bytes)}, "

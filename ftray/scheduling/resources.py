@@ -60,7 +60,7 @@ def parse_resources(
     if num_gpus is not None:
         gpus = _amount("num_gpus", num_gpus)
         if gpus > 1 and gpus != int(gpus):
-            raise ValueError(f"num_gpus={num_gpus!r}: above 1, GPUs are given out whole; ask for {math.ceil(gpus)}")
+            raise ValueError(f"num_gpus={num_gpus!r}: above 1, GPUs are allocated whole; request {math.ceil(gpus)}")
         amounts[GPU] = gpus
     if memory is not None:
         amounts[MEMORY] = _whole_bytes(memory)
@@ -235,7 +235,7 @@ class NodeResources:
     def allocate(self, request: ResourceSet) -> None:
         """Takes the request. Raises ResourceAccountingError if it does not fit."""
         if not self.fits(request):
-            raise ResourceAccountingError(f"allocated what is not free: {self.missing(request)}")
+            raise ResourceAccountingError(f"allocated resources that are not free: {self.missing(request)}")
         self.force_allocate(request)
 
     def force_allocate(self, request: ResourceSet) -> None:
@@ -291,19 +291,19 @@ class NodeResources:
         Reports only the infeasible resources if there are any, else those that are not free now.
         """
         never = [
-            f"{_show(name, units)} asked, the node has {_show_bare(name, self._total.get(name, 0))} in all"
+            f"{_show(name, units)} requested, the node has {_show_bare(name, self._total.get(name, 0))} in all"
             if self._total.get(name, 0)
-            else f"{_show(name, units)} asked, the node has none"
+            else f"{_show(name, units)} requested, the node has none"
             for name, units in request.units.items()
             if self._total.get(name, 0) < units
         ]
         if never:
             return "; ".join(never)
         if GPU in request.units and self._available.get(GPU, 0) >= request.units[GPU] and not self.fits(request):
-            return f"{_show(GPU, request.units[GPU])} asked, which is free only in parts of several devices"
+            return f"{_show(GPU, request.units[GPU])} requested, which is free only in parts of several devices"
         return "; ".join(
-            f"{_show(name, units)} asked, {_show_bare(name, max(0, self._available.get(name, 0)))} "
-            f"of {_show_bare(name, self._total[name])} free"
+            f"{_show(name, units)} requested, {_show_bare(name, max(0, self._available.get(name, 0)))} of "
+            f"{_show_bare(name, self._total[name])} free"
             for name, units in request.units.items()
             if self._available.get(name, 0) < units
         )

@@ -337,7 +337,9 @@ def deserialize(
     except Exception as error:
         text = text_of(error)
         if isinstance(error, AttributeError) and "__main__'" in text:
-            remedy = "It was sent as a name that only the main program knows: move what has this name into a module."
+            remedy = (
+                "It was pickled by a name that exists only in the main program: move that definition into a module."
+            )
         else:
             remedy = "If a module is missing, install it on this node, or send it with `runtime_env`."
         if differences := describe_differences(_pickle_in(payload)):

@@ -42,7 +42,7 @@ TRIES_MAX = 3_000
 TRIED_BYTES_MAX = 1 << 29
 ITEMS_MAX = 1_000_000
 
-_REMEDY = "Leave it out, make it inside the task, or give its class a `__reduce__` or `__getstate__`."
+_REMEDY = "Leave it out, create it inside the task, or give its class a `__reduce__` or `__getstate__`."
 
 
 def explain(parts: list[Part], error: Exception, attempt: Attempt) -> SerializationError:
@@ -51,8 +51,8 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
     if _is_recursion(error):
         names = next((name for name, value in parts if _is_recursion(attempt(value)[0])), names)
         return SerializationError(
-            f"{names}: nests too deeply to be pickled, or a `__reduce__` in it calls itself without end. Flatten it "
-            f"(into a list, say), or raise `sys.setrecursionlimit()`, which is {sys.getrecursionlimit()}.",
+            f"{names}: nests too deeply to be pickled, or a `__reduce__` in it recurses infinitely. Flatten it (into a "
+            f"list, say), or raise `sys.setrecursionlimit()`, which is {sys.getrecursionlimit()}.",
             names,
         )
     search = _Search(attempt, DEPTH_MAX)

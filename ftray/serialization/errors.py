@@ -176,7 +176,7 @@ def _load_link(link: Link, text: str) -> BaseException:
                 exc = deserialize(data)
             if isinstance(exc, BaseException):
                 return exc
-            why = f"its __reduce__ made a {type(exc).__name__}"
+            why = f"its __reduce__ returned a {type(exc).__name__}"
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # also SystemExit, from a module that is imported for it

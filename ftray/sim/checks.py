@@ -117,7 +117,7 @@ class Checks:
             first = log[0][1]
             if match > first and not peer.replica.raft_log.has(match, log[match - first][2]):
                 self.problem(
-                    f"{head.name}, the leader in term {term}, takes {peer.name} to have entry {match}, which it has not"
+                    f"{head.name}, the leader in term {term}, takes {peer.name} to have entry {match}, which it lacks"
                 )
 
     def _complete(self, head: Head) -> None:
@@ -195,5 +195,7 @@ class Checks:
             if lost:
                 self.problem(f"{head.name} lacks acknowledged writes: {lost[:5]}")
             if replica.state.snapshot() != first.state.snapshot():
-                self.problem(f"{head.name} and {heads[0].name} have applied the same, and hold different states")
+                self.problem(
+                    f"{head.name} and {heads[0].name} have applied the same entries, but hold different states"
+                )
             self.problems += [f"{head.name}: {each}" for each in replica.state.check()]

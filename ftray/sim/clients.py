@@ -307,8 +307,8 @@ class WatchClient(Client):
         before = self.told.get(item, -1)
         if change.revision < before and self.view.get(item) != change.record:
             self.histories.problems.append(
-                f"{self.who}: the watch told of {change.table.value} {change.key!r} as it was at revision "
-                f"{change.revision}, when it had told of it at {before} before"
+                f"{self.who}: the watch reported {change.table.value} {change.key!r} at revision {change.revision}, "
+                f"after reporting it at {before}"
             )
         self.told[item] = max(before, change.revision)
         if change.record is None:

@@ -134,7 +134,7 @@ class Head(Process):
         self.host = host = SimHost(self, reactor)
         self.hooks.checks.restarted(self)
         if self.damaged:
-            self.errors.append(f"{self.name}: a journal in which a bit was flipped was taken for a good one")
+            self.errors.append(f"{self.name}: a journal in which a bit was flipped was accepted as valid")
         host.replica.on_change(partial(self.hooks.checks.published, self))
         reactor.listen(self.name, host.accept)
         self._operate()
@@ -264,7 +264,7 @@ class Head(Process):
         if self.host is None:
             return f"{self.name}: down{'' if self.stop_error is None else f' ({type(self.stop_error).__name__})'}"
         if engine is None:
-            return f"{self.name}: has no part yet"
+            return f"{self.name}: has not joined yet"
         return (
             f"{self.name}: {'leads' if engine.leads else 'follows'} in term {engine.term}, last {engine.last_index}, "
             f"commit {engine.commit_index}, applied {engine.last_applied}{', frozen' if self.frozen else ''}"

@@ -82,7 +82,7 @@ class Member(Process):
     def _on_message(self, message: Message, payload: bytes | bytearray) -> None:
         # The death of the previous incarnation may be committed after this one has connected.
         if self.registered or not isinstance(message, NodeFenced):
-            self._problems.append(f"{self.name}: it was told {message}")
+            self._problems.append(f"{self.name}: it received {message}")
 
 
 class MemberFaults:

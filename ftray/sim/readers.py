@@ -124,8 +124,8 @@ class ReaderClient(Client):
         before = self.known.get(key, 0)
         if number is None or number < before:
             self.histories.problems.append(
-                f"{self.who}: {how} at {self.gcs.served_by or 'nobody'} says that {key!r} is "
-                f"{'not there' if number is None else number}, when it was told of {before} before"
+                f"{self.who}: {how} at {self.gcs.served_by or 'nobody'} returned {key!r} = "
+                f"{'not there' if number is None else number}, after it had seen {before}"
             )
             return
         self.known[key] = number

@@ -27,7 +27,7 @@ from ftray.sim.world import Options
 
 RUNS_MAX = 300
 CPU_S_MAX = 60.0
-NOT_INSTALLED = "times and durations were not made simpler, for want of hypothesis: pip install 'ftray[sim]'"
+NOT_INSTALLED = "times and durations were not simplified, because hypothesis is missing: pip install 'ftray[sim]'"
 _VARIES = re.compile(r"\bb'[^']*'|\b[0-9a-f]{8,}\b|\d+(\.\d+)?")
 """Keys, identifiers and numbers."""
 _HEAD_WORDS = 8

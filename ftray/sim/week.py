@@ -241,11 +241,11 @@ class Week:
         """Stops the workload, then checks that all heads hold the same valid state."""
         self.life.stop()
         if not self.sim.run(self.sim.now_ms + END_MS, self._settled):
-            return [*self._problems(), f"the heads did not come to the same: {self._show()}"]
+            return [*self._problems(), f"the heads did not converge: {self._show()}"]
         states = [head.replica.state for head in self.heads if head.replica is not None]
         problems = [f"{self.heads[0].name}: {each}" for each in states[0].check()]
         if any(state.snapshot() != states[0].snapshot() for state in states):
-            problems.append("the heads have applied the same, and hold different states")
+            problems.append("the heads have applied the same entries, but hold different states")
         return [*self._problems(), *problems]
 
     def _wrong(self) -> bool:

@@ -264,7 +264,7 @@ class World:
         """The driver's node, and a job, so that actors can be made."""
         self.home.run()
         if not self._run(FORM_MS, lambda: self.home.registered):
-            return "" if self.problems else f"the first node did not come to join: {self.show()}"
+            return "" if self.problems else f"the first node did not join: {self.show()}"
         done: list[str] = []
         setter = _JobRegistrar(self, done)
         setter.start(self.heads[0].config)
@@ -308,11 +308,11 @@ class World:
         """Describes a condition that has not converged yet, or ""."""
         engines = [head.engine for head in self.heads]
         if any(engine is None for engine in engines) or not all(head.member for head in self.heads):
-            return f"a head has no part: {self.show()}"
+            return f"a head has not joined: {self.show()}"
         if sum(engine.leads and engine.own_term_applied for engine in engines) != 1:
             return f"not one leader: {self.show()}"
         if len({(engine.term, engine.last_applied, engine.last_index) for engine in engines}) != 1:
-            return f"not the same everywhere: {self.show()}"
+            return f"the heads differ: {self.show()}"
         if any(client.busy or not client.running for client in self.clients):
             return f"clients wait for answers: {self.show()}"
         state = self.heads[0].replica.state if self.heads[0].replica is not None else None
@@ -323,7 +323,7 @@ class World:
         for client in self.clients:
             missed = client.missed(state)
             if missed:
-                return f"the watch of {client.who} has not been told of {missed[:4]}: {self.show()}"
+                return f"the watch of {client.who} was not notified of {missed[:4]}: {self.show()}"
         return ""
 
     # --- supervision --------------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ class Allocator:
 
     def __init__(self, capacity_bytes: int, alignment: int = PAGE_BYTES) -> None:
         if alignment <= 0 or capacity_bytes < alignment:
-            raise AllocatorError(f"an arena of {capacity_bytes} bytes has no room for one block of {alignment}")
+            raise AllocatorError(f"an arena of {capacity_bytes} bytes is too small for one block of {alignment}")
         self.alignment = alignment
         self._pages = capacity_bytes // alignment
         self.capacity_bytes = self._pages * alignment
@@ -153,7 +153,7 @@ class Allocator:
             [(start, pages, False) for start, pages in self._used.items()]
             + [(start, pages, True) for start, pages in self._free.items()]
         ):
-            assert start == page, f"pages {page} to {start} belong to nobody or to two"
+            assert start == page, f"pages {page} to {start} belong to no block or to two"
             assert pages > 0, f"an empty block at page {start}"
             assert not (free and free_before), f"free neighbours at page {start} are not one block"
             page, free_before = start + pages, free

@@ -88,7 +88,7 @@ def _unnamed_file(name: str, size_bytes: int, refusal: OSError) -> int:
             about = os.statvfs(folder)
             free = about.f_bavail * about.f_frsize
             if free < size_bytes:
-                reasons.append(f"{folder} has room for {free:,} bytes")
+                reasons.append(f"{folder} has only {free:,} bytes free")
                 continue
             fd, path = tempfile.mkstemp(prefix=f"{name}-", dir=folder)
             os.unlink(path)
@@ -102,8 +102,8 @@ def _unnamed_file(name: str, size_bytes: int, refusal: OSError) -> int:
         except OSError as error:
             reasons.append(f"{folder or 'TMPDIR'}: {error.strerror}")
     raise OSError(
-        f"there is no shared memory of {size_bytes:,} bytes to be had ({'; '.join(reasons)}): allow the system call "
-        "memfd_create, enlarge /dev/shm, or set object_store_memory to less"
+        f"can't allocate {size_bytes:,} bytes of shared memory ({'; '.join(reasons)}): allow the system call "
+        "memfd_create, enlarge /dev/shm, or lower object_store_memory"
     )
 
 

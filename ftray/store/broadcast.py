@@ -94,7 +94,7 @@ class Arrival:
     def sent_on(self, node_id: bytes, place: int) -> None:
         """Follows the origin's redirect. Raises ValueError if it is invalid."""
         if self.asks != self.origin or node_id == self.origin or node_id in self.tried:
-            raise ValueError("it was sent on to where it had been")
+            raise ValueError("it was redirected to a node that it had already tried")
         self.told_place(place)
         self.asks = node_id
 
@@ -106,7 +106,7 @@ class Arrival:
     def received(self, count: int) -> None:
         """Records `count` more bytes. Raises ValueError for more than are missing."""
         if not 0 < count <= self.size - self.have:
-            raise ValueError(f"a piece of {count:,} bytes where {self.size - self.have:,} are missing")
+            raise ValueError(f"a chunk of {count:,} bytes where {self.size - self.have:,} are missing")
         self.have += count
 
     def lost(self, for_good: bool = False) -> bool:
@@ -122,7 +122,7 @@ class Arrival:
     def goes_on_at(self, origin: bytes) -> None:
         """Resumes from another origin. Raises ValueError if nothing was received: then start a new arrival."""
         if not self.have:
-            raise ValueError("nothing is here that could be kept")
+            raise ValueError("no data was received, so there is nothing to resume")
         self.origin = self.asks = origin
         self.place = 0
         self.tried.clear()

@@ -456,13 +456,13 @@ class ObjectTable:
         here = [entry for entry in entries if entry.allocated_bytes and entry.offset != NOWHERE]
         places = {entry.offset: entry.allocated_bytes for entry in here}
         assert dict(self._allocator.blocks()) == places
-        assert len(places) == len(here), "two objects in one place"
+        assert len(places) == len(here), "two objects at one offset"
         pinned: dict[bytes, set[StoredObject]] = {}
         for entry in entries:
             assert entry.allocated_bytes >= entry.size >= 0
             assert all(count > 0 for count in entry.pins.values())
-            assert entry.pins or not entry.freed, "a doomed object without pins"
-            assert entry.sealed or entry.pins == {entry.creator: 1}, "a creation is its creator's alone"
+            assert entry.pins or not entry.freed, "a freed object without pins"
+            assert entry.sealed or entry.pins == {entry.creator: 1}, "only its creator may pin an unsealed object"
             idle = entry.sealed and not entry.pins and entry.offset != NOWHERE
             assert (self._cached.get(entry.object_id) is entry) == (idle and (not entry.primary or entry.file > 0))
             spillable = idle and entry.primary and not entry.file and entry.allocated_bytes > 0
@@ -483,7 +483,7 @@ class ObjectTable:
         files = {entry.file: entry.size for entry in entries if entry.file}
         assert self._files == len(files) == sum(entry.file > 0 for entry in entries), "two objects in one file"
         assert self._file_bytes == sum(files.values())
-        assert not files.keys() & set(self._unlinks), "a file that is needed is to go"
+        assert not files.keys() & set(self._unlinks), "a file in use is queued for deletion"
         spilled = [entry.size for entry in entries if entry.is_spilled]
         assert (self._spilled_count, self._spilled_bytes) == (len(spilled), sum(spilled))
         owned: dict[bytes, set[bytes]] = {}

@@ -338,7 +338,7 @@ def test_a_head_is_added_leads_and_is_removed(cluster: Cluster) -> None:
     assert len(answer["heads"]) == 4 and all(row["voter"] for row in answer["heads"])
     answer = heads(cluster, "transfer", f"127.0.0.1:{port}")
     assert next(row["endpoint"] for row in answer["heads"] if row["role"] == "leader") == endpoint == answer["leader"]
-    assert "leads already" in heads(cluster, "transfer", f"127.0.0.1:{port}", code=1)["error"]
+    assert "is already the leader" in heads(cluster, "transfer", f"127.0.0.1:{port}", code=1)["error"]
     assert put("through the new head").ok
     answer = heads(cluster, "transfer")
     assert next(row["endpoint"] for row in answer["heads"] if row["role"] == "leader") != endpoint == answer["former"]

@@ -169,7 +169,7 @@ def test_a_task_goes_to_its_arguments(cluster: Cluster) -> None:
 
 def test_what_no_node_has_is_said(cluster: Cluster) -> None:
     large, nowhere = where.options(num_cpus=9).remote(), where.options(resources={"nowhere": 1}).remote()
-    with pytest.raises(ftray.exceptions.TaskUnschedulableError, match="9 CPU asked .* 4 nodes has is 2 CPU"):
+    with pytest.raises(ftray.exceptions.TaskUnschedulableError, match="9 CPU requested .* 4 nodes has is 2 CPU"):
         ftray.get(large, timeout=LIMIT_S)
     with pytest.raises(ftray.exceptions.TaskUnschedulableError, match="none of the 4 nodes has any nowhere"):
         ftray.get(nowhere, timeout=LIMIT_S)

@@ -326,7 +326,7 @@ def test_what_an_actor_made_that_is_dead(cluster):
     (put,) = ftray.get(maker.put.remote(), timeout=LIMIT_S)
     ready(made)
     doomed.die()
-    with pytest.raises(errors.ObjectReconstructionFailedError, match=r"Maker.make made it"):
+    with pytest.raises(errors.ObjectReconstructionFailedError, match=r"Maker.make created it"):
         ftray.get(made, timeout=LIMIT_S)
     with pytest.raises(errors.OwnerDiedError, match="node is dead"):
         ftray.get(put, timeout=LIMIT_S)

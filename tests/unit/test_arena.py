@@ -236,7 +236,7 @@ def test_where_there_is_none_the_error_says_what_was_tried(monkeypatch: pytest.M
         Arena.create(1 << 60)
     text = str(caught.value)
     assert "memfd_create: Operation not permitted" in text
-    assert "/dev/shm has room for" in text
+    assert "/dev/shm has only" in text
     assert "/nowhere: No such file" in text
     assert "object_store_memory" in text
     assert descriptors() == before

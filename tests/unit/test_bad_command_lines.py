@@ -25,7 +25,7 @@ WRONG: list[tuple[list[str], str]] = [
     (["start", "--head", "--advertise", "0.0.0.0"], "is not the HOST or HOST:PORT"),
     (["start", "--head", "--advertise", "http://a:1"], "is not the HOST or HOST:PORT"),
     (["start", "--address", "fd00::5"], "[fd00::5]:6380"),
-    ([*START, THREE, "--advertise", "127.0.0.1:9"], "--advertise names none of the heads"),
+    ([*START, THREE, "--advertise", "127.0.0.1:9"], "--advertise matches none of the heads"),
     ([*START, "a:0,b:1", "--host", "a"], "'a:0' is not HOST:PORT"),
     ([*START, "a:-1"], "HOST:PORT"),
     ([*START, "a:65536"], "HOST:PORT"),

@@ -166,7 +166,7 @@ def test_cut_off_at_each_byte_it_ends_before_a_batch(kind: type[Single], tmp_pat
     for length in range(0, len(data), kind.step):
         found = opened(kind, tmp_path, data[:length])
         if length < HEADER_BYTES:
-            assert isinstance(found, JournalCorruptError) and "cut short" in str(found)
+            assert isinstance(found, JournalCorruptError) and "truncated" in str(found)
         else:
             assert not isinstance(found, GcsError), (length, found)
             assert found[0] == KEYS[: len(found[0])]
@@ -183,7 +183,7 @@ def test_zeros_after_a_loss_of_power_are_cut_off(kind: type[Single], zeros: int,
         data = made(kind, tmp_path, idle)
         found = opened(kind, tmp_path, data + bytes(zeros))
         assert not isinstance(found, GcsError) and found[0] == KEYS
-        assert f"{zeros} bytes from byte {len(data)} on were cut off" in found[1]
+        assert f"{zeros} bytes from byte {len(data)} on were truncated" in found[1]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -199,7 +199,7 @@ def test_a_damaged_snapshot_is_noticed_at_each_byte(kind: type[Single], tmp_path
         damaged[position] ^= 1 << (position % 8)
         assert isinstance(opened(kind, tmp_path, bytes(damaged)), JournalCorruptError), position
     found = opened(kind, tmp_path, data[:-1])
-    assert isinstance(found, JournalCorruptError) and "fewer" in str(found)
+    assert isinstance(found, JournalCorruptError) and "shorter" in str(found)
 
 
 def test_the_next_batch_takes_the_place_of_a_seal(tmp_path: Path) -> None:
@@ -247,10 +247,10 @@ def a_text(path: Path) -> None:
 @pytest.mark.parametrize(
     ("lies_there", "error", "said"),
     [
-        (a_directory, JournalOpenError, "a directory lies where the file should be"),
+        (a_directory, JournalOpenError, "the path is a directory"),
         (a_link, JournalOpenError, "symbolic link.*link the directory instead"),
-        (a_pipe, JournalOpenError, "something that is no file"),
-        (nothing, JournalCorruptError, "the header is cut short"),
+        (a_pipe, JournalOpenError, "not a regular file"),
+        (nothing, JournalCorruptError, "the header is truncated"),
         (a_text, JournalCorruptError, "begins with b'a letter' instead of"),
     ],
 )
@@ -270,9 +270,9 @@ def test_what_is_no_journal_is_named_and_left_alone(
 @pytest.mark.parametrize(
     ("code", "said"),
     [
-        (errno.EACCES, "Permission denied.*belong to the user"),
+        (errno.EACCES, "Permission denied.*owner to the user"),
         (errno.EROFS, "Read-only file system.*mount"),
-        (errno.ENOSPC, "No space left.*make room"),
+        (errno.ENOSPC, "No space left.*free some disk space"),
         (errno.EDQUOT, "quota"),
         (errno.EIO, "Input/output error.*check the directory and its disk"),
     ],
@@ -343,6 +343,6 @@ def test_the_directory_of_one_alone_is_not_taken_for_one_of_several(
 ) -> None:
     world = HeadsWorld(tmp_path, install_clock(monkeypatch))
     made(Single, world.heads[0].directory)
-    with pytest.raises(MembershipMismatchError, match="alone in its cluster"):
+    with pytest.raises(MembershipMismatchError, match="single-head cluster"):
         world.heads[0].start(world.endpoints)
     world.close()

@@ -132,7 +132,7 @@ def test_what_waits_for_long_is_refused(node: Node) -> None:
 
 def test_what_the_node_has_not_is_refused(node: Node) -> None:
     (refused,) = node.prepare(bundles={0: {"GPU": 1.0}})
-    assert refused == BundlesRefused(G, 0, NODE, "1 GPU asked, the node has none")
+    assert refused == BundlesRefused(G, 0, NODE, "1 GPU requested, the node has none")
     (refused,) = node.prepare(bundles={0: {"CPU": -1.0}})
     assert isinstance(refused, BundlesRefused) and "negative" in refused.reason
     assert node.bundles.held() == ()
@@ -141,7 +141,7 @@ def test_what_the_node_has_not_is_refused(node: Node) -> None:
 def test_nothing_is_committed_that_was_not_prepared(node: Node) -> None:
     node.lease(4, CPU=1.0)
     node.prepare()
-    assert node.bundles.commit(G, 0) == [BundlesReturned(G, 0, NODE, "it was to be committed before it was prepared")]
+    assert node.bundles.commit(G, 0) == [BundlesReturned(G, 0, NODE, "it was committed before it was prepared")]
     assert node.bundles.held() == ()
 
 
@@ -194,7 +194,7 @@ def test_a_bundle_is_returned_when_the_last_lease_in_it_has_ended(node: Node) ->
     node.scheduler.end_lease(second)
     assert node.settle()[0] == [BundlesReturned(G, 0, NODE, "removed")]
     assert node.scheduler.total == {"CPU": 4.0, "disk": 2.0} and node.free == 3.0
-    assert node.refused == [f"1 {group_resource('CPU', G, 0)} asked, the node has none"]
+    assert node.refused == [f"1 {group_resource('CPU', G, 0)} requested, the node has none"]
     node.scheduler.end_lease(outside)
 
 

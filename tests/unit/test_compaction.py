@@ -279,7 +279,7 @@ def test_what_can_not_be_read_back_is_not_given_a_new_checksum(tmp_path: Path, m
     content = bytearray(path.read_bytes())
     content[place + 40] ^= 1
     path.write_bytes(content)
-    with pytest.raises(JournalWriteError, match=f"byte {place} can't be read back"):
+    with pytest.raises(JournalWriteError, match=f"byte {place} is damaged"):
         while not running.step():
             pass
     # The next one has a later picture, and does not need it.

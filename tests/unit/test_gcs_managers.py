@@ -138,7 +138,7 @@ def test_actors_are_spread_by_what_they_hold() -> None:
     assert [leader.node_of(each) for each in ids] == [N1, N2] * 4
     leader.register(A)
     assert leader.plan() == []
-    assert leader.actors.pending_reason(A) == "waits until other actors or placement groups give back resources"
+    assert leader.actors.pending_reason(A) == "waits until other actors or placement groups release resources"
     assert leader.actors.next_wake_ms() is None
     leader.do(c.KillActor(ids[3], True, ""))
     (stop,) = leader.plan()
@@ -255,7 +255,7 @@ def test_a_killed_actor_is_stopped_first_and_then_restarted() -> None:
     leader.do(c.KillActor(A, False, "enough"))
     (stop,) = leader.plan()
     assert stop == ToNode(N1, StopActor(A, 0, False, "enough"))
-    assert "process of its last life" in leader.actors.pending_reason(A)
+    assert "process of its previous incarnation" in leader.actors.pending_reason(A)
     leader.do(c.ActorDied(A, 0, CAUSE))
     (start,) = leader.plan()
     assert isinstance(start.message, StartActor) and start.message.incarnation == 1

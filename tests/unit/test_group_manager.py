@@ -28,7 +28,7 @@ def test_a_group_is_made_in_two_phases() -> None:
     prepares = leader.plan()
     assert sorted(kinds(prepares)) == [("PrepareBundles", N1), ("PrepareBundles", N2)]
     assert leader.plan() == []
-    assert "waits until nodes hold its resources" in leader.groups.pending_reason(G)
+    assert "waits until nodes have reserved its resources" in leader.groups.pending_reason(G)
     assert leader.do(c.BundlesPrepared(G, 0, N1)).ok
     assert leader.plan() == []
     assert leader.do(c.BundlesPrepared(G, 0, N2)).ok
@@ -132,7 +132,7 @@ def test_nothing_is_placed_before_the_last_attempt_is_given_back() -> None:
     leader.plan()
     leader.do(c.BundlesRefused(G, 0, N2, "tasks hold it"))
     assert kinds(leader.plan()) == [("ReturnBundles", N1)]
-    assert "have given back" in leader.groups.pending_reason(G)
+    assert "have released" in leader.groups.pending_reason(G)
     leader.do(c.BundlesReturned(G, 0, N1, ""))
     assert len(leader.answer(leader.plan())) == 4
     assert leader.group().state is GroupState.CREATED
@@ -161,12 +161,12 @@ def test_actors_and_bundles_share_the_nodes() -> None:
     leader.answer(leader.plan())
     leader.do(c.RegisterActor(A, JOB, None, b"", "X", detached=True, resources={"CPU": 1.0}))
     assert leader.plan() == []
-    assert "placement groups give back" in leader.actors.pending_reason(A)
+    assert "placement groups release" in leader.actors.pending_reason(A)
     leader.do(c.RemoveGroup(G))
     leader.create(H, 2)
     told = leader.answer(leader.plan())
     assert [type(each.message) for each in told if isinstance(each, ToNode)] == [ReturnBundles, StartActor]
-    assert "give back resources" in leader.groups.pending_reason(H)
+    assert "release resources" in leader.groups.pending_reason(H)
     leader.do(c.KillActor(A, True, ""))
     leader.do(c.ActorDied(A, 0, CAUSE))
     assert kinds(leader.answer(leader.plan()))[-1] == ("CommitBundles", N1)
@@ -209,7 +209,7 @@ def test_what_fits_again_but_is_full_does_not_say_that_it_can_not_be() -> None:
     leader.create(ident("i"), 4)
     leader.plan()
     assert leader.group(ident("i")).missing == ""
-    assert "give back resources" in leader.groups.pending_reason(ident("i"))
+    assert "release resources" in leader.groups.pending_reason(ident("i"))
 
 
 def test_a_refused_placing_is_thought_over() -> None:
@@ -322,7 +322,7 @@ def test_an_actor_waits_for_the_group_in_which_it_is_to_run() -> None:
     for _ in range(3):
         assert leader.plan() == []
         leader.now_ms += 10_000.0
-    assert f"waits until its placement group {G.hex()} is there" in leader.actors.pending_reason(A)
+    assert f"waits until its placement group {G.hex()} is ready" in leader.actors.pending_reason(A)
     leader.node(N2, 4)
     told = leader.answer(leader.plan())
     starts = [each for each in told if isinstance(each, ToNode) and isinstance(each.message, StartActor)]

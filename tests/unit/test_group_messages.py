@@ -81,7 +81,7 @@ def test_a_head_that_starts_again_asks_again_and_hears_what_is_held(world: World
     assert events.of("other")[-1] == CommitBundles(GROUP, 0)
     assert world.run(client, c.BundlesReturned(GROUP, 0, NODE, "the node does not hold it")).ok
     assert events.of("other")[-1:] == [PrepareBundles(GROUP, 1, {0: {"CPU": 1.0}, 1: {"CPU": 1.0}})]
-    assert world.server.status()["pending_placement_groups"][GROUP.hex()].startswith("waits until nodes hold")
+    assert world.server.status()["pending_placement_groups"][GROUP.hex()].startswith("waits until nodes have reserved")
 
 
 def test_who_is_no_raylet_holds_nothing(world: World) -> None:

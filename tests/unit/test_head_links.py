@@ -174,7 +174,7 @@ def test_a_command_that_is_refused_under_way_goes_to_the_next_head_with_its_numb
     play.client.command(put(b"l"), results.append)
     play.settle()
     (sent,) = first.of(m.GcsCommand)
-    first.say(m.GcsResult(sent.request, 0, Code.NOT_LEADER.value, "it does not lead", second.endpoint))
+    first.say(m.GcsResult(sent.request, 0, Code.NOT_LEADER.value, "it is not the leader", second.endpoint))
     first.say(*encode_result(sent.request, Result(Code.OK, "", 1), ""))  # too late: the link has been left
     play.until(lambda: second.of(m.GcsCommand))
     assert results == []

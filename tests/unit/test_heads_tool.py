@@ -46,7 +46,7 @@ def test_a_head_tells_what_it_is_doing_before_there_is_a_cluster(world: HeadsWor
     status = ask(world, world.heads[0], "heads")
     assert (status["role"], status["members"], status["heads"]) == ("forming", [], world.endpoints)
     assert "that takes 2 heads of 3" in status["why_no_leader"]
-    assert "is no query to a head" in ask(world, world.heads[0], "nonsense")
+    assert "is not a head query" in ask(world, world.heads[0], "nonsense")
 
 
 def test_the_lead_goes_to_the_head_that_is_named(world: HeadsWorld) -> None:
@@ -68,17 +68,17 @@ def test_a_head_that_cannot_lead_is_refused(world: HeadsWorld) -> None:
     world.start()
     leader = world.leader()
     down, other = [head for head in world.heads if not head.leads]
-    assert f"{leader.endpoint} leads already" in ask(world, leader, "transfer", to=leader.endpoint)
-    assert "names none of the heads" in ask(world, leader, "transfer", to="tcp:nowhere:1")
+    assert f"{leader.endpoint} is already the leader" in ask(world, leader, "transfer", to=leader.endpoint)
+    assert "matches none of the heads" in ask(world, leader, "transfer", to="tcp:nowhere:1")
     assert "does not lead the cluster" in ask(world, other, "transfer", to=down.endpoint)
-    assert "'to', a text" in ask(world, leader, "transfer", to=7)
+    assert "'to', a string" in ask(world, leader, "transfer", to=7)
     down.kill()
     world.settle(50)
     assert f"{down.endpoint} is not connected" in ask(world, leader, "transfer", to=down.endpoint)
     other.frozen = True
     world.settle(150)
     answer = ask(world, leader, "transfer", to=other.endpoint)
-    assert f"{other.endpoint} did not take over within 1 s" in answer or "no other one leads yet" in answer
+    assert f"{other.endpoint} did not take over within 1 s" in answer or "no leader is elected yet" in answer
     other.frozen = False
     world.leader()
 
@@ -243,8 +243,8 @@ def test_a_transfer_tells_who_leads_or_why_not(
     heads_cli._show_transfer(answer)
     last = capsys.readouterr().out.splitlines()[-1]
     assert last == "b:1 is now the leader instead of a:1; the transfer took 6.5 ms"
-    done[:] = [ToolError("tcp:b:1 leads already")]
-    with pytest.raises(Failure, match="leads already"):
+    done[:] = [ToolError("tcp:b:1 is already the leader")]
+    with pytest.raises(Failure, match="already the leader"):
         heads_cli._transfer(heads, "tcp:b:1")
     done[:] = [TimeoutError("no answer from tcp:a:1 within 3 s")]
     with pytest.raises(Failure, match=r"the leader a:1 did not report the outcome: no answer"):

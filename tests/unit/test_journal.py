@@ -178,7 +178,7 @@ def test_a_file_that_is_no_journal_is_refused(path: Path) -> None:
 
 def test_one_process_at_a_time(path: Path) -> None:
     journal = Journal.open(path, CLUSTER)
-    with pytest.raises(JournalLockedError, match="running already"):
+    with pytest.raises(JournalLockedError, match="already running"):
         Journal.open(path, CLUSTER)
     journal.close()
     Journal.open(path, CLUSTER).close()
@@ -193,7 +193,7 @@ def test_a_torn_tail_is_cut_off_with_a_note(path: Path) -> None:
     path.write_bytes(data[:-5])
     records, note = read(path)
     assert records == [entry(1)]
-    assert str(path) in note and "cut off" in note
+    assert str(path) in note and "truncated" in note
     assert read(path) == ([entry(1)], "")
     write(path, [entry(2)])
     assert read(path) == ([entry(1), entry(2)], "")
@@ -354,7 +354,7 @@ def test_a_full_disk_refuses_the_batch_and_nothing_else(path: Path, monkeypatch:
     size = path.stat().st_size
     monkeypatch.setattr("ftray.system.pwrite", failing(errno.ENOSPC))
     journal.append([entry(2)])
-    with pytest.raises(JournalWriteError, match="make room"):
+    with pytest.raises(JournalWriteError, match="free some disk space"):
         journal.sync()
     assert path.stat().st_size == size
     with pytest.raises(JournalWriteError, match="compacted"):
@@ -371,7 +371,7 @@ def test_after_a_failed_fsync_the_journal_stays_closed(path: Path, monkeypatch: 
     list(journal.replay())
     journal.append([entry(1)])
     monkeypatch.setattr(os, "fdatasync", broken)
-    with pytest.raises(JournalFailedError, match="nobody knows"):
+    with pytest.raises(JournalFailedError, match="state on disk is unknown"):
         journal.sync()
     with pytest.raises(JournalClosedError):
         journal.append([entry(2)])
@@ -468,9 +468,9 @@ def test_a_share_without_locks_is_named(path: Path, monkeypatch: pytest.MonkeyPa
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(fcntl, "flock", no_locks)
-    with pytest.raises(JournalOpenError, match="can't be locked.*keep two heads from") as caught:
+    with pytest.raises(JournalOpenError, match="can't be locked.*prevent two heads from") as caught:
         Journal.open(path, CLUSTER)
-    assert "running already" not in str(caught.value)
+    assert "already running" not in str(caught.value)
     assert len(os.listdir("/proc/self/fd")) == open_files
 
 

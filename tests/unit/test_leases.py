@@ -202,7 +202,7 @@ def test_infeasible_demand_is_reported_once_until_the_total_changes_or_it_is_wit
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 2, {"CPU": 2})
     assert not scheduler.waiting
-    report = Infeasible(b"a", 1, "2 CPU asked, the node has 1 in all", {"CPU": 2.0})
+    report = Infeasible(b"a", 1, "2 CPU requested, the node has 1 in all", {"CPU": 2.0})
     assert scheduler.infeasible() == [report]
     scheduler.set_demand(b"a", 1, 3)
     assert scheduler.infeasible() == []
@@ -262,7 +262,7 @@ def test_cancelling_a_dedicated_allocation() -> None:
 def test_infeasible_dedicated_allocations_are_reported_and_come_true() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.allocate_dedicated("x", {"GPU": 1}, 0)
-    assert scheduler.infeasible() == [DedicatedInfeasible("x", "1 GPU asked, the node has none")]
+    assert scheduler.infeasible() == [DedicatedInfeasible("x", "1 GPU requested, the node has none")]
     assert scheduler.infeasible() == []
     scheduler.set_total({"CPU": 1, "GPU": 1})
     assert [type(grant) for grant in scheduler.dispatch(0, 9)] == [DedicatedGrant]

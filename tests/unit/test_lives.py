@@ -87,7 +87,7 @@ def test_a_process_that_is_there_and_takes_no_connections_is_given_up_at_last() 
         lives.lost(A, AT, "refused", refused=True)
     assert not lives.dead
     lives.lost(A, AT, "refused", refused=True)
-    assert "takes no connections" in lives.dead[A]
+    assert "no longer accepts connections" in lives.dead[A]
 
 
 def test_a_connection_ends_all_doubt() -> None:

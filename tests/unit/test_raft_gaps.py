@@ -251,7 +251,7 @@ def test_a_head_that_its_peers_refuse_stops() -> None:
     peers.on_refused(link, m.Refused("an old story", index, True))
     peers.on_refused(link, m.Refused("of another cluster", index + 9, False))
     assert peers.refusals[other.endpoint] == "of another cluster"
-    with pytest.raises(ReplicaRemovedError, match=f"removed from the cluster, says {other.endpoint}"):
+    with pytest.raises(ReplicaRemovedError, match=f"removed from the cluster, according to {other.endpoint}"):
         peers.on_refused(link, m.Refused("gone", index + 1, True))
 
 

@@ -292,7 +292,7 @@ def test_a_folder_of_another_kind_is_refused(world: HeadsWorld) -> None:
         head.start([])
     head.directory.mkdir(exist_ok=True)
     (head.directory / JOURNAL_NAME).touch()
-    with pytest.raises(MembershipMismatchError, match="alone in its cluster"):
+    with pytest.raises(MembershipMismatchError, match="single-head cluster"):
         head.start(world.endpoints)
 
 

@@ -87,7 +87,7 @@ def test_who_waits_at_a_leader_that_falls_hears_that_the_outcome_is_not_known() 
     world.run(150)
     assert results == []
     world.run(1000)
-    assert [result.code for result in results] == [Code.NOT_LEADER] and "not known" in results[0].message
+    assert [result.code for result in results] == [Code.NOT_LEADER] and "outcome is unknown" in results[0].message
 
 
 def test_what_is_known_or_wrong_is_answered_without_an_entry() -> None:
@@ -252,7 +252,7 @@ def test_a_head_that_cannot_lead_is_refused_with_the_reason() -> None:
         assert leader.leads
         return results[0].message
 
-    assert "leads already" in refused(leader.disk.replica_id)
+    assert "is already the leader" in refused(leader.disk.replica_id)
     assert f"{down.endpoint} is not connected" in refused(down.disk.replica_id)
     assert "new:1 does not vote yet" in refused(learner.disk.replica_id)
     assert "no replica 78787878" in refused(b"x" * 16)
@@ -356,7 +356,7 @@ def test_who_asked_is_answered_when_nobody_takes_the_lead() -> None:
     assert leader.replica is not None and leader.replica._leader_role is not None
     assert world.now_ms < leader.replica._leader_role.next_wake_ms(world.now_ms) <= world.now_ms + 1000.0
     world.run(1200)
-    assert [result.code for result in results] == [Code.UNAVAILABLE] and "no other one leads yet" in results[0].message
+    assert [result.code for result in results] == [Code.UNAVAILABLE] and "no leader is elected" in results[0].message
     # And when the replica ends before.
     world = made()
     results = transfer(world, followers(world)[0])

@@ -31,14 +31,14 @@ def test_the_range_that_is_installed_is_the_range_that_is_accepted() -> None:
     for version in (lowest, "0.3.17", "0.3.99"):
         library.check_module(library._lib, version)
     for version in ("0.3.15", "0.4.0", "1.0"):
-        with pytest.raises(UnsupportedLibraryError, match="out of the range"):
+        with pytest.raises(UnsupportedLibraryError, match="outside the supported range"):
             library.check_module(library._lib, version)
 
 
 def test_an_installed_version_that_was_not_tested_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "version", lambda name: "0.4.0")
     with pytest.raises(
-        UnsupportedLibraryError, match=r"pysyncobj 0\.4\.0 is out of the range.*install version 0\.3\.17"
+        UnsupportedLibraryError, match=r"pysyncobj 0\.4\.0 is outside the supported range.*install version 0\.3\.17"
     ):
         library._load()
 
@@ -159,6 +159,6 @@ def test_the_library_never_cuts_or_compacts_the_log() -> None:
     said = tell(follower, leader, repeated)
     assert follower.replica is not None and follower.engine.last_index == last
     assert next(message for message in said if isinstance(message, m.Ack)).next_index == entry[1] + 1
-    with pytest.raises(UnsupportedLibraryError, match="cuts the log"):
+    with pytest.raises(UnsupportedLibraryError, match="compact the log"):
         follower.engine._raft._SyncObj__deleteEntriesFrom(2)
     assert follower.engine._raft._SyncObj__getEntries(0) == []

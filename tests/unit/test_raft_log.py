@@ -122,7 +122,7 @@ def test_a_log_has_no_holes() -> None:
 def test_a_table_of_heads_that_cannot_be_read_is_not_kept() -> None:
     log = raft_log(5)
     for table in (b"\xc1", b"\x91\x92\xa1x\xa1\xff"):
-        with pytest.raises(NewerCommandError, match="entry 6, a table of heads"):
+        with pytest.raises(NewerCommandError, match="entry 6, a membership table"):
             log.add(bytes([MEMBERSHIP]) + table, 6, 1)
         log._cut_after(5)
     log.sync()

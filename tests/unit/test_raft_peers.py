@@ -80,7 +80,7 @@ def test_who_is_let_in_and_why_others_are_not() -> None:
     for greeting, text in (
         (hello(version=PEER_VERSION + 1), f"version {PEER_VERSION + 1} of the heads' protocol"),
         (hello(cluster_id=b"D" * 16), "belongs to cluster 4444"),
-        (hello(b"x" * 16), "comes with another disk"),
+        (hello(b"x" * 16), "has another disk"),
         (hello(b"x" * 16, endpoint="x:1"), "was removed, or never added"),
     ):
         peers, owner = met(greeting)

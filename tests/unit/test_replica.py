@@ -183,8 +183,8 @@ def test_a_full_disk_refuses_and_the_replica_goes_on(
     results: list[Result] = []
     replica.propose(Request(ME, 2, put("b")), results.append)
     replica.flush()
-    assert results[0].code is Code.UNAVAILABLE and "make room" in results[0].message
-    assert replica.state.revision == 1 and "make room" in caplog.text
+    assert results[0].code is Code.UNAVAILABLE and "free some disk space" in results[0].message
+    assert replica.state.revision == 1 and "free some disk space" in caplog.text
     monkeypatch.undo()
     assert replica.submit(ME, 2, put("b")) == Result(Code.OK, "", 2, 1)
     crash(replica)

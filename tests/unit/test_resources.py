@@ -46,7 +46,7 @@ def test_parse_rounds_memory_up_to_bytes() -> None:
         ({"num_cpus": True}, TypeError, "must be a number, not True"),
         ({"num_cpus": 0.00015}, ValueError, "finer than 1/10,000"),
         ({"num_cpus": 1 / 3}, ValueError, "finer than 1/10,000"),
-        ({"num_gpus": 1.5}, ValueError, "given out whole; ask for 2"),
+        ({"num_gpus": 1.5}, ValueError, "allocated whole; request 2"),
         ({"resources": {"CPU": 1}}, ValueError, "use the option num_cpus"),
         ({"resources": {"GPU": 1}}, ValueError, "use the option num_gpus"),
         ({"resources": {"memory": 1}}, ValueError, "use the option memory"),
@@ -86,7 +86,7 @@ def test_ten_tenths_are_one() -> None:
 
 def test_allocate_refuses_what_does_not_fit_and_release_what_is_not_held() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 1, "GPU": 1}))
-    with pytest.raises(ResourceAccountingError, match="2 CPU asked"):
+    with pytest.raises(ResourceAccountingError, match="2 CPU requested"):
         node.allocate(ResourceSet.of({"CPU": 2}))
     node.allocate(ResourceSet.of({"CPU": 1}))
     with pytest.raises(ResourceAccountingError, match="released 1 GPU that is not held"):
@@ -112,13 +112,13 @@ def test_force_allocate_goes_below_zero_and_comes_back() -> None:
 def test_missing_says_what_and_how_much() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 1, "memory": 4 << 30}))
     assert node.missing(ResourceSet.of({"CPU": 1})) == ""
-    assert node.missing(ResourceSet.of({"CPU": 2})) == "2 CPU asked, the node has 1 in all"
+    assert node.missing(ResourceSet.of({"CPU": 2})) == "2 CPU requested, the node has 1 in all"
     assert node.missing(ResourceSet.of({"CPU": 2, "GPU": 0.5})) == (
-        "2 CPU asked, the node has 1 in all; 0.5 GPU asked, the node has none"
+        "2 CPU requested, the node has 1 in all; 0.5 GPU requested, the node has none"
     )
-    assert node.missing(ResourceSet.of({"memory": 8 << 30})) == "8 GiB memory asked, the node has 4 GiB in all"
+    assert node.missing(ResourceSet.of({"memory": 8 << 30})) == "8 GiB memory requested, the node has 4 GiB in all"
     node.allocate(ResourceSet.of({"CPU": 0.75}))
-    assert node.missing(ResourceSet.of({"CPU": 1})) == "1 CPU asked, 0.25 of 1 free"
+    assert node.missing(ResourceSet.of({"CPU": 1})) == "1 CPU requested, 0.25 of 1 free"
     assert not node.feasible(ResourceSet.of({"GPU": 1}))
     assert node.feasible(ResourceSet.of({"CPU": 1}))
     assert not node.feasible(ResourceSet.of({"CPU": 1}), excluding={"CPU": 1})

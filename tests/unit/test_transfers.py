@@ -280,7 +280,7 @@ def piece(data: bytes, length: int | None = None, checksum: int | None = None) -
         (ANSWER.pack(PRESENT, 99, 0), "99 bytes instead of 10"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"12345")[:-1], "closed"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"1234567890a"), "a chunk of 11 bytes where 10 are missing"),
-        (ANSWER.pack(ELSEWHERE, 10, 1) + bytes(16), "it was sent on to where it had been"),
+        (ANSWER.pack(ELSEWHERE, 10, 1) + bytes(16), "it was redirected to a node that it had already tried"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"", 0), "a chunk of 0 bytes"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, 1 << 31), "a chunk of 2,147,483,648 bytes where 10"),
         (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, checksum=5), "damaged"),

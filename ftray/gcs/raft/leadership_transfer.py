@@ -61,7 +61,7 @@ class LeadershipTransfer:
         """At the leader: why that head can't lead, or none can if `to` is empty; empty if it can."""
         members, engine = self._log.members, self._engine
         if self.on:
-            return "another head is being given the lead already: ask again"
+            return "another leadership transfer is in progress: try again"
         if not to:
             if not any(each.voter and engine.is_linked(each.replica_id) for each in members):
                 return "there is no other head that could lead"
@@ -70,9 +70,9 @@ class LeadershipTransfer:
         if member is None:
             return f"there is no replica {to.hex()}: the heads are {show(members)}"
         if to == self._me:
-            return f"{member.endpoint} leads already"
+            return f"{member.endpoint} is already the leader"
         if not member.voter:
-            return f"{member.endpoint} does not vote yet, so it can't lead: it is still being given the state"
+            return f"{member.endpoint} does not vote yet, so it can't lead: it is still receiving the state"
         if not engine.is_linked(to):
             return f"{member.endpoint} is not connected to the leader: start it first"
         silent_ms = now_ms - engine.last_contact_ms(to)
@@ -80,7 +80,7 @@ class LeadershipTransfer:
             return f"{member.endpoint} has not answered for {silent_ms:.0f} ms, so it can't lead"
         behind = engine.last_index - engine.match_index(to)
         if behind > BEHIND_MAX:
-            return f"{member.endpoint} is {behind} entries behind: ask again when it has caught up"
+            return f"{member.endpoint} is {behind} entries behind: try again when it has caught up"
         return ""
 
     def begin(self, now_ms: float, to: bytes = b"", reply: ReplyCallback | None = None) -> None:
@@ -105,7 +105,9 @@ class LeadershipTransfer:
             member = find(self._log.members, self._to or self._asked)
             who = "no other head" if member is None else member.endpoint
             waited_s = (now_ms - self._began_ms) / 1000.0
-            self._end(Code.UNAVAILABLE, f"{who} did not take over within {waited_s:.0f} s: this head leads on")
+            self._end(
+                Code.UNAVAILABLE, f"{who} did not take over within {waited_s:.0f} s: this head remains the leader"
+            )
             if not stopping:
                 return
         if now_ms >= self._asked_ms + RETRY_MS:
@@ -135,9 +137,9 @@ class LeadershipTransfer:
                 self._end(Code.OK, "")
             else:
                 where = leader.hex() if member is None else member.endpoint
-                self._end(Code.UNAVAILABLE, f"{where} leads now: another election was faster")
+                self._end(Code.UNAVAILABLE, f"{where} is now the leader: it won an earlier election")
         elif now_ms >= self._until_ms(now_ms):
-            self._end(Code.UNAVAILABLE, "this head gave the lead away, and no other one leads yet: elections go on")
+            self._end(Code.UNAVAILABLE, "this head stepped down, and no leader is elected yet")
 
     def _end(self, code: Code, message: str) -> None:
         self.on, self._began_ms = False, NEVER_MS

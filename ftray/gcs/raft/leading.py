@@ -127,14 +127,16 @@ class LeaderRole:
             pending.wait(*engine.append(_REGULAR + payload), reply)
         for change, reply in pending.take_table_requests():
             if self._log.members_index > engine.commit_index:
-                pending.answer(reply, Code.UNAVAILABLE, "another change of the heads is under way: ask again")
+                pending.answer(reply, Code.UNAVAILABLE, "another membership change is under way: try again")
                 continue
             changed = change(self._log.members)
             if isinstance(changed, str):
                 pending.answer(reply, Code.INVALID, changed)
             elif membership.find(changed, self._me) is None:
                 self._transfer.begin(now_ms)
-                pending.answer(reply, Code.NOT_LEADER, "this head hands over first, and the next leader removes it")
+                pending.answer(
+                    reply, Code.NOT_LEADER, "this head transfers leadership first, and the next leader removes it"
+                )
             else:
                 pending.wait(*self._append_table(changed), reply)
         for to, reply in pending.take_transfer_requests():
@@ -155,8 +157,8 @@ class LeaderRole:
         if edition > 1 and (older := self._older_than(edition)):
             return Result(
                 Code.UNAVAILABLE,
-                f"{type(command).__name__} takes a newer ftray than {', '.join(older)} may run. It was not carried "
-                "out: those heads would stop. Start them with this version, or remove those that are gone",
+                f"{type(command).__name__} needs a newer ftray than {', '.join(older)} may run. It was rejected, "
+                "because those heads would stop. Start them with this version, or remove those that are gone",
                 self._state().revision,
             )
         return None

@@ -81,7 +81,7 @@ def _load() -> ModuleType:
     try:
         spec = importlib.util.find_spec("pysyncobj.syncobj")
         if spec is None or spec.loader is None:
-            raise UnsupportedLibraryError("pysyncobj has no module syncobj: install the version that ftray asks for")
+            raise UnsupportedLibraryError("pysyncobj has no module syncobj: install the version that ftray requires")
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
     finally:
@@ -106,7 +106,7 @@ def check_module(module: ModuleType, installed: str) -> None:
     if not missing:
         missing = [f"SyncObj.__{name}" for name in METHODS if not hasattr(module.SyncObj, _P + name)]
     if missing or not VERSION_MIN <= numbers < (0, 4):
-        what = f"lacks {', '.join(missing)}" if missing else "is out of the range that is supported"
+        what = f"lacks {', '.join(missing)}" if missing else "is outside the supported range"
         tested = ".".join(map(str, VERSION_TESTED))
         raise UnsupportedLibraryError(
             f"pysyncobj {installed} {what}: install version {tested}, which this ftray was tested with"
@@ -257,7 +257,7 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
         return log[start:end]  # type: ignore[no-any-return]
 
     def _SyncObj__deleteEntriesFrom(self, index: int) -> None:
-        raise UnsupportedLibraryError("pysyncobj cuts the log, which is not its business here: please report it")
+        raise UnsupportedLibraryError("pysyncobj tried to compact the log, which ftray does itself: please report it")
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Nothing: see `RaftLog.compact`."""

@@ -201,16 +201,16 @@ class RaftLog:
                     raise DivergedError(
                         f"entry {index} was committed here in term {entries[index - first][2]} and would be replaced "
                         f"by one of term {term}: the state of this head can't be trusted. Replace it (ftray heads "
-                        "replace); it is then filled from the others"
+                        "replace); it then copies the state from the others"
                     )
                 self._cut_after(index - 1)
             elif index != last + 1:
-                raise DivergedError(f"entry {index} was given to a log that ends with {last}: please report it")
+                raise DivergedError(f"entry {index} was appended to a log that ends with {last}: please report it")
         try:
             self._push((command, index, term))
         except (msgspec.DecodeError, ValueError) as error:
             raise NewerCommandError(
-                f"entry {index}, a table of heads, can't be read ({error}): it was written by a head with a newer "
+                f"entry {index}, a membership table, can't be read ({error}): it was written by a head with a newer "
                 "ftray. Start this head with the same version"
             ) from error
         self._pending.append(Record(ENTRY, term, index, command))
@@ -332,7 +332,7 @@ class RaftLog:
         if index <= self.commit:  # a different entry is committed at that index
             raise DivergedError(
                 f"a snapshot after entry {index} of term {term} contradicts what was committed here: the state of this "
-                "head can't be trusted. Replace it (ftray heads replace); it is then filled from the others"
+                "head can't be trusted. Replace it (ftray heads replace); it then copies the state from the others"
             )
         self.sync()
         self.journal.compact(data, term, index, [self._meta(index)])

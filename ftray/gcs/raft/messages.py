@@ -167,7 +167,7 @@ def decode(data: bytes | bytearray | memoryview) -> PeerMessage:
     """The message in `data`. Raises msgspec.DecodeError if it is invalid."""
     body = memoryview(data)[4:]
     if zlib.crc32(body) != int.from_bytes(data[:4], "little") or not body:
-        raise msgspec.DecodeError("its checksum is wrong: it was damaged on the way, or is no message of a head")
+        raise msgspec.DecodeError("its checksum is wrong: it was damaged in transit, or does not come from a head")
     try:
         message: PeerMessage = _decode(body)
     except (UnicodeDecodeError, RecursionError) as error:

@@ -204,7 +204,7 @@ class Peers:
                 f"{self._cluster_id.hex()}: start both with the same FTRAY_TOKEN and directories of that cluster",
             )  # fmt: skip
         elif hello.replica_id == self.me:
-            self._drop(link, "it leads to this head itself")
+            self._drop(link, "the link connects this head to itself")
         elif reason := self._rollbacks.rejection_reason(hello):
             peer.hello = hello
             self._refuse(link, reason, forgot=True)
@@ -225,7 +225,8 @@ class Peers:
         self._note_refusal(where, refused.reason)
         if refused.removed and self._log.active and refused.members_index > self._log.members_index:
             raise ReplicaRemovedError(
-                f"this head (replica {self.me.hex()}) was removed from the cluster, says {where}: {refused.reason}"
+                f"this head (replica {self.me.hex()}) was removed from the cluster, according to {where}: "
+                f"{refused.reason}"
             )
         if refused.forgot or (not self._log.active and not self._joining):
             raise ReplicaRefusedError(f"{where} refuses this head: {refused.reason}")
@@ -256,7 +257,7 @@ class Peers:
             if former.hello.boot == hello.boot and former.dialled != peer.dialled and peer.dialled != ours:
                 self._drop(link, "there is another link between these heads")
                 return False
-            self._drop(other, "a new link takes its place")
+            self._drop(other, "a new link replaces it")
         return True
 
     def _validate(self, link: Link, peer: _Peer) -> None:
@@ -291,10 +292,10 @@ class Peers:
         for member in members:
             if member.endpoint == hello.endpoint:
                 return (
-                    f"{hello.endpoint} is replica {member.replica_id.hex()} in this cluster, and comes with another "
-                    f"disk (replica {hello.replica_id.hex()}). A head that lost its disk has lost what it acknowledged "
-                    "and must not come back as if it had not: let it join as a new one and replace the former "
-                    "(ftray heads replace)"
+                    f"{hello.endpoint} is replica {member.replica_id.hex()} in this cluster, but has another disk "
+                    f"(replica {hello.replica_id.hex()}). A head that lost its disk has lost what it acknowledged and "
+                    "must not rejoin as the same replica: let it join as a new one and replace the old one (ftray "
+                    "heads replace)"
                 )
         return (
             f"replica {hello.replica_id.hex()} at {hello.endpoint} is not a member: the heads are {show(members)}. "
@@ -396,9 +397,9 @@ def check_heads(raft_log: RaftLog, endpoint: str, heads: Sequence[str], join: bo
     known = sorted({member.endpoint for member in members})  # two share one while a head is being replaced
     if heads and not join and sorted(set(heads)) != known:
         raise MembershipMismatchError(
-            f"this head was started with the heads {', '.join(sorted(set(heads)))}, but the cluster, as its disk knows "
-            f"it, has {', '.join(known)}. Start it without a list to go on with what the disk says; to change the "
-            "cluster use ftray heads add, remove or replace"
+            f"this head was started with the heads {', '.join(sorted(set(heads)))}, but its journal lists "
+            f"{', '.join(known)}. Start it without a list to use the journal's membership; to change the cluster use "
+            "ftray heads add, remove or replace"
         )
     mine = find(members, raft_log.journal.replica_id)
     if mine is not None and mine.endpoint != endpoint:

@@ -29,7 +29,7 @@ log = logging.getLogger("ftray.gcs")
 T = TypeVar("T")
 TableChange = Callable[[Table], Table | str]
 
-UNKNOWN = "another head leads now: the outcome is not known here"
+UNKNOWN = "leadership changed: the outcome is unknown"
 
 
 class PendingRequests:

@@ -275,9 +275,9 @@ class RaftReplica:
         try:
             event = m.decode(data)
         except msgspec.DecodeError as error:
-            log.warning("a head sent a message that is none: %s", error)
-            self._transport.close(link, f"a message that is none: {error}")
-            self.link_closed(link, "it sent a message that is none")
+            log.warning("a head sent an invalid message: %s", error)
+            self._transport.close(link, f"an invalid message: {error}")
+            self.link_closed(link, "it sent an invalid message")
             return True
         if self._idle is not None and self._is_idle:
             answer = self._idle.answer(self._peers.sender(link), event)
@@ -338,7 +338,7 @@ class RaftReplica:
         Raises fatal errors (JournalFailedError, DivergedError, ReplicaRemovedError, ...) after closing the replica.
         """
         if self.pending.busy:
-            raise RuntimeError("flush inside a callback of the replica: propose is enough, its turn comes")
+            raise RuntimeError("flush inside a callback of the replica: call only propose; the next flush runs it")
         again = True
         while again and self._journal is not None:
             try:
@@ -380,7 +380,7 @@ class RaftReplica:
             engine.tick()
             leading.after_tick(now_ms)
         else:
-            self.pending.refuse(Code.NOT_LEADER, "this head has no part in the cluster yet")
+            self.pending.refuse(Code.NOT_LEADER, "this head has not joined the cluster yet")
         self._end_iteration(now_ms, hung)
         return self.pending.pending and not self.raft_log.journal.busy
 
@@ -406,11 +406,11 @@ class RaftReplica:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
                 self._snapshot_writer.defer()  # the compaction may be using the missing space
-                log.error("%s; this head is silent until it can write", error)
+                log.error("%s; this head sends nothing until it can write", error)
             return False
         if self._stalled_ms is not None:
             self._stalled_ms = None
-            log.warning("the disk takes what this head writes again")
+            log.warning("the disk accepts writes again")
         if self.raft_log.dirty:
             self._outbox.on_sync_started()
         return not self.raft_log.dirty
@@ -420,9 +420,9 @@ class RaftReplica:
 
     def _wait_for_disk(self, now_ms: float) -> None:
         self._drop_raft_messages()
-        self.pending.refuse(Code.UNAVAILABLE, "the command was not carried out: the disk of this head is full")
+        self.pending.refuse(Code.UNAVAILABLE, "the command was not executed: the disk of this head is full")
         if self._stalled_ms is not None and now_ms - self._stalled_ms > self._timeouts.step_down_ms(now_ms):
-            self.pending.fail_waiting("the disk of this head is full: the outcome is not known")
+            self.pending.fail_waiting("the disk of this head is full: the outcome is unknown")
 
     def _release(self) -> None:
         """Sends messages and results that are now durable."""
@@ -540,7 +540,7 @@ class RaftReplica:
         elif command[:1] == _MEMBERSHIP:
             self._on_table_committed(membership.decode_table(memoryview(command)[1:]))
         elif command[:1] != _NO_OP:
-            raise NewerCommandError(f"entry {index} is of kind {command[0]}: only a newer ftray knows it, install that")
+            raise NewerCommandError(f"entry {index} is of kind {command[0]}: it needs a newer ftray; upgrade this head")
         self.pending.applied(index, term, result)
 
     def _on_table_committed(self, members: membership.Table) -> None:
@@ -641,7 +641,7 @@ class RaftReplica:
         try:
             self.raft_log.install(body, data, part.index, part.index_term)
         except JournalWriteError as error:
-            log.error("%s; the leader's snapshot can't be kept", error)
+            log.error("%s; the leader's snapshot can't be stored", error)
             return False
         self.state = state
         self._replaced = True

@@ -82,11 +82,10 @@ class RollbackDetector:
             return ""  # an earlier process's messages may also arrive out of order
         if hello.term < known.term or (hello.term == known.term and hello.last_index < known.index):
             return (
-                f"{who} comes with term {hello.term} and {hello.last_index} entries, and has been at term {known.term} "
-                f"with {known.index} entries here before: its directory is an older copy, or its disk has lost what "
-                "was written, so that what it had promised is forgotten. Start it with its latest directory; if that "
-                "is lost, start it with an empty one as a new head (ftray start --head --address), and let it take the "
-                "former's place (ftray heads replace)"
+                f"{who} has term {hello.term} and {hello.last_index} entries, but earlier reported term {known.term} "
+                f"with {known.index} entries: its directory is an older copy, or its disk has lost writes, including "
+                "votes and acknowledged entries. Start it with its latest directory; if that is lost, start it with an "
+                "empty one as a new head (ftray start --head --address), and replace the old one (ftray heads replace)"
             )
         return ""
 

@@ -131,7 +131,7 @@ def restore(journal: JournalLike, data: bytes) -> GcsState:
     try:
         return GcsState.restore(data, journal.cluster_id)
     except SnapshotVersionError as error:
-        raise JournalVersionError(f"journal {where}: its snapshot is of a newer ftray: {error}") from error
+        raise JournalVersionError(f"journal {where}: its snapshot was written by a newer ftray: {error}") from error
     except SnapshotError as error:
         raise JournalCorruptError(where, 0, f"its snapshot: {error}") from error
 
@@ -143,6 +143,6 @@ def sent(data: bytes, cluster_id: bytes) -> tuple[Snapshot, GcsState]:
         return body, GcsState.restore(body.state, cluster_id)
     except (SnapshotError, ClusterMismatchError, msgspec.DecodeError, ValueError) as error:
         raise UnreadableSnapshotError(
-            f"the state that the leader has sent can't be read here: {error}. What this head has on its disk is as it "
-            "was: start it with the version of ftray that the leader runs"
+            f"the state that the leader has sent can't be read here: {error}. This head's journal is unchanged: start "
+            "it with the version of ftray that the leader runs"
         ) from error

@@ -144,7 +144,7 @@ def part_of(snapshot: ReadableSnapshot, offset: int, term: int, round: int) -> S
     """Raises OSError."""
     data = snapshot.read(offset, PART_BYTES)
     if len(data) < min(PART_BYTES, snapshot.total_bytes - offset):
-        raise OSError(errno.EIO, "the snapshot is cut short")
+        raise OSError(errno.EIO, "the snapshot is truncated")
     return SnapshotPart(term, round, snapshot.index, snapshot.term, snapshot.total_bytes, snapshot.crc, offset, data)
 
 

@@ -372,7 +372,7 @@ class GroupManager:
         self, group: GroupRecord, tracked: _Tracked, lacks: str, now_ms: float, effects: list[Effect]
     ) -> None:
         """The group does not fit. If it stays infeasible for a while, records the reason."""
-        tracked.reason = lacks or "waits until actors or other placement groups give back resources"
+        tracked.reason = lacks or "waits until actors or other placement groups release resources"
         if lacks == group.missing:
             tracked.report_ms = None
         elif tracked.report_ms is None:
@@ -393,9 +393,9 @@ def _reason(group: GroupRecord, needed: dict[NodeRequest, Effect]) -> str:
     for what, node_id, _ in needed:
         by_request.setdefault(what, []).append(node_id)
     if _RETURN in by_request:
-        return f"waits until nodes have given back what they hold of an earlier attempt: {_some(by_request[_RETURN])}"
+        return f"waits until nodes have released the bundles of an earlier attempt: {_some(by_request[_RETURN])}"
     if _PREPARE in by_request:
-        return f"waits until nodes hold its resources: {_some(by_request[_PREPARE])}"
+        return f"waits until nodes have reserved its resources: {_some(by_request[_PREPARE])}"
     if _COMMIT in by_request:
         return f"is being committed on {len(by_request[_COMMIT])} nodes"
     return ""

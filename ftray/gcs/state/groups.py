@@ -224,4 +224,4 @@ def reason_of(group: GroupRecord) -> str:
     if group.state is GroupState.RESCHEDULING:
         loss = f"lost {len(unplaced(group))} of {len(group.bundles)} bundles" + (f" ({cause})" if cause else "")
         return f"{loss} and waits for resources" + (f": {group.missing}" if group.missing else " to become free")
-    return group.missing or cause or "waits until there is room: the nodes do not have its resources free"
+    return group.missing or cause or "waits for resources: the nodes do not have enough free"

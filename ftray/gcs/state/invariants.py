@@ -47,13 +47,13 @@ def violations(store: Store) -> Iterator[str]:
             if not store.node_alive(actor.leftover.node_id):
                 yield f"{who} has a leftover process on a node that is not alive"
             if actor.leftover.incarnation >= actor.incarnation:
-                yield f"{who} has a leftover of its present life"
+                yield f"{who} has a leftover of its current incarnation"
             if actor.leftover.graceful and actor.state is not ActorState.DEAD:
-                yield f"{who} waits for a leftover that may take its time"
+                yield f"{who} waits for a leftover that exits gracefully"
         if 0 <= actor.max_restarts < actor.restarts:
             yield f"{who} has spent {actor.restarts} restarts of {actor.max_restarts}"
         if actor.incarnation < actor.restarts:
-            yield f"{who} has more restarts than lives"
+            yield f"{who} has more restarts than incarnations"
     for job in store.jobs.values():
         if job.state is JobState.RUNNING:
             if not store.node_alive(job.node_id):
@@ -85,7 +85,7 @@ def _groups(store: Store) -> Iterator[str]:
         if not group.detached:
             job, maker = store.jobs.get(group.job_id), store.actors.get(group.owner_actor_id)
             if (job is None or job.state is JobState.FINISHED) and (maker is None or maker.state is ActorState.DEAD):
-                yield f"{who} outlives its job, and is neither detached nor made in an actor that lives"
+                yield f"{who} outlives its job, and is neither detached nor created by a live actor"
 
 
 def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
@@ -117,21 +117,21 @@ def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
     if not sound[group.state]:
         yield f"{who} has bundles that are {', '.join(sorted(state.name for state in states))}"
     if group.missing and group.state not in WAITING_GROUP:
-        yield f"{who} says what it waits for, and does not wait"
+        yield f"{who} lists missing resources, but is not waiting"
 
 
 def _leftovers(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
     seen: set[tuple[bytes, int]] = set()
     for left in group.leftovers:
         if not store.node_alive(left.node_id):
-            yield f"{who} is to be given back by a node that is not alive"
+            yield f"{who} is to be released by a node that is not alive"
         if left.attempt >= group.attempt:
             yield f"{who} has a leftover of its present attempt"
         if (left.node_id, left.attempt) in seen or not left.indices:
-            yield f"{who} has a leftover twice, or one of nothing"
+            yield f"{who} has a duplicate or empty leftover"
         seen.add((left.node_id, left.attempt))
     if group.leftovers and group.state is GroupState.PREPARING:
-        yield f"{who} was placed while a node has to give back what it holds of an earlier attempt"
+        yield f"{who} was placed while a node still holds bundles of an earlier attempt"
 
 
 def _live(store: Store, actor: ActorRecord, who: str) -> Iterator[str]:
@@ -141,7 +141,7 @@ def _live(store: Store, actor: ActorRecord, who: str) -> Iterator[str]:
         if not store.node_alive(actor.node_id):
             yield f"{who} is on a node that is not alive"
         if actor.leftover is not None:
-            yield f"{who} was placed while an earlier life may still run"
+            yield f"{who} was placed while an earlier incarnation may still run"
     if actor.state is ActorState.ALIVE:
         if not actor.worker_id:
             yield f"{who} has no worker"

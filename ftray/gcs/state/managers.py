@@ -284,7 +284,9 @@ class ActorManager:
                 reason = actor.cause.reason if actor.cause is not None else str(actor.kind)
                 stop = StopActor(actor.actor_id, left.incarnation, left.graceful, reason)
                 effects.append(ToNode(left.node_id, stop))
-            tracked.reason = "waits until the process of its last life is gone" if actor.state in WAITING else ""
+            tracked.reason = (
+                "waits until the process of its previous incarnation has exited" if actor.state in WAITING else ""
+            )
         elif actor.state in WAITING:
             if tracked.proposed != actor.incarnation:
                 self._place(state, actor, tracked, now_ms, effects, no_room)
@@ -344,15 +346,15 @@ class ActorManager:
             group = state.group(group_id)  # not removed, or the actor would have ended with it
             if group is not None and group.state is not GroupState.CREATED:
                 tracked.infeasible_ms, tracked.reported = None, False
-                tracked.reason = f"waits until its placement group {group_id.hex()} is there" + (
+                tracked.reason = f"waits until its placement group {group_id.hex()} is ready" + (
                     f", which can't be placed: {group.missing}" if group.missing else ""
                 )
                 return
         if not missing:
             tracked.infeasible_ms, tracked.reported = None, False
             silent = self._placement.silent()
-            tracked.reason = "waits until other actors or placement groups give back resources" + (
-                f", or until something is heard of the {silent} silent nodes" if silent else ""
+            tracked.reason = "waits until other actors or placement groups release resources" + (
+                f", or until the {silent} silent nodes respond" if silent else ""
             )
             return
         if awaited := self._lost.reason(actor.resources, actor.where):

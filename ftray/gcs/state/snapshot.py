@@ -170,7 +170,7 @@ def decode_snapshot(data: bytes | memoryview, cluster_id: bytes) -> tuple[int, S
     view = memoryview(data)
     if len(view) < _HEAD.size:
         raise SnapshotCorruptError(
-            f"a snapshot of {len(view)} bytes is cut short: use another replica's, or an older one"
+            f"a snapshot of {len(view)} bytes is truncated: use another replica's, or an older one"
         )
     magic, version, crc, length = _HEAD.unpack_from(view)
     body = view[_HEAD.size :]
