@@ -19,9 +19,9 @@ from ftray.chaos.network import NO_BOARD
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
-from ftray.gcs.raft.errors import ReplicaRefusedError
 from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
 from ftray.gcs.state.errors import JournalCorruptError
+from ftray.session.spec import SpecError
 
 STORE_SHARE = 0.6
 """The fraction of a node's object store to fill."""
@@ -132,7 +132,8 @@ def _corrupt_journal(context: FaultContext, emptied: bool) -> Injection | str:
         try:
             cluster.restart_head(index)
         except ClusterError as error:
-            if error.kind != (ReplicaRefusedError if emptied else JournalCorruptError).__name__:
+            # A node that the cluster refuses to admit reports SpecError.
+            if error.kind != (SpecError if emptied else JournalCorruptError).__name__:
                 raise
         else:
             raise ClusterError(f"head {index} started although its journal was damaged or lost")
