@@ -31,11 +31,12 @@ STOP_TIMEOUT_S = 5.0
 
 
 class Poller:
-    """Drives a reactor from a trio task. `poll(timeout_s)` handles events, and returns whether the burst may go on."""
+    """Drives a reactor from a trio task. `poll(timeout_s)` handles events and timers, and returns whether there were
+    events. `must_yield()` ends a burst early."""
 
-    def __init__(self, reactor: Reactor, poll: Callable[[float], bool]) -> None:
+    def __init__(self, reactor: Reactor, poll: Callable[[float], bool], must_yield: Callable[[], object]) -> None:
         self._reactor = reactor
-        self._poll = poll
+        self._poll, self._must_yield = poll, must_yield
         self._polling = False
         self._sleep = trio.CancelScope()
         self._thread = 0
@@ -44,7 +45,7 @@ class Poller:
 
     async def run(self) -> None:
         """Runs until it is cancelled. Propagates the reactor's exceptions."""
-        reactor, poll, gate = self._reactor, self._poll, self._reactor.fileno()
+        reactor, gate = self._reactor, self._reactor.fileno()
         self._thread, self._token = system.get_ident(), trio.lowlevel.current_trio_token()
         reactor.on_earlier_timer = self._on_earlier_timer
         try:
@@ -55,12 +56,23 @@ class Poller:
                     await trio.lowlevel.wait_readable(gate)
                 self._polling = True
                 if self._sleep.cancelled_caught:
-                    poll(0.0)  # Runs the timers. The burst below handles what they send to this process.
-                end, timeout_s = system.monotonic() + BURST_S, 0.0
-                while poll(timeout_s) and system.monotonic() < end:
-                    timeout_s = min(LINGER_S, reactor.next_timer_s())
+                    self._poll(0.0)  # Runs the timers. The burst handles what they send to this process.
+                self._burst()
         finally:
             reactor.on_earlier_timer = self._token = None
+
+    def _burst(self) -> None:
+        poll, must_yield, next_timer_s = self._poll, self._must_yield, self._reactor.next_timer_s
+        end = system.monotonic() + BURST_S
+        until = timeout_s = 0.0
+        while True:
+            active = poll(timeout_s)
+            now = system.monotonic()
+            if active:
+                until = min(now + LINGER_S, end)
+            if now >= until or must_yield():
+                return
+            timeout_s = min(until - now, LINGER_S, next_timer_s())
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Runs a callback in the task's thread, without a lock. Safe in any thread, signal handler or finaliser."""
@@ -91,7 +103,7 @@ class Background:
 
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
-        self._poller = Poller(reactor, self._poll)
+        self._poller = Poller(reactor, self._poll, lambda: self._stopped)
         self._gate = system.poll()
         self._gate.register(reactor.fileno(), select.POLLIN)
         self._scope = trio.CancelScope()
@@ -137,8 +149,6 @@ class Background:
         """Waits on the gate, not in the reactor: a user thread that blocks must be able to take over at once."""
         reactor = self._reactor
         woken = bool(timeout_s and self._gate.poll(timeout_s * 1000.0))
-        if self._stopped:
-            return False
         if (woken or not timeout_s) and reactor.reader.acquire(blocking=False):
             try:
                 return reactor.poll(0) or woken

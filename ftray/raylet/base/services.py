@@ -54,7 +54,7 @@ class Services:
         with self._reactor.reader:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(Poller(self._reactor, self._poll).run)
+                nursery.start_soon(Poller(self._reactor, self._poll, lambda: self._urgent).run)
                 while self._queued:
                     nursery.start_soon(self._run_task, *self._queued.pop(0))
                 try:
@@ -179,7 +179,7 @@ class Services:
     def _poll(self, timeout_s: float) -> bool:
         active = self._reactor.poll(timeout_s)
         self._check_conditions()
-        return active and not self._urgent
+        return active
 
     def _check_conditions(self) -> None:
         for event, condition in self._conditions.items():

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 WaitQueue = dict["KernelThread", None]
+_SavedLocals = list[tuple[dict[str, Any], dict[str, Any]]]
 
 WAKE_MIN_MS = 0.002
 LATE_WAKE_SHARE, LATE_WAKE_FACTOR = 0.02, 25.0
@@ -51,7 +52,7 @@ class KernelThread:
         self._body = body
         self._wakeup: Event | None = None
         self._timeout: Event | None = None
-        self._saved: tuple[list[dict[str, Any]], Any, Any] | None = None
+        self._saved: tuple[_SavedLocals, Any, Any] | None = None
         process.threads[self] = None
 
     def _run(self) -> None:
@@ -106,18 +107,18 @@ class KernelThread:
         self.greenlet.switch()
         running.thread = scheduler.idle
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
-        if loop is not None or hooks != _NO_HOOKS or any(scheduler.thread_locals):
-            self._saved = [dict(each) for each in scheduler.thread_locals], loop, hooks
-            for each in scheduler.thread_locals:
+        used = [(each, each.copy()) for each in scheduler.thread_locals if each]
+        if used or loop is not None or hooks != _NO_HOOKS:
+            self._saved = used, loop, hooks
+            for each, _ in used:
                 each.clear()
             asyncio._set_running_loop(None)
             sys.set_asyncgen_hooks(None, None)
 
-    def _restore(self, saved: list[dict[str, Any]], loop: Any, hooks: Any) -> None:
+    def _restore(self, saved: _SavedLocals, loop: Any, hooks: Any) -> None:
         self._saved = None
-        for live, values in zip(self.scheduler.thread_locals, saved):
-            if values:
-                live.update(values)
+        for live, values in saved:
+            live.update(values)
         asyncio._set_running_loop(loop)
         sys.set_asyncgen_hooks(*hooks)
 
