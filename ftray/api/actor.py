@@ -434,17 +434,17 @@ def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: Han
 
 def current_actor(core: Core) -> ActorHandle:
     """Returns a handle to the actor in this process. Raises RuntimeError if there is none."""
-    executor = core.executor
-    creation = executor.creation if executor is not None else None
-    if executor is None or creation is None:
+    worker = core.worker_state
+    creation = worker.creation if worker is not None else None
+    if worker is None or creation is None:
         raise RuntimeError("current_actor is for methods of actors")
     facts = HandleFacts(
-        creation.class_name, ClassFacts(executor.function(creation.class_id)).methods, creation.max_task_retries,
+        creation.class_name, ClassFacts(worker.actor_class).methods, creation.max_task_retries,
         groups=tuple(creation.concurrency_groups), out_of_order=creation.out_of_order,
     )  # fmt: skip
     answer = Answer()
     with core.runtime.lock:
-        core.gcs.actor(executor.actor_id, answer.give)
+        core.gcs.actor(worker.actor_id, answer.give)
         core.runtime.flush()
     core.gcs.wait(answer, "current_actor")
     core.runtime.check_open()
@@ -490,9 +490,8 @@ def exit_actor() -> None:
 
     In an async actor any coroutine may call this, including a background task. Raises RuntimeError outside an actor.
     """
-    executor = running_core().executor
-    if executor is None or executor.actor is None:
+    worker = running_core().worker_state
+    if worker is None or worker.actor is None:
         raise RuntimeError("exit_actor is for methods of actors")
-    executor.exiting = executor.exiting or "exit_actor was called"
-    executor.wake()
+    worker.request_exit("exit_actor was called")
     raise ActorExit

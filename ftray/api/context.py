@@ -81,21 +81,21 @@ class RuntimeContext:
 
         Raises RuntimeError in a driver, where there is nothing to cancel.
         """
-        context, executor = self._context, self._core.executor
-        if executor is None or not context.task_id:
+        context, worker = self._context, self._core.worker_state
+        if worker is None or not context.task_id:
             raise RuntimeError("is_canceled is for tasks and methods of actors: a program is not cancelled")
-        return context.cancelled or context.task_id in executor.cancelled
+        return context.cancelled or context.task_id in worker.cancelled
 
     is_cancelled = is_canceled
 
     def get_actor_id(self) -> str | None:
-        executor = self._core.executor
-        return executor.actor_id.hex() if executor is not None and executor.actor_id else None
+        worker = self._core.worker_state
+        return worker.actor_id.hex() if worker is not None and worker.actor_id else None
 
     def get_actor_name(self) -> str | None:
         """The name of this actor, empty if it has none; None outside an actor."""
-        executor = self._core.executor
-        return executor.creation.name if executor is not None and executor.creation is not None else None
+        worker = self._core.worker_state
+        return worker.creation.name if worker is not None and worker.creation is not None else None
 
     @property
     def current_actor(self) -> ActorHandle:
@@ -123,9 +123,9 @@ class RuntimeContext:
         """The resources assigned to the current task or actor, including CPUs that a task releases while blocked in
         `get`. Raises RuntimeError in a driver, FtrayError if the node does not respond."""
         core = self._core
-        if core.executor is None:
+        if core.worker_state is None:
             raise RuntimeError("get_assigned_resources is for tasks and actors: a program has no resources of its own")
-        worker_id, actor_id = core.runtime.worker_id.hex(), core.executor.actor_id.hex()
+        worker_id, actor_id = core.runtime.worker_id.hex(), core.worker_state.actor_id.hex()
         for lease in ask_raylet("node")["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
                 held, places = lease["resources"].items(), group_resource(BUNDLE, b"")
@@ -148,8 +148,8 @@ class RuntimeContext:
     @property
     def was_current_actor_reconstructed(self) -> bool:
         """Whether this actor has been restarted."""
-        executor = self._core.executor
-        return executor is not None and bool(executor.actor_id) and executor.incarnation > 0
+        worker = self._core.worker_state
+        return worker is not None and bool(worker.actor_id) and worker.incarnation > 0
 
     @property
     def job_id(self) -> Id:

@@ -118,7 +118,7 @@ def join(
             from ftray.worker.diagnostics.tracing import Tracer
 
             core.raylet.trace_sink = trace.write
-            Tracer(core, trace.write).begin()
+            core.runtime.observer = Tracer(core.runtime, trace.write)
         if system.owns_interpreter:
             fork_guard.install()
         interrupts.install(core.runtime.ask_loop)

@@ -144,9 +144,9 @@ def placement_group(
     core = get_core()
     detached = lifetime == "detached"
     group_id = system.urandom(GROUP_ID_BYTES)
-    executor = core.executor
-    if not detached and executor is not None and executor.actor_id:
-        group_id = actor_group_id(group_id, executor.actor_id, executor.incarnation)
+    worker = core.worker_state
+    if not detached and worker is not None and worker.actor_id:
+        group_id = actor_group_id(group_id, worker.actor_id, worker.incarnation)
     command = CreateGroup(
         group_id, core.runtime.job_id, None if detached else core.runtime.worker_id, core.runtime.node_id,
         specs, chosen, name, core.runtime.namespace,

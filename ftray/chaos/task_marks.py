@@ -9,6 +9,7 @@ Rejected: tracing all tasks (the harness would have to read millions of lines).
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Iterable
 from typing import Any
@@ -29,25 +30,20 @@ def _name(task_id: bytes) -> str:
 
 
 def install(trace: str) -> None:
-    """Patches the executor to record the id of each task that it runs."""
-    from ftray.worker.execution.executor import Executor
+    """Makes each worker record the id of the task that it runs."""
+    from ftray.worker.execution.executor import task_hooks
 
-    run = Executor.run
+    @functools.cache
+    def slot() -> tuple[int, int]:  # first called in the worker
+        return _open(trace), os.getpid() * TASK_ID_BYTES
 
-    def run_marked(executor: Any) -> None:
-        execute, fd, place = executor.execute, _open(trace), os.getpid() * TASK_ID_BYTES
+    def mark(task: Any) -> None:
+        fd, offset = slot()
+        os.pwrite(fd, _IDLE if task is None else task.task_id, offset)
+        if task is not None and task.attempt:
+            mark_resumed(trace, _name(task.task_id))
 
-        def marked(link: Any, message: Any, payload: Any) -> None:
-            os.pwrite(fd, message.task_id, place)
-            if message.attempt:
-                mark_resumed(trace, _name(message.task_id))
-            execute(link, message, payload)
-            os.pwrite(fd, _IDLE, place)
-
-        executor.execute = marked  # not on the class: cancellation finds its task by that method's code
-        run(executor)
-
-    Executor.run = run_marked  # type: ignore[method-assign, assignment]
+    task_hooks.append(mark)
 
 
 def tasks_of(trace: str, pids: Iterable[int]) -> dict[int, str]:

@@ -10,30 +10,16 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
-from ftray.wire.messages import (
-    AskClient,
-    CancelTask,
-    ClientAnswer,
-    CreateActor,
-    EndInOrder,
-    ExitWorker,
-    Inherit,
-    OwnerGone,
-    PeerPong,
-    RecallTasks,
-    StreamRead,
-    WorkerAssigned,
-)
+from ftray.wire.messages import AskClient, ClientAnswer
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
-from ftray.worker.execution.cpu_release import Lending
 from ftray.worker.rpc import recent_exports
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.assembly import Submission
 
 if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
+    from ftray.worker.diagnostics.introspection import Introspector
 
 log = logging.getLogger("ftray.worker")
 
@@ -53,10 +39,8 @@ def _on_query(core: Core, link: Link, message: AskClient, payload: bytes | bytea
     if message.what == recent_exports.QUESTION:
         core.functions.on_query(link, message)
         return
-    from ftray.worker.diagnostics.introspection import answer
-
     try:
-        payload = msgspec.json.encode(answer(core, message.what, message.arguments))
+        payload = msgspec.json.encode(introspector(core).answer(message.what, message.arguments))
     except Exception as error:
         log.warning("cannot answer the query %r", message.what, exc_info=True)
         link.send(ClientAnswer(message.request, str(error) or type(error).__name__))
@@ -64,31 +48,10 @@ def _on_query(core: Core, link: Link, message: AskClient, payload: bytes | bytea
     link.send(ClientAnswer(message.request), payload)
 
 
-def attach_executor(core: Core, executor: Executor) -> None:
-    """Connects a worker's executor to the lower layers."""
-    core.executor = executor
-    lending = Lending(core)
-    core.objects.block_in_task = partial(lending.block, executor)
+def introspector(core: Core) -> Introspector:
+    from ftray.worker.diagnostics.introspection import Introspector  # few processes are queried
 
-    def on_end_in_order(message: EndInOrder) -> None:
-        executor.ending.hands_over = True
-
-    def on_inherit(link: Link, message: Inherit, payload: bytes | bytearray) -> None:
-        core.ownership_transfer().take_up(bytes(payload))
-        executor.replies.stays = True
-        executor.pending.append((None, ExitWorker("no process holds its predecessor's objects any more"), b""))
-        executor.wake()
-
-    raylet, peers = core.raylet.router, core.peers.router
-    raylet.register_raw(Inherit, on_inherit)
-    raylet.register(OwnerGone, lambda message: executor.cancels.abandon(message.owner))
-    raylet.register(EndInOrder, on_end_in_order)
-    for kind in (WorkerAssigned, CreateActor, ExitWorker):
-        raylet.register_raw(kind, lambda link, message, payload: executor.from_raylet(message, bytes(payload)))
-    peers.register(PeerPong, lending.answered)
-    peers.register(StreamRead, executor.replies.generators.told)
-    peers.register_raw(RecallTasks, lambda link, message, _: executor.recall(link.peer.worker_id, message.task_ids))
-    peers.register_raw(CancelTask, lambda link, message, _: executor.cancels.take(message, link.peer.worker_id))
+    return Introspector(core.runtime, core.objects, core.submitter, core.actors, core.execution)
 
 
 def add_submission(core: Core, **types: Any) -> None:

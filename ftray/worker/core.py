@@ -40,7 +40,8 @@ from ftray.worker.runtime.state import Runtime, current, not_initialized
 
 if TYPE_CHECKING:
     from ftray.ownership.reconstruction import Reconstruction
-    from ftray.worker.execution.executor import Executor
+    from ftray.worker.execution.state import WorkerView
+    from ftray.worker.execution_wiring import Execution
     from ftray.worker.submission.actor_submitter import ActorClient
     from ftray.worker.submission.cancellation import Canceller
     from ftray.worker.submission.lease_requests import LeaseRequests
@@ -70,12 +71,11 @@ class Core:
     leases: LeaseRequests
     failures: WorkerFailures
     ownership_transfer: Callable[[], OwnershipTransfer]
-    executor: Executor | None
 
     def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectPlane] = ObjectPlane) -> None:
         self.runtime = runtime
         runtime.hooks = self
-        self.executor = None
+        self.execution: Execution | None = None
         self.gcs = gcs
         self.callbacks = Callbacks(runtime)
         self.raylet = RayletClient(runtime, self.fail_all)
@@ -87,6 +87,11 @@ class Core:
         self.raylet.router.register(NodeGone, self._on_node_dead)
         self.raylet.router.register(GcsEndpoints, lambda message: gcs.set_endpoints(message.endpoints))
         self.adopt_config(runtime.config)
+
+    @property
+    def worker_state(self) -> WorkerView | None:
+        """None in a driver."""
+        return None if self.execution is None else self.execution.state
 
     def adopt_config(self, config: Config) -> None:
         """Applies the session's settings, which a driver receives when it registers."""
@@ -121,8 +126,8 @@ class Core:
                     self.objects.borrow_lost(effect.object_id, effect.entry)
                 elif isinstance(effect, AckReturns):
                     self.borrowing.ack_returns(effect.token)
-                elif isinstance(effect, TaskMayReply) and self.executor is not None:
-                    self.executor.replies.may_reply(effect.token)
+                elif isinstance(effect, TaskMayReply) and self.execution is not None:
+                    self.execution.replies.on_registered(effect.token)
         if self.runtime.on_effects_run is not None:
             self.runtime.on_effects_run()
 
@@ -145,14 +150,14 @@ class Core:
             self.leases.send()
 
     def tick(self) -> bool:
-        busy = self.executor is not None and self.executor.replies.owning.look()
+        busy = self.execution is not None and self.execution.owned.tick()
         return self.submitter.tick() or busy
 
     def on_fork(self) -> None:
         set_core(None)
-        if self.executor is not None:
-            self.executor.forked = True
-            self.executor.reactor.abandon()
+        if self.execution is not None:
+            self.execution.state.forked = True
+            self.execution.receiver.reactor.abandon()
 
     # --- failures -----------------------------------------------------------------------------------------------------
 
@@ -168,8 +173,8 @@ class Core:
         self.failures.on_node_dead(node_id, why)
         lost = self.failures.interrupted.pop(node_id, 0), objects, self.actors.on_node_dead(node_id, why)
         log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
-        if self.executor is not None:
-            self.executor.node_gone(node_id, why)
+        if self.execution is not None:
+            self.execution.receiver.on_node_dead(node_id, why)
         self.liveness.on_node_dead(node_id, why, processes, message.heirs)
         self.runtime.flush()
 

@@ -10,7 +10,6 @@ import logging
 import sys
 
 from ftray import system
-from ftray.config import Config
 from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
@@ -18,12 +17,13 @@ from ftray.wire.messages import RegisterClient
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
 from ftray.worker import core as core_module
-from ftray.worker.actor_host.modes import leaves
-from ftray.worker.assembly import assemble, attach_executor
+from ftray.worker.actor_host.host import exit_uncleanly
+from ftray.worker.assembly import assemble
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import install_stack_signal
-from ftray.worker.execution.executor import Executor
 from ftray.worker.execution.printing import TaskStream, wrap_streams
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution_wiring import Execution
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.start import WorkerStart
@@ -43,7 +43,7 @@ def _log_to(stream: TaskStream) -> None:
     logger.propagate = False  # avoids duplicate lines
 
 
-def _first_to_go() -> None:
+def _raise_oom_score() -> None:
     """Makes the kernel's OOM killer prefer a worker to the node or driver, if it acts before the memory monitor."""
     try:
         with open("/proc/self/oom_score_adj", "w") as file:
@@ -54,62 +54,60 @@ def _first_to_go() -> None:
 
 def worker_main(start: WorkerStart) -> None:
     """Runs a worker; never returns."""
-    prints = wrap_streams()
+    output = wrap_streams()
     if system.owns_interpreter:
-        _log_to(prints.streams[1])
-        _first_to_go()
+        _log_to(output.streams[1])
+        _raise_oom_score()
         fork_guard.install()
-        debugging.install()
+        debugging.install(f"{start.session_dir}/sockets")
         install_stack_signal()
-    config: Config = start.config
     endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
-    core = assemble(
-        Runtime(config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False), start.session_dir
-    )
-    core.runtime.node_id = start.node_id
-    core.runtime.raylet_endpoint = start.raylet_endpoint
-    executor = Executor(core, prints)
-    executor.interrupts.install()
-    attach_executor(core, executor)
+    runtime = Runtime(start.config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False)
+    core = assemble(runtime, start.session_dir)
+    runtime.node_id = start.node_id
+    runtime.raylet_endpoint = start.raylet_endpoint
+    core.execution = execution = Execution(
+        runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.callbacks,
+        core.submitter, core.actors, core.canceller, core.ownership_transfer, output,
+    )  # fmt: skip
     NAMES.share(start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
     core.peers.absent = start.heir
 
     def accept(link: Link) -> Handler | None:
         if link.role == ROLE_TASK:
-            executor.moving.greet(link)
-            return executor.greeting
+            return execution.receiver.accept(link)
         return core.peers if link.role == ROLE_PEER else None
 
-    core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept).accept)
+    runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept).accept)
     core_module.set_core(core)
-    import_paths.install(core.runtime, core.peers)
+    import_paths.install(runtime, core.peers)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
     try:
         core.raylet.connect(start.raylet_endpoint, hello)
     except (ConnectionError, FileNotFoundError):  # the node has died since it started this worker
         system.exit_now(1)
-    core.runtime.start_loop()
-    block(core.runtime.reactor, core.raylet.registered.waiter, None)
+    runtime.start_loop()
+    block(runtime.reactor, core.raylet.registered.waiter, None)
     registered = core.raylet.registered.message
     if registered is None:
         system.exit_now(1)
-    core.runtime.endpoint = registered.endpoint
+    runtime.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.heir:  # It runs no user code, but owns objects that must survive a drain.
-        executor.ending.install()
+        execution.shutdown.install()
     try:
-        executor.run()
+        execution.executor.run()
     except BaseException as error:
-        if not _wants_end(executor, error):
+        if not _is_user_exit(execution.state, error):
             logging.getLogger("ftray.worker").exception("the worker's main loop failed")
             sys.stderr.flush()
             system.exit_now(70)
-    executor.write_out()
-    executor.ending.leave()
+    execution.receiver.flush_before_exit()
+    execution.shutdown.exit()
 
 
-def _wants_end(executor: Executor, error: BaseException) -> bool:
+def _is_user_exit(state: WorkerState, error: BaseException) -> bool:
     """Whether user code exited outside a call, such as a signal handler that calls `sys.exit`."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
@@ -117,6 +115,6 @@ def _wants_end(executor: Executor, error: BaseException) -> bool:
         error = error.__cause__
     if not isinstance(error, SystemExit):
         return False
-    if not leaves(executor, error):
-        executor.exiting = "sys.exit was called"
+    if not exit_uncleanly(state, error):
+        state.exit_reason = "sys.exit was called"
     return True

@@ -26,8 +26,8 @@ from ftray.api.context import ask_raylet
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
 from ftray.wire.messages import RecallTasks
+from ftray.worker.assembly import introspector
 from ftray.worker.core import get_core
-from ftray.worker.diagnostics.introspection import answer
 
 MB = 1 << 20
 SESSION = {
@@ -79,9 +79,9 @@ class Async(Plain):
 
     async def looked(self, task_id: bytes = b"") -> tuple[int, bool]:
         """How many calls have begun, and whether that one is known as cancelled."""
-        executor = get_core().executor
-        assert executor is not None
-        return self.begun, task_id in executor.cancelled
+        execution = get_core().execution
+        assert execution is not None
+        return self.begun, task_id in execution.state.cancelled
 
 
 def alive() -> list[str]:
@@ -182,12 +182,12 @@ def test_a_forced_cancellation_and_a_reply_that_waits_for_registrations(tmp_path
         if box is None:  # no function of its own: that would run in a worker that owns nothing
             sys_kept().clear()
             return worker_entries()
-        executor = get_core().executor
-        assert executor is not None
+        execution = get_core().execution
+        assert execution is not None
         sys_kept().append(box[0])
 
         def tell() -> None:
-            wait_until(lambda: executor.running is None)
+            wait_until(lambda: execution.state.running is None)
             Path(directory, "ran").touch()
 
         threading.Thread(target=tell).start()
@@ -328,7 +328,7 @@ def test_what_is_said_to_be_pending(tmp_path: Path) -> None:
     wanted = sorted(ref.task_id() for ref in (argument, *tasks, *calls, *waits))
     core = get_core()
     with core.runtime.lock:
-        said = answer(core, "pending", {"limit": 100})
+        said = introspector(core).answer("pending", {"limit": 100})
     assert sorted(row["task_id"] for row in said["rows"]) == wanted
     assert said["total"] == len(wanted)
     for ref in (*tasks, *calls, *waits):

@@ -104,9 +104,9 @@ class Actor:
         return None
 
     def start_counting(self) -> None:
-        executor = get_core().executor
-        assert executor is not None
-        sleep_at_once(executor.reactor)
+        execution = get_core().execution
+        assert execution is not None
+        sleep_at_once(execution.receiver.reactor)
         self.counts = Counts()
         sys.setprofile(self.counts.profile)
 

@@ -24,21 +24,21 @@ def lent(gate: Path | None = None) -> Iterator[list[int]]:
     """In a task: a list that grows whenever its CPU is lent. Then the gate is made, too."""
     from ftray.worker.core import get_core
 
-    executor: Any = get_core().executor
-    blocked = executor.blocked
+    execution: Any = get_core().execution
+    release = execution.cpu.release
     times: list[int] = []
 
     def counted() -> None:
         times.append(1)
         if gate is not None:
             gate.touch()
-        blocked()
+        release()
 
-    executor.blocked = counted
+    execution.cpu.release = counted
     try:
         yield times
     finally:
-        del executor.blocked
+        del execution.cpu.release
 
 
 @ftray.remote

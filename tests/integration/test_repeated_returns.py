@@ -27,9 +27,9 @@ def begin_run(folder: Path) -> int:
 
 def die_before_the_reply() -> None:
     """The worker writes its large returns, and is gone before it can tell of them."""
-    from ftray.worker.execution.replies import Replies
+    from ftray.worker.execution.replies import ReplySender
 
-    Replies.reply = lambda *_: os._exit(1)  # type: ignore[method-assign, assignment]
+    ReplySender.send = lambda *_: os._exit(1)  # type: ignore[method-assign, assignment]
 
 
 def die_before_item(last: int) -> None:

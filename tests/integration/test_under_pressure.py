@@ -13,8 +13,8 @@ from integration.harness import wait_until
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.exceptions import GetTimeoutError, OwnerDiedError
+from ftray.worker.assembly import introspector
 from ftray.worker.core import get_core
-from ftray.worker.diagnostics import introspection
 from ftray.worker.rpc import raylet_client
 from ftray.worker.runtime import waiting
 
@@ -87,7 +87,7 @@ def test_what_is_granted_in_the_last_moment_is_given_back(session: Any, monkeypa
     def too_late(reactor: Any, waiter: Any, timeout_s: float | None) -> bool:
         waiting.block(reactor, waiter, None)
         with core.runtime.lock:
-            accounted.extend(introspection.answer(core, "references", {})["pinned"])
+            accounted.extend(introspector(core).answer("references", {})["pinned"])
         return False
 
     ref = make.remote(300_000)

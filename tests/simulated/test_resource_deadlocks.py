@@ -59,4 +59,4 @@ def _cores(cluster, host):
 
 
 def _is_blocked(core):
-    return core.executor.blocked_threads > 0
+    return core.execution.cpu.blocked_threads > 0

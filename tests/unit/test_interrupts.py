@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import importlib.util
 import signal
 import threading
 import time
@@ -17,17 +18,18 @@ import pytest
 import trio
 
 from ftray import system
+from ftray.worker.execution.task_interrupts import CANCEL_SIGNAL, FTRAY_MODULES, TaskInterrupts
 from ftray.worker.runtime import interrupts
-from ftray.worker.runtime.interrupts import CANCEL_SIGNAL, TaskInterrupts, interruptible
+from ftray.worker.runtime.interrupts import interruptible
 
 
 class MainThread:
-    """What `TaskInterrupts` sees of an executor: which task runs, and the frame that calls its code."""
+    """What `TaskInterrupts` sees of a worker: which task runs, and the frame that calls its code."""
 
     def __init__(self) -> None:
         self.main_thread = threading.get_ident()
         self.running: Any = None
-        self.interrupts = TaskInterrupts(self)  # type: ignore[arg-type]
+        self.interrupts = TaskInterrupts(self, self, [MainThread.execute.__code__])  # type: ignore[arg-type]
 
     def execute(self, task_id: bytes, function: Callable[[], Any]) -> Any:
         self.running = SimpleNamespace(task_id=task_id)
@@ -62,6 +64,17 @@ def in_runtime(code: str, **names: Any) -> Any:
     return namespace["function"]
 
 
+def test_every_module_that_is_named_by_a_string_exists() -> None:
+    names = (*interrupts.CALLER_MODULES, *interrupts.USER_FACING_MODULES, *FTRAY_MODULES)
+    assert [name for name in names if importlib.util.find_spec(name.removesuffix(".")) is None] == []
+
+
+def test_a_handler_is_deferred_in_a_module_that_only_shares_a_last_name_with_a_caller() -> None:
+    for name, inside in (("ftray.gcs.codec", True), ("ftray.serialization.codec", False)):
+        frame: Any = SimpleNamespace(f_code=None, f_globals={"__name__": name}, f_back=None)
+        assert interrupts._inside_runtime(frame) is inside
+
+
 def test_the_task_that_runs(main: MainThread) -> None:
     def task() -> str:
         main.interrupts.interrupt(b"one")
@@ -69,14 +82,14 @@ def test_the_task_that_runs(main: MainThread) -> None:
         return "finished"
 
     assert main.execute(b"one", task) == "interrupted"
-    assert not main.interrupts.wanted
+    assert not main.interrupts.target
 
 
 def test_never_another_one(main: MainThread) -> None:
     """The signal is on its way, and the task that it was for has ended."""
 
     def task() -> str:
-        main.interrupts.wanted = b"one"
+        main.interrupts.target = b"one"
         signal.raise_signal(CANCEL_SIGNAL)
         signal.raise_signal(CANCEL_SIGNAL)
         return "finished"
@@ -91,16 +104,16 @@ def test_a_late_signal_does_not_undo_the_next_interrupt(main: MainThread) -> Non
     class Crossing(MainThread):
         @property  # type: ignore[override]
         def running(self) -> Any:
-            self.interrupts.wanted = b"two"
+            self.interrupts.target = b"two"
             return SimpleNamespace(task_id=b"two")
 
         @running.setter
         def running(self, value: Any) -> None: ...
 
     crossing = Crossing()
-    crossing.interrupts.wanted = b"one"
+    crossing.interrupts.target = b"one"
     crossing.interrupts._on_signal(CANCEL_SIGNAL, None)
-    assert crossing.interrupts.wanted == b"two"
+    assert crossing.interrupts.target == b"two"
 
 
 def test_it_is_interrupted_once(main: MainThread) -> None:
@@ -145,12 +158,12 @@ def function(interrupts):
 def test_not_in_a_finaliser_where_it_would_be_lost(main: MainThread) -> None:
     class Final:
         def __del__(self) -> None:
-            main.interrupts.wanted = b"one"
+            main.interrupts.target = b"one"
             signal.raise_signal(CANCEL_SIGNAL)
 
     def task() -> str:
         Final()
-        assert main.interrupts.wanted == b"one"  # still to come
+        assert main.interrupts.target == b"one"  # still to come
         main.interrupts.interrupt(b"one")
         time.sleep(10)
         return "finished"
@@ -159,11 +172,11 @@ def test_not_in_a_finaliser_where_it_would_be_lost(main: MainThread) -> None:
 
 
 def test_not_before_and_after_the_tasks_own_code(main: MainThread) -> None:
-    main.interrupts.wanted = b"one"
+    main.interrupts.target = b"one"
     frame = SimpleNamespace(f_code=MainThread.execute.__code__, f_globals=globals(), f_back=None)
     main.running = SimpleNamespace(task_id=b"one")
     main.interrupts._on_signal(CANCEL_SIGNAL, frame)  # type: ignore[arg-type]
-    assert main.interrupts.wanted == b"one"
+    assert main.interrupts.target == b"one"
     main.running = None
 
 
@@ -256,7 +269,7 @@ def test_ctrl_c_where_no_thread_can_be_started(driver: None, has_loop: bool, mon
     with ThreadPoolExecutor(1) as loop:
         loop.submit(int).result()  # its thread is there
         if has_loop:
-            interrupts.install(lambda errand: bool(loop.submit(errand)))
+            interrupts.install(lambda callback: bool(loop.submit(callback)))
         monkeypatch.setattr(system, "start_new_thread", no_thread)
         state: list[str] = []
         with pytest.raises(KeyboardInterrupt):
@@ -270,7 +283,7 @@ def test_a_task_is_interrupted_where_no_thread_can_be_started(
 ) -> None:
     timers: list[Callable[[], None]] = []
     reactor = SimpleNamespace(call_later=lambda delay_ms, fn: timers.append(fn))
-    main.core = SimpleNamespace(runtime=SimpleNamespace(reactor=reactor))  # type: ignore[attr-defined]
+    main.reactor = reactor  # type: ignore[attr-defined]
 
     def no_thread(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -279,7 +292,7 @@ def test_a_task_is_interrupted_where_no_thread_can_be_started(
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", no_thread)
             in_runtime("function = interrupt", interrupt=lambda: main.interrupts.interrupt(b"one"))()
-        assert main.interrupts.wanted == b"one"  # the signal came while the main thread was in the runtime
+        assert main.interrupts.target == b"one"  # the signal came while the main thread was in the runtime
         timers.pop()()
         time.sleep(10)
         return "finished"
@@ -365,8 +378,8 @@ def test_ctrl_c_cancels_the_main_task_of_asyncio_and_breaks_into_no_other(driver
 def test_an_event_loop_is_told_of_ctrl_c_once(driver: None, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     reminded = threading.Event()
-    remind = interrupts._remind
-    monkeypatch.setattr(interrupts, "_remind", lambda: (remind(), reminded.set()))
+    remind = interrupts._send_retry
+    monkeypatch.setattr(interrupts, "_send_retry", lambda: (remind(), reminded.set()))
 
     async def main() -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGINT, calls.append, 1)

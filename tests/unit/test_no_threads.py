@@ -15,7 +15,7 @@ import pytest
 from ftray import system
 from ftray.api.output import OutputPrinter
 from ftray.wire.messages import LogLines
-from ftray.worker.execution.shutdown import Ending
+from ftray.worker.execution.shutdown import Shutdown
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.threads import until_started
 
@@ -101,16 +101,16 @@ def test_callbacks_that_are_queued_when_the_session_ends_are_called(no_threads: 
     assert called == [1, 2]
 
 
-def test_a_worker_ends_all_the_same(no_threads: pytest.MonkeyPatch) -> None:
-    """In the middle of the runtime the signal is put off, and comes again from the loop."""
+def test_a_worker_exits_without_new_threads(no_threads: pytest.MonkeyPatch) -> None:
+    """Inside the runtime the signal is deferred, and the loop resends it."""
     core = Core()
     came: list[int] = []
-    executor: Any = SimpleNamespace(core=core, main_thread=threading.get_ident())
-    ending = Ending(executor)
+    collaborators: list[Any] = [core, SimpleNamespace(main_thread=threading.get_ident()), *[None] * 10]
+    shutdown = Shutdown(*collaborators)
     before = signal.signal(signal.SIGUSR1, lambda signum, frame: came.append(signum))
     try:
-        ending._on_signal(signal.SIGUSR1, None)
-        ending._limit()
+        shutdown._on_signal(signal.SIGUSR1, None)
+        shutdown._start_deadline()
         (again,) = core.asked
         again()
     finally:

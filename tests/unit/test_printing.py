@@ -1,4 +1,4 @@
-"""Whose output it is that a worker prints."""
+"""Attribution of a worker's output to tasks and actors."""
 
 from __future__ import annotations
 
@@ -7,7 +7,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ftray.worker.execution.printing import MARK_EVERY_S, MARKER, MARKS_MAX, Prints, TaskStream, name_of_actor
+from ftray.worker.execution.printing import (
+    MARK_EVERY_S,
+    MARKER,
+    MARKS_MAX,
+    OutputCapture,
+    TaskStream,
+    actor_display_name,
+)
 from ftray.worker.runtime.context import TaskContext, current_task
 
 
@@ -15,11 +22,11 @@ class Written:
     """What has been written to a worker's stdout."""
 
     def __init__(self) -> None:
-        self.prints = Prints()
+        self.capture = OutputCapture()
         self._bytes = io.BytesIO()
         self.stream = TaskStream(self._bytes, encoding="utf-8", line_buffering=True)
-        self.stream.prints = self.prints
-        self.prints.streams.append(self.stream)
+        self.stream.capture = self.capture
+        self.capture.streams.append(self.stream)
 
     def take(self) -> str:
         text = self._bytes.getvalue().decode()
@@ -39,19 +46,19 @@ def running(name: str) -> Iterator[None]:
 
 def test_output_is_the_tasks_whoever_prints_for_it() -> None:
     out = Written()
-    out.prints.begin("f", 1.0)
+    out.capture.on_task_started("f", 1.0)
     assert out.take() == "@f\n", "what a subprocess or native code prints comes after it"
     print("from a thread of it", file=out.stream)
     with running("its calls are named after their functions"):
         print("from an executor", file=out.stream)
     assert out.take() == "from a thread of it\n@its calls are named after their functions\nfrom an executor\n"
-    out.prints.begin("a\nb\x1b[31m", 1.0)
+    out.capture.on_task_started("a\nb\x1b[31m", 1.0)
     assert out.take() == "@a\\nb\\x1b[31m\n"
 
 
 def test_an_actors_output_is_its_own() -> None:
     out = Written()
-    out.prints.become("Counter")
+    out.capture.set_actor("Counter")
     with running("Counter.add"):
         print("one", file=out.stream)
     assert out.take() == "@Counter\none\n"
@@ -60,20 +67,20 @@ def test_an_actors_output_is_its_own() -> None:
 def test_tasks_by_turns_do_not_mark_the_stream_without_end() -> None:
     out = Written()
     for number in range(999):
-        out.prints.begin("fg"[number % 2], 1.0)
+        out.capture.on_task_started("fg"[number % 2], 1.0)
     assert out.take().count("@") == MARKS_MAX
     print("said", file=out.stream)
     assert out.take() == "@f\nsaid\n"
-    out.prints.begin("g", 1.0 + 1.5 * MARK_EVERY_S)
-    out.prints.begin("f", 1.0 + 1.5 * MARK_EVERY_S)
+    out.capture.on_task_started("g", 1.0 + 1.5 * MARK_EVERY_S)
+    out.capture.on_task_started("f", 1.0 + 1.5 * MARK_EVERY_S)
     assert out.take() == "@g\n"
 
 
 def test_closed_streams_hurt_nobody() -> None:
     out = Written()
     out.stream.close()
-    out.prints.begin("f", 1.0)
-    out.prints.flush()
+    out.capture.on_task_started("f", 1.0)
+    out.capture.flush()
 
 
 def test_the_name_of_an_actor() -> None:
@@ -95,6 +102,6 @@ def test_the_name_of_an_actor() -> None:
         def __repr__(self) -> str:
             return ""
 
-    assert name_of_actor(Shard(3), "Shard").endswith("Shard(number=3)")
+    assert actor_display_name(Shard(3), "Shard").endswith("Shard(number=3)")
     for made in (Plain(), Table(), Broken(), Silent()):
-        assert name_of_actor(made, "Class") == "Class"
+        assert actor_display_name(made, "Class") == "Class"

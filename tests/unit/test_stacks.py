@@ -12,7 +12,7 @@ import pytest
 import trio
 from integration.harness import wait_until
 
-from ftray.worker.diagnostics.stacks import look
+from ftray.worker.diagnostics.stacks import snapshot
 
 
 class Waiting:
@@ -61,7 +61,7 @@ def test_coroutines_are_found_where_they_wait(library: str) -> None:
             trio.run(waiting.in_trio)
 
     def found() -> list[str]:
-        rows = [row["frames"] for row in look(0) if row["thread"].startswith("loop of this test: ")]
+        rows = [row["frames"] for row in snapshot(0) if row["thread"].startswith("loop of this test: ")]
         return next((frames for frames in rows if any("steps" in frame for frame in frames)), [])
 
     with running(run):
@@ -72,5 +72,5 @@ def test_coroutines_are_found_where_they_wait(library: str) -> None:
 
 
 def test_the_main_thread_comes_first_and_the_limit_holds() -> None:
-    assert look(1)[0]["thread"] == "MainThread"
-    assert len(look(1)) == 1
+    assert snapshot(1)[0]["thread"] == "MainThread"
+    assert len(snapshot(1)) == 1

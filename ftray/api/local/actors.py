@@ -29,7 +29,7 @@ from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation
-from ftray.worker.actor_host.modes import BaseMode
+from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.execution.generators import iterate
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.submission.actor_creation import ActorCreator
@@ -51,7 +51,7 @@ class LocalActor:
         self.deps = deps
         self.needs = needs
         self.incarnation = 0
-        self.mode: BaseMode | None = None
+        self.mode: ActorMethods | None = None
         """The instance and its method lookup."""
         self.loop: Loop | None = None
         self.lock = threading.RLock()
@@ -276,7 +276,7 @@ class ConstructorCall(Call):
         self._on_constructed(self.call())
 
     def _on_constructed(self, instance: Any) -> None:
-        self.local_actor.mode = BaseMode(self.local_actor.creation, instance)
+        self.local_actor.mode = ActorMethods(self.local_actor.creation, instance)
 
 
 class LocalCreator(ActorCreator):

@@ -26,7 +26,7 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
 from ftray.worker.execution.generators import iterate
-from ftray.worker.execution.replies import Replies
+from ftray.worker.execution.results import explain_unserializable
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import Submitter
@@ -198,7 +198,7 @@ class Call:
             try:
                 self.store(0, serialize(result, "return value"))
             except SerializationError as error:
-                raise Replies._no_generator(result, error) from None
+                raise explain_unserializable(result, error) from None
         elif count > 1:
             self._split_returns(result)
         return True

@@ -1,6 +1,6 @@
 """The core of a local-mode session, and the context that its tasks and actors see.
 
-Role: shell. `Place` replaces a worker's executor. All tasks and actors share this process, so each has its own `Place`,
+Role: shell. `Place` is the `WorkerView`. All tasks and actors share this process, so each has its own `Place`,
 found through a context variable.
 """
 
@@ -41,14 +41,13 @@ NO_LIMIT = 1 << 62
 
 
 class Place:
-    """Replaces the executor of the worker that a task or actor would have on a cluster."""
+    """The state of the worker that a task or actor would have on a cluster."""
 
     def __init__(self, core: LocalCore, needs: Mapping[str, float], local_actor: LocalActor | None = None) -> None:
         self._core = core
         self.needs = dict(needs)
         self.local_actor = local_actor
         self.cancelled: set[bytes] = set()
-        self.exiting = ""
 
     @property
     def creation(self) -> Any:
@@ -66,11 +65,12 @@ class Place:
     def incarnation(self) -> int:
         return self.local_actor.incarnation if self.local_actor is not None else 0
 
-    def function(self, function_id: bytes) -> Any:
-        return self._core.function(function_id)
+    @property
+    def actor_class(self) -> Any:
+        return self._core.function(self.creation.class_id)
 
-    def wake(self) -> None:
-        """Does nothing: no executor is sleeping."""
+    def request_exit(self, reason: str) -> None:
+        """Does nothing: `ActorExit` alone ends a local actor."""
 
 
 place: contextvars.ContextVar[Place | None] = contextvars.ContextVar("ftray_place", default=None)
@@ -99,13 +99,9 @@ class LocalCore(Core):
         self._functions: dict[bytes, Any] = {}
 
     @property
-    def executor(self) -> Any:
+    def worker_state(self) -> Place | None:
         """The `Place` of the calling code; None in the driver."""
         return place.get()
-
-    @executor.setter
-    def executor(self, value: Any) -> None:
-        """Ignores the assignment: the context determines the executor."""
 
     def function(self, function_id: bytes) -> Any:
         """Returns an exported function or class. Call without the lock."""

@@ -27,7 +27,6 @@ from ftray.api.actor import exit_actor
 from ftray.exceptions import ActorExit
 from ftray.serialization.by_value import share_globals
 from ftray.serialization.codec import deserialize, serialize
-from ftray.wire.messages import PushActorTask
 from ftray.worker.core import get_core
 
 CALL, MAP, STAR = 0, 1, 2
@@ -155,27 +154,9 @@ class _LongBatchMonitor(threading.Thread):
 
 def hand_back() -> None:
     """Replies to queued batches that they were not started."""
-    executor = get_core().executor
-    if executor is None:
-        return
-    reactor = executor.reactor
-    kept: list[Any] = []
-    found: list[Any] = []
-    with reactor.lock:
-        reactor.handle(reactor.poll_events(0, 64))
-        while executor.pending:
-            item = executor.pending.popleft()
-            link, message, _ = item
-            queued = link is not None and isinstance(message, PushActorTask) and message.method == "run"
-            (found if queued else kept).append(item)
-        executor.pending.extend(kept)
-    if kept:
-        executor.wake()  # the sockets no longer signal the messages read here
-    for link, message, _ in found:
-        executor.replies.succeed(link, message, HANDED_BACK, time.perf_counter(), False)
-    if found:
-        with reactor.lock:
-            reactor.flush_dirty()
+    execution = get_core().execution
+    if execution is not None:
+        execution.executor.answer_queued("run", HANDED_BACK)
 
 
 def _carried(error: BaseException) -> Any:

@@ -1,28 +1,26 @@
 """Runs the calls of an async actor as asyncio tasks.
 
-Role: shell, in the actor's worker; see `actor_loops.py`. The constructor runs in the main loop.
+Role: shell, in the actor's worker; see `event_loops.py`. The constructor runs in the main loop.
 
 Rules: a reply is written at once if nothing else runs or the last write was over a millisecond ago. Otherwise it is
-batched with the replies of that loop iteration. A background tick flushes replies that a CPU-bound coroutine delays.
+batched with the replies of that loop iteration. A background flush writes replies that a CPU-bound coroutine delays.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray import system
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
-from ftray.worker.actor_host.event_loops import LEAVE_S, Lane, LoopMode
-
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
+from ftray.worker.actor_host.event_loops import CANCEL_WAIT_S, Lane, LoopMode
+from ftray.worker.actor_host.host import ActorHost
 
 FLUSH_AFTER_S = 0.001
-TICK_MS = 25
-"""Each tick wakes another thread, and only CPU-bound coroutines need it."""
+FLUSH_INTERVAL_MS = 25
+"""Each background flush wakes another thread, and only CPU-bound coroutines need it."""
 
 
 class AsyncioLane(Lane):
@@ -37,7 +35,7 @@ class AsyncioLane(Lane):
 
     # --- from any thread ---------------------------------------------------------------------------------------------
 
-    def soon(self, function: Callable[[], Any]) -> None:
+    def call_soon(self, function: Callable[[], Any]) -> None:
         try:
             self.loop.call_soon_threadsafe(function)
         except RuntimeError:
@@ -59,20 +57,19 @@ class AsyncioLane(Lane):
         self.running += 1
         task = self.loop.create_task(self.call(link, message, payload))
         self.tasks[task] = (link, message)
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._on_done)
 
-    def _done(self, task: asyncio.Task[None]) -> None:
+    def _on_done(self, task: asyncio.Task[None]) -> None:
         link, message = self.tasks.pop(task)
-        executor = self.executor
-        if executor.exiting:
-            self.mode.exits()
+        host = self.host
+        if host.state.exit_reason:
+            self.mode.on_exit()
         elif task.cancelled():  # before it started: `call` never ran
-            with executor.core.runtime.lock:
-                executor.replies.cancelled(link, message)
-            self.answered()
+            host.reply_cancelled(link, message)
+            self.on_replied()
         self.running -= 1
         if self.waiting:
-            self.next()
+            self.start_waiting()
         if self._pause is not None and not self.tasks:
             self.resume()
 
@@ -82,25 +79,23 @@ class AsyncioLane(Lane):
                 task.cancel()
                 return
 
-    def answered(self) -> None:
+    def on_replied(self) -> None:
         now = system.perf_counter()
         if now - self._flushed_s > FLUSH_AFTER_S or (not self._flush_scheduled and len(self.tasks) < 2):
             self._flushed_s = now
-            self.mode.flush()
+            self.host.flush()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
             self.loop.call_soon(self._flush)
-            self.executor.ran += 1
-            if not self.executor.ticking:
-                self.executor.arm_tick()
+            self.host.schedule_flush()
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        self.mode.flush()
+        self.host.flush()
 
     async def idle(self) -> None:
         """Returns when all calls are done, or the actor exits."""
-        while self.tasks and not self.executor.exiting:
+        while self.tasks and not self.host.state.exit_reason:
             self._pause = self.loop.create_future()
             await self._pause
 
@@ -110,13 +105,13 @@ class AsyncioLane(Lane):
             self._pause.set_result(None)
             self._pause = None
 
-    async def leave(self) -> None:
-        """Cancels all calls and waits up to `LEAVE_S` for them."""
+    async def cancel_all(self) -> None:
+        """Cancels all calls and waits up to `CANCEL_WAIT_S` for them."""
         tasks = list(self.tasks)
         for task in tasks:
             task.cancel()
         if tasks:
-            await asyncio.wait(tasks, timeout=LEAVE_S)
+            await asyncio.wait(tasks, timeout=CANCEL_WAIT_S)
 
 
 class AsyncioMode(LoopMode):
@@ -124,10 +119,10 @@ class AsyncioMode(LoopMode):
     others: list[AsyncioLane]  # type: ignore[assignment]
 
     def __init__(
-        self, executor: Executor, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]
+        self, host: ActorHost, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]
     ) -> None:
-        super().__init__(executor, spec, None)
-        executor.tick_ms = TICK_MS
+        super().__init__(host, spec, None)
+        host.set_flush_interval(FLUSH_INTERVAL_MS)
         self._loop = self.main.loop
         asyncio.set_event_loop(self._loop)
 
@@ -139,79 +134,81 @@ class AsyncioMode(LoopMode):
     def make_lane(self, name: str, limit: int) -> Lane:
         return AsyncioLane(self, name, limit)
 
-    def serve(self, executor: Executor) -> None:
+    def serve(self) -> None:
         """Runs the loop until a control message or exit."""
-        loop = self._loop
+        host, loop = self.host, self._loop
         self.in_loop = True
         if self.others:
-            self.begin_reading()
+            self.start_reader()
             try:
                 loop.run_forever()
             finally:
                 self.in_loop = False
-                self.end_reading()
+                self.stop_reader()
         else:
-            fd = executor.reactor._epoll.fileno()
-            loop.add_reader(fd, self._readable)
+            fd = host.fileno()
+            loop.add_reader(fd, self._on_readable)
             loop.call_soon(self._take)
             try:
                 loop.run_forever()
             finally:
                 self.in_loop = False
                 loop.remove_reader(fd)
-        if executor.exiting:
-            self._leave()
+        if host.state.exit_reason:
+            self._cancel_all()
 
-    def _readable(self) -> None:
-        self.read()
+    def _on_readable(self) -> None:
+        self.host.poll(0)
         self._take()
 
     def _take(self) -> None:
-        executor, lane = self.executor, self.main
-        while (item := executor._next()) is not None:
+        host, lane = self.host, self.main
+        while (item := host.next_call()) is not None:
             link, message, payload = item
             if link is None:
-                executor.put_back(item)
+                host.put_back(item)
                 self._loop.stop()
                 return
-            if lane.running < lane.limit and not executor.cancelled:
+            if lane.running < lane.limit and not host.state.cancelled:
                 lane.start(link, message, payload)
             else:
-                self.arrived(link, message, payload)
-        if executor.exiting:
+                self.on_call(link, message, payload)
+        if host.state.exit_reason:
             self._loop.stop()
 
     def stop_main(self) -> None:
-        self.main.soon(self._stop)
+        self.main.call_soon(self._stop)
 
     def _stop(self) -> None:
         if self.in_loop:
             self._loop.stop()
 
-    def exits(self) -> None:
+    def on_exit(self) -> None:
         if not self.in_loop:
             for lane in (self.main, *self.others):
-                lane.soon(lane.resume)
+                lane.call_soon(lane.resume)
         elif self.others:
-            self.executor.wake()
+            self.host.wake()
         else:
             self._loop.stop()
 
-    def _leave(self) -> None:
+    def _cancel_all(self) -> None:
         """Cancels the running calls in all loops at once."""
-        self.leave_in_time()
-        leaving = [
-            asyncio.run_coroutine_threadsafe(lane.leave(), lane.loop) for lane in self.others if lane.thread is not None
+        self.limit_exit_time()
+        cancellations = [
+            asyncio.run_coroutine_threadsafe(lane.cancel_all(), lane.loop)
+            for lane in self.others
+            if lane.thread is not None
         ]
-        self._loop.run_until_complete(self.main.leave())
-        deadline = system.monotonic() + LEAVE_S
-        for future in leaving:
+        self._loop.run_until_complete(self.main.cancel_all())
+        deadline = system.monotonic() + CANCEL_WAIT_S
+        for future in cancellations:
             try:
                 future.result(max(0.0, deadline - system.monotonic()))
             except TimeoutError:
                 pass  # its loop is busy
 
-    def finish(self, executor: Executor) -> None:
+    def finish(self) -> None:
         async def all_idle() -> None:
             idle = [
                 asyncio.wrap_future(asyncio.run_coroutine_threadsafe(lane.idle(), lane.loop))
@@ -221,6 +218,6 @@ class AsyncioMode(LoopMode):
             await asyncio.gather(self.main.idle(), *idle)
 
         self._loop.run_until_complete(all_idle())
-        if executor.exiting:
-            self._leave()
-        self.flush()
+        if self.host.state.exit_reason:
+            self._cancel_all()
+        self.host.flush()

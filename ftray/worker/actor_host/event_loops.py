@@ -1,12 +1,12 @@
-"""Code shared by asyncio actors (`actor_asyncio.py`) and trio actors (`actor_trio.py`).
+"""Code shared by asyncio actors (`asyncio_mode.py`) and trio actors (`trio_mode.py`).
 
 Role: shell, in the actor's worker. Each call is an event loop task. Each concurrency group is a `Lane`, which limits
 its concurrent calls. An actor without groups has one loop, in the main thread, which also reads the task channels.
 Otherwise each group has its own loop, so a CPU-bound coroutine delays only its group. The default group's loop runs in
 the main thread, as the constructor did. The others run in threads, and one more thread reads the channels.
 
-Rules: as in `actor_modes.py`. Only a loop's thread touches its state (tasks, cancel scopes, waiting calls). Other
-threads `post` calls and schedule functions with `soon`. A posted call is in `_queued` until it starts.
+Rules: as in `modes.py`. Only a loop's thread touches its state (tasks, cancel scopes, waiting calls). Other
+threads `post` calls and schedule functions with `call_soon`. A posted call is in `queued` until it starts.
 
 Rejected: a reader thread for actors without groups (a handoff per call); reading in the main loop for all groups (a
 CPU-bound call there would delay them all).
@@ -16,27 +16,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.messages import IN_STORE, ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
-from ftray.worker.actor_host.modes import BaseMode, leaves
+from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
+from ftray.worker.actor_host.modes import BaseMode
 from ftray.worker.execution.generators import yields_returns
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.coroutines import in_thread, must_await
+from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import until_started
 
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
-
-LEAVE_S = 1.0
+CANCEL_WAIT_S = 1.0
 """How long an exiting actor waits for the coroutines it cancels."""
-LEAVE_AT_LAST_S = 6.0
+EXIT_TIMEOUT_S = 6.0
 """After this time the process of an exiting actor ends in any case."""
 
 Call = tuple[Link, PushActorTask, Any]
@@ -47,7 +43,7 @@ class Lane:
 
     def __init__(self, mode: LoopMode, name: str, limit: int) -> None:
         self.mode = mode
-        self.executor = mode.executor
+        self.host = mode.host
         self.name = name
         """The thread's name. The default group uses the main thread."""
         self.limit = limit
@@ -55,11 +51,11 @@ class Lane:
         self.waiting: deque[Call] = deque()
         self.thread: system.Thread | None = None
         self._inbox: deque[Call] = deque()
-        self._called = False
+        self._take_scheduled = False
 
     # --- from any thread ---------------------------------------------------------------------------------------------
 
-    def soon(self, function: Callable[[], Any]) -> None:
+    def call_soon(self, function: Callable[[], Any]) -> None:
         """Schedules a function in the loop. Dropped if the loop has ended."""
         raise NotImplementedError
 
@@ -74,11 +70,11 @@ class Lane:
     def post(self, call: Call) -> None:
         """Queues a call from the reader thread."""
         self._inbox.append(call)
-        if not self._called:
-            self._called = True
-            self.soon(self._take)
+        if not self._take_scheduled:
+            self._take_scheduled = True
+            self.call_soon(self._take)
 
-    def begin(self) -> None:
+    def start_thread(self) -> None:
         """Starts the thread of a group's loop, if it has none yet. Raises RuntimeError."""
         with self.mode.starting:
             if self.thread is None:
@@ -91,15 +87,15 @@ class Lane:
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def _take(self) -> None:
-        self._called = False  # cleared first, so that a later post schedules this again
+        self._take_scheduled = False  # cleared first, so that a later post schedules this again
         while self._inbox:
             self.waiting.append(self._inbox.popleft())
-        self.next()
+        self.start_waiting()
 
-    def next(self) -> None:
+    def start_waiting(self) -> None:
         """Starts waiting calls, up to the limit."""
-        queued = self.mode._queued
-        while self.waiting and self.running < self.limit and not self.executor.exiting:
+        queued = self.mode.queued
+        while self.waiting and self.running < self.limit and not self.host.state.exit_reason:
             link, message, payload = self.waiting.popleft()
             if queued.pop(message.task_id, None) is not None:
                 self.start(link, message, payload)
@@ -112,14 +108,14 @@ class Lane:
         """Cancels a call if it runs here."""
         raise NotImplementedError
 
-    def answered(self) -> None:
+    def on_replied(self) -> None:
         """Writes a ready reply now or very soon, regardless of other coroutines."""
         raise NotImplementedError
 
     async def call(self, link: Link, message: PushActorTask, payload: Any) -> None:
         """One call, awaited if the method is a coroutine function."""
         started = system.perf_counter()
-        mode, executor = self.mode, self.executor
+        mode, host = self.mode, self.host
         context = TaskContext(b"", message.task_id, message.attempt, mode.name(message.method), message.actor_id)
         if message.name:
             context.rename(message.name)
@@ -127,30 +123,27 @@ class Lane:
         held = False
         try:
             if message.deps and any(dep.value.kind == IN_STORE for dep in message.deps):  # large, or even on disk
-                prepare = partial(mode.prepare, executor, message, payload)
-                args, kwargs, held = await in_thread(
-                    executor.core.callbacks, prepare, partial(mode.unprepare, executor, message)
-                )
+                args, kwargs, held = await host.load_arguments_in_thread(message, payload)
             else:
-                args, kwargs, held = mode.prepare(executor, message, payload)
+                args, kwargs, held = host.load_arguments(message, payload)
             result = mode.method(message)(*args, **kwargs)
             if must_await(result):
                 result = await result
-            if executor.forked:
+            if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]
             if message.num_returns < 0 or yields_returns(message, result):
-                await executor.replies.generators.arun(link, message, result, started, held)
+                await host.stream(link, message, result, started, held)
             else:
-                executor.replies.succeed(link, message, result, started, held)
+                host.succeed(link, message, result, started, held)
             result = None
         except BaseException as error:
             args = kwargs = result = None  # type: ignore[assignment]
-            if executor.exiting and not isinstance(error, Exception | ActorExit | SystemExit):
+            if host.state.exit_reason and not isinstance(error, Exception | ActorExit | SystemExit):
                 return  # cancelled by the actor's exit, which the caller must see instead
-            if not leaves(executor, error):
-                executor.replies.fail(link, message, error, started, held, context.function_name)
-        self.answered()
+            if not exit_uncleanly(host.state, error):
+                host.fail(link, message, error, started, held, context.function_name)
+        self.on_replied()
 
 
 class LoopMode(BaseMode):
@@ -158,9 +151,8 @@ class LoopMode(BaseMode):
 
     takes_over = True
 
-    def __init__(self, executor: Executor, spec: ActorCreation, instance: Any) -> None:
-        super().__init__(spec, instance)
-        self.executor = executor
+    def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(host, spec, instance)
         name = spec.class_name
         self.lanes = {group: self.make_lane(f"{name}.{group}", limit) for group, limit in self.limits().items()}
         self.main = self.lanes[""]
@@ -168,99 +160,85 @@ class LoopMode(BaseMode):
         self._reading = False
         self._reader: system.Thread | None = None
         self.starting = system.Lock()
-        self._leaving = False
+        self._exit_limited = False
         self.in_loop = False
         """The main thread serves calls."""
 
     def make_lane(self, name: str, limit: int) -> Lane:
         raise NotImplementedError
 
-    def dispatch(self, executor: Executor, link: Link, message: PushActorTask, payload: Any) -> None:
-        executor.put_back((link, message, payload))
-        self.serve(executor)
+    def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
+        self.host.put_back((link, message, payload))
+        self.serve()
 
     # --- an actor without groups: in the main loop -------------------------------------------------------------------
 
-    def arrived(self, link: Link, message: PushActorTask, payload: Any) -> None:
+    def on_call(self, link: Link, message: PushActorTask, payload: Any) -> None:
         """Starts or queues a call."""
         lane = self.main
-        if self._was_cancelled(link, message):
+        if self._reply_if_cancelled(link, message):
             return
         if lane.running >= lane.limit:
-            self._queued[message.task_id] = link, message
+            self.queued[message.task_id] = link, message
             lane.waiting.append((link, message, payload))
         else:
             lane.start(link, message, payload)
 
-    def _was_cancelled(self, link: Link, message: PushActorTask) -> bool:
+    def _reply_if_cancelled(self, link: Link, message: PushActorTask) -> bool:
         """Replies to a call that was cancelled before it arrived."""
-        executor = self.executor
-        if not executor.cancelled or message.task_id not in executor.cancelled:
+        host = self.host
+        if not host.state.cancelled or message.task_id not in host.state.cancelled:
             return False
-        executor.replies.cancelled(link, message)
-        self.flush()  # there may be no other call to flush it
+        host.reply_cancelled(link, message)
+        self.host.flush()  # there may be no other call to flush it
         return True
-
-    def read(self) -> None:
-        """Polls the task channels."""
-        self.executor.reactor.poll(0)
-        if self.executor.dead_callers:
-            self.executor._bury_callers()
-
-    def flush(self) -> None:
-        """Writes the queued replies."""
-        self.executor.flush_prints()
-        with self.executor.reactor.lock:
-            self.executor.reactor.flush_dirty()
 
     # --- an actor with groups: one reader thread ---------------------------------------------------------------------
 
-    def begin_reading(self) -> None:
-        """Reads until actor exit, work for the main thread, or `end_reading`; then calls `stop_main`."""
+    def start_reader(self) -> None:
+        """Reads until actor exit, work for the main thread, or `stop_reader`; then calls `stop_main`."""
         self._reading = True
         self._reader = None
-        until_started(self.executor.core.runtime, self._start_reader)
+        self.host.until_started(self._start_reader_thread)
 
-    def _start_reader(self) -> None:
+    def _start_reader_thread(self) -> None:
         with self.starting:
             if self._reading and self._reader is None:
                 self._reader = start_thread("ftray-calls", self._read_all)
 
-    def end_reading(self) -> None:
+    def stop_reader(self) -> None:
         """Stops the reader when the main thread leaves its loop."""
         with self.starting:
             self._reading = False
-        self.executor.wake()
+        self.host.wake()
         if self._reader is not None:
             self._reader.join()
-        self.executor.receiver = self.executor.main_thread
+        self.host.set_reader_thread()
 
     def stop_main(self) -> None:
         """Stops the main thread's loop. From the reader thread."""
         raise NotImplementedError
 
     def _read_all(self) -> None:
-        executor = self.executor
-        executor.receiver = system.get_ident()
-        while self._reading and not executor.exiting:
-            item = executor._next()
+        host = self.host
+        host.set_reader_thread()
+        while self._reading and not host.state.exit_reason:
+            item = host.next_call()
             if item is None:
-                executor.reactor.poll(-1)
-                if executor.dead_callers:
-                    executor._bury_callers()
+                host.poll(-1)
                 continue
             link, message, payload = item
             if link is None:
-                executor.put_back(item)
+                host.put_back(item)
                 break
-            if not self._was_cancelled(link, message):
+            if not self._reply_if_cancelled(link, message):
                 lane = self.lanes[self.group(message)]
-                self._queued[message.task_id] = link, message
+                self.queued[message.task_id] = link, message
                 lane.post((link, message, payload))
                 if lane is not self.main and lane.thread is None:
-                    until_started(executor.core.runtime, lane.begin)
-        if executor.exiting:
-            self.leave_in_time()
+                    host.until_started(lane.start_thread)
+        if host.state.exit_reason:
+            self.limit_exit_time()
         self.stop_main()
 
     def running(self) -> Iterable[bytes]:
@@ -268,31 +246,29 @@ class LoopMode(BaseMode):
 
     # --- both --------------------------------------------------------------------------------------------------------
 
-    def exits(self) -> None:
+    def on_exit(self) -> None:
         """A call has ended the actor: cancels the other calls in all loops."""
         raise NotImplementedError
 
-    def cancel(self, executor: Executor, task_id: bytes) -> bool:
+    def cancel(self, task_id: bytes) -> bool:
         running = any(lane.has(task_id) for lane in self.lanes.values())
-        if not running and self._cancel_queued(executor, task_id):
+        if not running and self._cancel_queued(task_id):
             return True
         for lane in self.lanes.values():
             # Even if it was not found: it may be moving from the queue to the loop.
-            lane.soon(lambda lane=lane: lane.cancel(task_id))  # type: ignore[misc]
+            lane.call_soon(lambda lane=lane: lane.cancel(task_id))  # type: ignore[misc]
         return running
 
-    def leave_in_time(self) -> None:
+    def limit_exit_time(self) -> None:
         """Ends the exiting actor's process if a coroutine does not stop in time; sooner if it is CPU-bound and keeps
         the main thread in its loop."""
-        core = self.executor.core
-        if self._leaving:
+        if self._exit_limited:
             return
-        self._leaving = True
+        self._exit_limited = True
 
-        def computes() -> None:
+        def exit_if_busy() -> None:
             if self.in_loop:
-                self.executor.ending.leave_now()
+                self.host.force_exit()
 
-        with core.runtime.lock:
-            core.runtime.reactor.call_later(LEAVE_S * 1000.0, computes)
-            core.runtime.reactor.call_later(LEAVE_AT_LAST_S * 1000.0, self.executor.ending.leave_now)
+        self.host.call_later(CANCEL_WAIT_S, exit_if_busy)
+        self.host.call_later(EXIT_TIMEOUT_S, self.host.force_exit)

@@ -1,73 +1,33 @@
-"""Runs an actor's calls serially or in threads (for coroutines, see `actor_loops.py`).
+"""Runs an actor's calls serially or in threads (for coroutines, see `event_loops.py`).
 
 Role: shell, in the actor's worker.
 - `SerialMode`: in the main thread, in arrival order.
 - `ThreadMode`: a concurrency group's threads, up to its limit, share one queue; the main thread receives.
 
-Rules: a call waits only for its own group. A waiting call is in `_queued` until the mode or `cancel` claims it by
+Rules: a call waits only for its own group. A waiting call is in `queued` until the mode or `cancel` claims it by
 removing it. An actor exits at once: queued and concurrent calls get no reply, so their callers see the actor's death.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, cast
 
 from ftray import system
 from ftray.exceptions import ActorExit
-from ftray.serialization.codec import deserialize_args
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
+from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
+from ftray.worker.execution.receiver import TERMINATE
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import until_started
-
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
-
-TERMINATE = "__ftray_terminate__"
-READ_AHEAD_MAX = 64
-"""Maximum task channel reads when searching for a call to cancel."""
 
 
-class ActorMode(Protocol):
-    """The interface that the executor calls."""
-
-    instance: Any
-    takes_over: bool
-    """`serve` is called instead of waiting for arrivals."""
-
-    def dispatch(self, executor: Executor, link: Link, message: Any, payload: Any) -> None:
-        """Runs or schedules a call."""
-
-    def serve(self, executor: Executor) -> None:
-        """Receives and runs calls until the executor exits or has other work."""
-
-    def finish(self, executor: Executor) -> None:
-        """Waits for all dispatched calls."""
-
-    def running(self) -> Iterable[bytes]:
-        """Calls that have started and have no reply yet. From any thread."""
-
-    def drop_queued(self) -> None:
-        """Drops the calls that have not started. From any thread."""
-
-    def cancel(self, executor: Executor, task_id: bytes) -> bool:
-        """Cancels a call, under the core's lock, in the loop's thread. False if it has not arrived or has ended.
-
-        A queued call is answered as cancelled. A coroutine is cancelled. A synchronous call only gets a flag
-        (`TaskContext.cancelled`).
-        """
-
-
-class BaseMode:
-    """Shared by the modes: method and group lookup, and running a call from push to reply."""
-
-    takes_over = False
+class ActorMethods:
+    """Finds the method and the concurrency group of a call."""
 
     def __init__(self, spec: ActorCreation, instance: Any) -> None:
         self.spec = spec
@@ -78,7 +38,6 @@ class BaseMode:
         }  # fmt: skip
         """Cache of the class's plain functions that have been called, plus the built-in methods."""
         self._groups: dict[str, str] = {}
-        self._queued: dict[bytes, tuple[Link, PushActorTask]] = {}
 
     def name(self, method: str) -> str:
         name = self._names.get(method)
@@ -125,82 +84,53 @@ class BaseMode:
         """How many calls of each group may run at once."""
         return {"": self.spec.max_concurrency, **self.spec.concurrency_groups}
 
-    def prepare(
-        self, executor: Executor, message: PushActorTask, payload: Any
-    ) -> tuple[list[Any], dict[str, Any], bool]:
-        """Loads the arguments; the last item says whether the call holds references."""
-        if message.deps or (message.args_bytes and b"ftray" in payload):
-            with executor.core.runtime.lock:
-                executor.core.runtime.table.begin_task((message.task_id, message.attempt))
-            try:
-                args, kwargs = executor.arguments(message, payload)
-            except BaseException:
-                self.unprepare(executor, message)
-                raise
-            return args, kwargs, True
-        if message.args_bytes:
-            args, kwargs = deserialize_args(payload)
-            return args, kwargs, False
-        return [], {}, False
 
-    def unprepare(self, executor: Executor, message: PushActorTask) -> None:
-        """Releases the arguments of a call that will not run."""
-        with executor.core.runtime.lock:
-            executor.core.runtime.table.end_task((message.task_id, message.attempt))
-            executor.core.runtime.flush()
+class BaseMode(ActorMethods):
+    """The part of `ActorMode` that the modes share."""
 
-    def call(self, executor: Executor, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
+    serial = takes_over = False
+
+    def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(spec, instance)
+        self.host = host
+        self.queued: dict[bytes, tuple[Link, PushActorTask]] = {}
+
+    def call(self, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
+        host = self.host
         started = system.perf_counter()
         variable = current_task.set(context)
         held = False
         try:
-            args, kwargs, held = self.prepare(executor, message, payload)
+            args, kwargs, held = host.load_arguments(message, payload)
             result = self.method(message)(*args, **kwargs)
-            if executor.forked:
+            if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]
-            executor.replies.succeed(link, message, result, started, held)
+            host.succeed(link, message, result, started, held)
             result = None
         except BaseException as error:
             args = kwargs = result = None  # type: ignore[assignment]
-            if not leaves(executor, error):
-                executor.replies.fail(link, message, error, started, held, context.function_name)
+            if not exit_uncleanly(host.state, error):
+                host.fail(link, message, error, started, held, context.function_name)
         finally:
             current_task.reset(variable)
 
-    def serve(self, executor: Executor) -> None:
+    def serve(self) -> None:
         raise AssertionError("only modes that take over serve")
 
-    def finish(self, executor: Executor) -> None:
+    def finish(self) -> None:
         pass
 
-    def running(self) -> Iterable[bytes]:
-        raise NotImplementedError
-
     def drop_queued(self) -> None:
-        self._queued.clear()
+        self.queued.clear()
 
-    def _cancel_queued(self, executor: Executor, task_id: bytes) -> bool:
+    def _cancel_queued(self, task_id: bytes) -> bool:
         """Cancels a call that has not started: it is queued in the mode, pending, or still unread."""
-        found = self._queued.pop(task_id, None)
-        if found is None:
-            reactor = executor.reactor
-            with reactor.lock:
-                for _ in range(READ_AHEAD_MAX):
-                    events = reactor.poll_events(0, 64)
-                    if not events:
-                        break
-                    reactor.handle(events)
-                for index, (link, message, _) in enumerate(executor.pending):
-                    if link is not None and message.task_id == task_id:
-                        found = link, message
-                        del executor.pending[index]
-                        break
-            executor.wake()  # this read consumed the receiver's readiness event
+        found = self.queued.pop(task_id, None) or self.host.remove_call(task_id)
         if found is None:
             return False
-        executor.replies.cancelled(*found)
+        self.host.reply_cancelled(*found)
         return True
 
 
@@ -209,50 +139,35 @@ def _ready() -> None:
 
 
 def _terminate() -> None:
-    """Ends the actor. A worker treats it as a control message (`execution.py`)."""
+    """Ends the actor. A worker treats it as a control message (`execution/receiver.py`)."""
     raise ActorExit
 
 
-def leaves(executor: Executor, error: BaseException) -> bool:
-    """Whether the exception ends the process like a crash: `sys.exit` with a non-zero code. No reply is sent, so the
-    call is retried if allowed, and the actor restarts."""
-    if not isinstance(error, SystemExit) or error.code is None or error.code == 0:
-        return False
-    if executor.forked:
-        end_child(error)
-    if not isinstance(error.code, int):
-        print(error.code, file=sys.stderr)  # as the interpreter does
-    executor.exit_code = error.code & 0xFF or 1 if isinstance(error.code, int) else 1
-    executor.exiting = f"a method called sys.exit({error.code!r})"
-    return True
-
-
 class SerialMode(BaseMode):
-    def __init__(self, spec: ActorCreation, instance: Any) -> None:
-        super().__init__(spec, instance)
+    serial = True
+
+    def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(host, spec, instance)
         self._context: TaskContext | None = None
 
-    def dispatch(self, executor: Executor, link: Link, message: PushActorTask, payload: Any) -> None:
-        if executor.reactor.dirty and not executor.ticking:
-            executor.arm_tick()
-        executor.ran += 1
+    def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
         context = TaskContext(b"", message.task_id, message.attempt, self.name(message.method), message.actor_id)
         if message.name:
             context.rename(message.name)
         self._context = context
-        self.call(executor, link, message, payload, context)
+        self.call(link, message, payload, context)
         self._context = None
 
     def running(self) -> Iterable[bytes]:
         context = self._context
         return () if context is None else (context.task_id,)
 
-    def cancel(self, executor: Executor, task_id: bytes) -> bool:
+    def cancel(self, task_id: bytes) -> bool:
         context = self._context
         if context is not None and context.task_id == task_id:
             context.cancelled = True
             return True
-        return self._cancel_queued(executor, task_id)
+        return self._cancel_queued(task_id)
 
 
 class _Pool:
@@ -271,33 +186,33 @@ class _Pool:
         """Finished calls per thread. Separate counters need no lock."""
 
     @property
-    def short(self) -> bool:
+    def needs_thread(self) -> bool:
         """Whether to add a thread: unfinished calls outnumber the threads."""
         count = len(self.threads)
         return count < self.limit and self.dispatched - sum(self.done) > count
 
 
 class ThreadMode(BaseMode):
-    def __init__(self, spec: ActorCreation, instance: Any) -> None:
-        super().__init__(spec, instance)
+    def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
+        super().__init__(host, spec, instance)
         self._pools = {
             group: _Pool(f"{spec.class_name}.{group}" if group else spec.class_name, limit)
             for group, limit in self.limits().items()
         }
         self._running: dict[bytes, TaskContext] = {}
 
-    def dispatch(self, executor: Executor, link: Link, message: PushActorTask, payload: Any) -> None:
+    def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
         pool = self._pools[self.group(message)]
-        self._queued[message.task_id] = link, message
-        pool.queue.put((executor, link, message, payload))
+        self.queued[message.task_id] = link, message
+        pool.queue.put((link, message, payload))
         pool.dispatched += 1
-        if pool.short:
-            until_started(executor.core.runtime, partial(self._grow, pool))
+        if pool.needs_thread:
+            self.host.until_started(partial(self._grow, pool))
 
     def _grow(self, pool: _Pool) -> None:
         """Adds a thread if needed. Raises RuntimeError."""
         with pool.growing:
-            if pool.short:
+            if pool.needs_thread:
                 number = len(pool.threads)
                 pool.done.append(0)
                 try:
@@ -307,32 +222,32 @@ class ThreadMode(BaseMode):
                     raise
 
     def _work(self, pool: _Pool, number: int) -> None:
+        host = self.host
         while True:
             item = pool.queue.get()
             if item is None:
                 return
-            executor, link, message, payload = item
+            link, message, payload = item
             del item
             task_id = message.task_id
-            context = TaskContext(b"", task_id, message.attempt, self.name(message.method), message.actor_id)
+            name = self._names.get(message.method) or self.name(message.method)
+            context = TaskContext(b"", task_id, message.attempt, name, message.actor_id)
             if message.name:
                 context.rename(message.name)
             self._running[task_id] = context
-            if self._queued.pop(task_id, None) is not None:
-                self.call(executor, link, message, payload, context)
+            if self.queued.pop(task_id, None) is not None:
+                self.call(link, message, payload, context)
             self._running.pop(task_id, None)
             pool.done[number] += 1
-            if executor.exiting:
-                executor.wake()
-            executor.flush_prints()
-            with executor.reactor.lock:
-                executor.reactor.flush_dirty()
+            if host.state.exit_reason:
+                host.wake()
+            host.flush()
             del link, message, payload, context
 
     def running(self) -> Iterable[bytes]:
         return tuple(self._running)
 
-    def finish(self, executor: Executor) -> None:
+    def finish(self) -> None:
         pools = list(self._pools.values())
         for pool in pools:
             with pool.growing:
@@ -347,8 +262,8 @@ class ThreadMode(BaseMode):
             for thread in pool.threads:
                 thread.join()
 
-    def cancel(self, executor: Executor, task_id: bytes) -> bool:
-        if self._cancel_queued(executor, task_id):
+    def cancel(self, task_id: bytes) -> bool:
+        if self._cancel_queued(task_id):
             return True
         context = self._running.get(task_id)
         if context is None:

@@ -7,109 +7,103 @@ calls (`TrioMode`). Other constructors run before serving starts.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import msgspec
 
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
-from ftray.worker.actor_host.modes import ActorMode, SerialMode, ThreadMode
-from ftray.worker.execution.printing import name_of_actor
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.actor_host.modes import SerialMode, ThreadMode
+from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.printing import OutputCapture, actor_display_name
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.state import ActorMode
+from ftray.worker.objects.access import ObjectPlane
 from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import current_task, task_context
-from ftray.worker.runtime.waiting import block
-
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
+from ftray.worker.runtime.state import Runtime
 
 
-def become_actor(executor: Executor, message: CreateActor, payload: bytes) -> None:
-    """Runs the constructor and reports. The worker exits if it raises."""
-    core = executor.core
-    if executor.assigned.message is None:
-        block(core.runtime.reactor, executor.assigned.waiter, None)
-    spec = msgspec.msgpack.decode(payload, type=ActorCreation)
-    executor.actor_id = message.actor_id
-    executor.incarnation = message.incarnation
-    executor.creation = spec
-    executor.prints.become(spec.class_name)
-    core.runtime.actor_place = spec.place
-    birth = Birth(executor, message, spec)
-    if spec.asynchronous == "trio":
-        from ftray.worker.actor_host.trio_mode import TrioMode  # trio and asyncio would dominate worker import time
+class ActorStartup:
+    def __init__(
+        self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
+        replies: ReplySender, output: OutputCapture, objects: ObjectPlane, raylet: RayletClient,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._host = host
+        self._functions = functions
+        self._arguments = arguments
+        self._replies = replies
+        self._output = output
+        self._objects = objects
+        self._raylet = raylet
 
-        executor.actor = TrioMode(executor, spec, birth)
-    else:
-        birth.run(lambda cls, args, kwargs: make_mode(executor, spec, cls, args, kwargs))
+    def create_actor(self, message: CreateActor, payload: bytes) -> None:
+        """Runs the constructor and reports. The worker exits if it raises."""
+        state = self._host.state
+        spec = msgspec.msgpack.decode(payload, type=ActorCreation)
+        state.actor_id, state.incarnation, state.creation = message.actor_id, message.incarnation, spec
+        self._output.set_actor(spec.class_name)
+        self._runtime.actor_place = spec.place
+        if spec.asynchronous == "trio":
+            from ftray.worker.actor_host.trio_mode import TrioMode  # few workers need it
 
+            state.actor = TrioMode(self._host, spec, partial(self._construct, spec))
+        else:
+            self._construct(spec, partial(self._make_mode, spec))
 
-def make_mode(executor: Executor, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
-    """Constructs the instance and its execution mode. Propagates constructor errors."""
-    if spec.asynchronous == "asyncio":
-        from ftray.worker.actor_host.asyncio_mode import AsyncioMode
+    def _make_mode(self, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
+        """Constructs the instance and its execution mode. Propagates constructor errors."""
+        if spec.asynchronous == "asyncio":
+            from ftray.worker.actor_host.asyncio_mode import AsyncioMode  # asyncio is slow to import
 
-        return AsyncioMode(executor, spec, cls, args, kwargs)
-    if spec.max_concurrency > 1 or spec.concurrency_groups:
-        return ThreadMode(spec, cls(*args, **kwargs))
-    return SerialMode(spec, cls(*args, **kwargs))
+            return AsyncioMode(self._host, spec, cls, args, kwargs)
+        if spec.max_concurrency > 1 or spec.concurrency_groups:
+            return ThreadMode(self._host, spec, cls(*args, **kwargs))
+        return SerialMode(self._host, spec, cls(*args, **kwargs))
 
-
-class Birth:
-    """One run of a constructor."""
-
-    def __init__(self, executor: Executor, message: CreateActor, spec: ActorCreation) -> None:
-        self.executor = executor
-        self.message = message
-        self.spec = spec
-
-    def run(self, make: Callable[[type, list[Any], dict[str, Any]], ActorMode]) -> None:
+    def _construct(self, spec: ActorCreation, make: Callable[[type, list[Any], dict[str, Any]], ActorMode]) -> None:
         """Loads the arguments, constructs with `make`, and reports."""
-        executor, message, spec = self.executor, self.message, self.spec
-        core = executor.core
-        token = (message.actor_id, message.incarnation)
-        context = task_context(*token, f"{spec.class_name}.__init__", message.actor_id)
-        variable = current_task.set(context)
+        runtime, state = self._runtime, self._host.state
+        token = actor_id, incarnation = state.actor_id, state.incarnation
+        variable = current_task.set(task_context(*token, f"{spec.class_name}.__init__", actor_id))
         text = b""
         mode: ActorMode | None = None
         try:
-            cls = executor.function(spec.class_id)
-            push = PushActorTask(
-                message.actor_id, message.actor_id, "__init__", 0, message.incarnation, len(spec.args), spec.deps
-            )
-            with core.runtime.lock:
-                core.runtime.table.begin_task(token)
-            args, kwargs = executor.arguments(push, spec.args + b"".join(spec.inline), patient=False)
-            mode = make(cls, args, kwargs)
+            state.actor_class = self._functions.load(spec.class_id)
+            push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
+            args, kwargs = self._arguments.load_with_refs(push, spec.args + b"".join(spec.inline), wait=False)
+            mode = make(state.actor_class, args, kwargs)
             del args, kwargs
-            executor.prints.become(name_of_actor(mode.instance, spec.class_name))
+            self._output.set_actor(actor_display_name(mode.instance, spec.class_name))
         except ArgumentsPendingError as pending:
-            self._wait_without_resources(pending.object_ids)
+            # Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends.
+            with runtime.lock:
+                state.actor = None
+                self._raylet.send(ActorReady(actor_id, incarnation, False, waits=True))
+            self._objects.wait_while_pending(pending.object_ids)
+            state.exit_reason = "the actor's arguments have been recovered, and it starts in another worker"
             return
         except BaseException as error:
             text = remote_traceback(error).encode("utf-8", "replace")
             BaseException.with_traceback(error, None)
         finally:
             current_task.reset(variable)
-        with core.runtime.lock:
-            core.runtime.process_releases()
-            executor.actor = mode
-            ready = ActorReady(message.actor_id, message.incarnation, mode is not None)
-            link = core.raylet.link
+        with runtime.lock:
+            runtime.process_releases()
+            state.actor = mode
+            ready = ActorReady(actor_id, incarnation, mode is not None)
+            link = self._raylet.link
             # Register kept references first: the creator may release the arguments once the actor is alive.
-            if core.runtime.table.end_task(token) or mode is None:
+            if runtime.table.end_task(token) or mode is None:
                 if link is not None:
                     link.send(ready, text)
             elif link is not None:
-                executor.replies.deferred[token] = (link, ready, text)
-            core.runtime.flush()
+                self._replies.deferred[token] = (link, ready, text)
+            runtime.flush()
         if mode is None:
-            executor.exiting = "the actor's constructor raised"
-
-    def _wait_without_resources(self, object_ids: tuple[bytes, ...]) -> None:
-        """Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends."""
-        executor, core = self.executor, self.executor.core
-        with core.runtime.lock:
-            executor.actor = None
-            core.raylet.send(ActorReady(self.message.actor_id, self.message.incarnation, False, waits=True))
-        core.objects.wait_while_pending(object_ids)
-        executor.exiting = "the actor's arguments have been recovered, and it starts in another worker"
+            state.exit_reason = "the actor's constructor raised"

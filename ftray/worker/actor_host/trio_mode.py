@@ -1,6 +1,6 @@
 """Runs the calls of an async actor as trio tasks.
 
-Role: shell, in the actor's worker; see `actor_loops.py`. The constructor runs inside the main trio run, so it may
+Role: shell, in the actor's worker; see `event_loops.py`. The constructor runs inside the main trio run, so it may
 create objects that need one.
 """
 
@@ -8,30 +8,27 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from ftray import system
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
-from ftray.worker.actor_host.event_loops import LEAVE_S, Lane, LoopMode
-from ftray.worker.actor_host.modes import ActorMode
+from ftray.worker.actor_host.event_loops import CANCEL_WAIT_S, Lane, LoopMode
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.execution.state import ActorMode
 
-if TYPE_CHECKING:
-    from ftray.worker.actor_host.startup import Birth
-    from ftray.worker.execution.executor import Executor
-
-
-LOOK_S = 0.01
+Construct = Callable[[type, list[Any], dict[str, Any]], ActorMode]
+POLL_S = 0.01
 
 
 class TrioLane(Lane):
-    """Once `over` is set, the run ends after its current calls."""
+    """Once `stopping` is set, the run ends after its current calls."""
 
     def __init__(self, mode: TrioMode, name: str, limit: int) -> None:
         super().__init__(mode, name, limit)
-        self.over = trio.Event()
+        self.stopping = trio.Event()
         self.nursery: trio.Nursery
         self._scopes: dict[bytes, trio.CancelScope] = {}
         self._token: trio.lowlevel.TrioToken | None = None
@@ -39,7 +36,7 @@ class TrioLane(Lane):
 
     # --- from any thread ---------------------------------------------------------------------------------------------
 
-    def soon(self, function: Callable[[], Any]) -> None:
+    def call_soon(self, function: Callable[[], Any]) -> None:
         self._functions.append(function)
         token = self._token  # None: the run has not started, and drains the queue when it does
         if token is not None:
@@ -59,12 +56,12 @@ class TrioLane(Lane):
 
     async def _serve(self) -> None:
         async with trio.open_nursery() as nursery:
-            self.opened(nursery)
-            await self.over.wait()
+            self.open(nursery)
+            await self.stopping.wait()
 
     # --- in the loop -------------------------------------------------------------------------------------------------
 
-    def opened(self, nursery: trio.Nursery) -> None:
+    def open(self, nursery: trio.Nursery) -> None:
         """Starts accepting calls into `nursery`."""
         self.nursery = nursery
         self._token = trio.lowlevel.current_trio_token()
@@ -78,9 +75,9 @@ class TrioLane(Lane):
         self.running += 1
         scope = trio.CancelScope()
         self._scopes[message.task_id] = scope
-        self.nursery.start_soon(self._one, scope, link, message, payload)
+        self.nursery.start_soon(self._run_call, scope, link, message, payload)
 
-    async def _one(self, scope: trio.CancelScope, link: Link, message: PushActorTask, payload: Any) -> None:
+    async def _run_call(self, scope: trio.CancelScope, link: Link, message: PushActorTask, payload: Any) -> None:
         try:
             with scope:
                 await self.call(link, message, payload)
@@ -89,19 +86,19 @@ class TrioLane(Lane):
                 del self._scopes[message.task_id]
             self.running -= 1
             if self.waiting:
-                self.next()
-            if self.executor.exiting:
-                self.mode.exits()
+                self.start_waiting()
+            if self.host.state.exit_reason:
+                self.mode.on_exit()
 
     def cancel(self, task_id: bytes) -> None:
         scope = self._scopes.get(task_id)
         if scope is not None:
             scope.cancel()
 
-    def answered(self) -> None:
-        self.mode.flush()
+    def on_replied(self) -> None:
+        self.host.flush()
 
-    def leave(self) -> None:
+    def cancel_all(self) -> None:
         """Cancels all calls, and ends the run."""
         self.nursery.cancel_scope.cancel()
 
@@ -112,17 +109,17 @@ class TrioMode(LoopMode):
     main: TrioLane
     others: list[TrioLane]  # type: ignore[assignment]
 
-    def __init__(self, executor: Executor, spec: ActorCreation, birth: Birth) -> None:
-        super().__init__(executor, spec, None)
-        self._birth: Birth | None = birth
+    def __init__(self, host: ActorHost, spec: ActorCreation, create: Callable[[Construct], None]) -> None:
+        super().__init__(host, spec, None)
+        self._create: Callable[[Construct], None] | None = create
 
     def make_lane(self, name: str, limit: int) -> Lane:
         return TrioLane(self, name, limit)
 
-    def serve(self, executor: Executor) -> None:
+    def serve(self) -> None:
         trio.run(self._main)
-        if executor.exiting:
-            deadline = system.monotonic() + LEAVE_S
+        if self.host.state.exit_reason:
+            deadline = system.monotonic() + CANCEL_WAIT_S
             for lane in self.others:
                 if lane.thread is not None:
                     lane.thread.join(max(0.0, deadline - system.monotonic()))
@@ -133,62 +130,62 @@ class TrioMode(LoopMode):
 
     async def _main(self) -> None:
         """Serves until a control message or exit."""
-        executor = self.executor
-        if self._birth is not None:
-            birth, self._birth = self._birth, None
-            birth.run(self._construct)
+        host = self.host
+        if self._create is not None:
+            create, self._create = self._create, None
+            create(self._construct)
         self.in_loop = True
         async with trio.open_nursery() as nursery:
-            self.main.over = trio.Event()
-            self.main.opened(nursery)
+            self.main.stopping = trio.Event()
+            self.main.open(nursery)
             if self.others:
-                await self._several()
+                await self._serve_with_reader()
             else:
-                await self._single()
+                await self._serve_directly()
             self.in_loop = False
-            if executor.exiting:
-                self.exits()
+            if host.state.exit_reason:
+                self.on_exit()
             # Else the nursery waits for the running calls, and those start the waiting ones.
 
-    async def _single(self) -> None:
-        executor = self.executor
-        fd = executor.reactor._epoll.fileno()
-        while not executor.exiting:
-            item = executor._next()
+    async def _serve_directly(self) -> None:
+        host = self.host
+        fd = host.fileno()
+        while not host.state.exit_reason:
+            item = host.next_call()
             if item is None:
                 await trio.lowlevel.wait_readable(fd)
-                self.read()
+                self.host.poll(0)
                 continue
             link, message, payload = item
             if link is None:
-                executor.put_back(item)
+                host.put_back(item)
                 return
-            self.arrived(link, message, payload)
+            self.on_call(link, message, payload)
 
-    async def _several(self) -> None:
-        self.begin_reading()
+    async def _serve_with_reader(self) -> None:
+        self.start_reader()
         try:
-            await self.main.over.wait()
+            await self.main.stopping.wait()
         finally:
-            self.end_reading()
-        if not self.executor.exiting:
+            self.stop_reader()
+        if not self.host.state.exit_reason:
             running = [lane for lane in self.others if lane.thread is not None]
             for lane in running:
-                lane.soon(lane.over.set)
+                lane.call_soon(lane.stopping.set)
             # Their calls may need this loop's coroutines, which keep running.
             try:
                 await trio.to_thread.run_sync(_join, running, abandon_on_cancel=True)
             except RuntimeError:  # no thread could be started
                 while any(lane.thread is not None and lane.thread.is_alive() for lane in running):
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(POLL_S)
 
-    def exits(self) -> None:
-        self.leave_in_time()
+    def on_exit(self) -> None:
+        self.limit_exit_time()
         for lane in (self.main, *self.others):
-            lane.soon(lane.leave)
+            lane.call_soon(lane.cancel_all)
 
     def stop_main(self) -> None:
-        self.main.soon(self.main.over.set)
+        self.main.call_soon(self.main.stopping.set)
 
 
 def _join(lanes: list[TrioLane]) -> None:

@@ -32,8 +32,6 @@ from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from ftray.wire.process_endpoints import place_of
-from ftray.worker.core import get_core
 from ftray.worker.runtime.context import current_task
 
 if TYPE_CHECKING:
@@ -44,7 +42,7 @@ else:
 ASK, ATTACH = b"\x05", b"attach\n"
 SOCKETS = "b-*.sock"
 """Names of the sockets at which breakpoints wait."""
-KEPT_CHARS = 2_000
+REPLAY_CHARS = 2_000
 """How much recent output is replayed to a client that attaches."""
 _PAUSES = (dis.opmap["YIELD_VALUE"], dis.opmap["RESUME"])
 """Opcodes at which a frame is suspended; the second from Python 3.13 on."""
@@ -55,15 +53,16 @@ class Terminal:
 
     encoding = "utf-8"
 
-    def __init__(self) -> None:
+    def __init__(self, socket_dir: str) -> None:
+        self._socket_dir = socket_dir
         self._peer: socket.socket | None = None
         self._lines: Any = None
-        self._said = ""
+        self._recent_output = ""
         self.where = ""
 
     def write(self, text: str) -> int:
         """Sends text to the client, and keeps it for a later one."""
-        self._said = (self._said + text)[-KEPT_CHARS:]
+        self._recent_output = (self._recent_output + text)[-REPLAY_CHARS:]
         if self._peer is not None:
             self._send(text.encode("utf-8", "replace").replace(ASK, b""))
         return len(text)
@@ -76,7 +75,7 @@ class Terminal:
         while True:
             try:
                 if self._peer is None:
-                    self._wait()
+                    self._wait_for_client()
                 self._send(ASK)
                 line: bytes = self._lines.readline() if self._peer is not None else b""
             except KeyboardInterrupt:  # the task is being cancelled
@@ -84,7 +83,7 @@ class Terminal:
             except OSError:
                 line = b""
             if line.endswith(b"\n"):
-                self._said = ""
+                self._recent_output = ""
                 return line.decode("utf-8", "replace")
             self.release()
 
@@ -102,11 +101,10 @@ class Terminal:
         except OSError:
             self.release()
 
-    def _wait(self) -> None:
-        folder = os.path.dirname(place_of(get_core().runtime.endpoint).socket.removeprefix("unix:"))
-        path = os.path.join(folder, SOCKETS.replace("*", f"{os.getpid()}-{threading.get_native_id()}"))
+    def _wait_for_client(self) -> None:
+        path = os.path.join(self._socket_dir, SOCKETS.replace("*", f"{os.getpid()}-{threading.get_native_id()}"))
         context = current_task.get()
-        about = {
+        info = {
             "pid": os.getpid(), "name": context.function_name if context is not None else "",
             "where": self.where, "since": time.time(),
         }  # fmt: skip
@@ -116,17 +114,17 @@ class Terminal:
                 listener.listen(4)
                 print(f"a breakpoint waits at {self.where}: run `ftray debug` in another terminal", file=sys.stderr)
                 while self._peer is None:
-                    self._greet(listener.accept()[0], about)
+                    self._offer(listener.accept()[0], info)
             finally:
                 os.unlink(path)
-        self._send(self._said.encode("utf-8", "replace"))
+        self._send(self._recent_output.encode("utf-8", "replace"))
 
-    def _greet(self, peer: socket.socket, about: dict[str, Any]) -> None:
+    def _offer(self, peer: socket.socket, info: dict[str, Any]) -> None:
         """Describes the breakpoint to a client, which may attach."""
         try:
             _, user, _ = struct.unpack("3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if user in (0, os.geteuid()):
-                peer.sendall(json.dumps(about).encode() + b"\n")
+                peer.sendall(json.dumps(info).encode() + b"\n")
                 lines = peer.makefile("rb")
                 if lines.readline() == ATTACH:
                     self._peer, self._lines = peer, lines
@@ -147,14 +145,15 @@ def _has_ended(frame: FrameType) -> bool:
     return not pauses or code.co_code[frame.f_lasti] not in _PAUSES
 
 
-class Debugging(Pdb):
+class TaskPdbMixin(Pdb):
     """The overrides that `TaskPdb` adds to `pdb.Pdb`. Inactive if the caller passes stdin or stdout."""
 
     terminal: Terminal | None = None
+    socket_dir: str
 
     def __init__(self, completekey: str = "tab", stdin: Any = None, stdout: Any = None, **options: Any) -> None:
         if stdin is None and stdout is None:
-            stdin = stdout = self.terminal = Terminal()
+            stdin = stdout = self.terminal = Terminal(self.socket_dir)
             options["nosigint"] = True  # it would take the signal that cancels tasks
         super().__init__(completekey, stdin, stdout, **options)
 
@@ -177,16 +176,16 @@ class Debugging(Pdb):
         return super().dispatch_call(frame, arg)
 
     def dispatch_return(self, frame: FrameType, arg: Any) -> Any:
-        going_on = super().dispatch_return(frame, arg)
+        trace_function = super().dispatch_return(frame, arg)
         if self.terminal is not None and _is_in(frame.f_back, "ftray.") and _has_ended(frame):
             self.set_continue()
-        return going_on
+        return trace_function
 
     def do_interact(self, arg: str) -> bool | None:
         """Refuses `interact`, which always reads the real stdin."""
         if self.terminal is None:
             return super().do_interact(arg)
-        self.error("a task has no interpreter of its own: begin statements with !")
+        self.error("interact is not available in a task: prefix statements with ! instead")
         return None
 
     def set_continue(self) -> None:
@@ -200,20 +199,23 @@ class Debugging(Pdb):
             self.terminal.release()
 
 
-def install() -> None:
+def install(socket_dir: str) -> None:
     """Hooks `pdb` at worker start, without importing it before user code does."""
     if "pdb" in sys.modules:
-        _take_part(sys.modules["pdb"])
+        _replace_pdb(sys.modules["pdb"], socket_dir)
     else:
-        sys.meta_path.insert(0, _Finder())
+        sys.meta_path.insert(0, _Finder(socket_dir))
 
 
-def _take_part(module: ModuleType) -> None:
-    module.Pdb = type("TaskPdb", (Debugging, module.Pdb), {})  # type: ignore[attr-defined]
+def _replace_pdb(module: ModuleType, socket_dir: str) -> None:
+    module.Pdb = type("TaskPdb", (TaskPdbMixin, module.Pdb), {"socket_dir": socket_dir})  # type: ignore[attr-defined]
 
 
 class _Finder:
     """Finds `pdb`, once."""
+
+    def __init__(self, socket_dir: str) -> None:
+        self._socket_dir = socket_dir
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Implements the import finder protocol."""
@@ -227,7 +229,7 @@ class _Finder:
 
             def exec_module(module: ModuleType) -> None:
                 run(module)
-                _take_part(module)
+                _replace_pdb(module, self._socket_dir)
 
             loader.exec_module = exec_module
         return spec

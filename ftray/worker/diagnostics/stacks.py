@@ -36,17 +36,17 @@ def install_stack_signal() -> None:
     faulthandler.register(STACK_SIGNAL, file=_stack_file, all_threads=True, chain=False)
 
 
-def look(limit: int) -> list[dict[str, Any]]:
+def snapshot(limit: int) -> list[dict[str, Any]]:
     """Threads and coroutines with their frames, innermost first. The main thread comes first."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    me = threading.get_ident()
+    current = threading.get_ident()
     rows = []
     for ident, frame in sys._current_frames().items():
         name = names.get(ident, f"thread {ident}")
-        if ident == me and name == "ftray-loop":
+        if ident == current and name == "ftray-loop":
             continue  # the thread that is answering
         frames = traceback.extract_stack(frame)
-        if ident == me:  # it answers while it waits: show the call it waits in
+        if ident == current:  # it answers while it waits: show the call it waits in
             while frames and "/ftray/w" in frames[-1].filename:
                 frames.pop()
         row = {"thread": name, "frames": [_line(f.filename, f.lineno, f.name) for f in reversed(frames)]}
@@ -64,7 +64,7 @@ def _coroutines(thread: str, frame: FrameType | None) -> Iterator[dict[str, Any]
     """The suspended coroutines of a thread's event loops."""
     while frame is not None:
         for name, coroutine in _tasks_of(frame):
-            frames = [_line(*each) for each in _waits_in(coroutine)]
+            frames = [_line(*each) for each in _suspended_frames(coroutine)]
             if frames:
                 yield {"thread": f"{thread}: {name}", "frames": frames[::-1]}
         frame = frame.f_back
@@ -73,18 +73,18 @@ def _coroutines(thread: str, frame: FrameType | None) -> Iterator[dict[str, Any]
 def _tasks_of(frame: FrameType) -> Iterable[tuple[str, Any]]:
     """The tasks of an event loop, by name, if the frame is its main one."""
     try:
-        place = frame.f_globals.get("__name__"), frame.f_code.co_name
-        if place == ("asyncio.base_events", "run_forever"):
+        location = frame.f_globals.get("__name__"), frame.f_code.co_name
+        if location == ("asyncio.base_events", "run_forever"):
             tasks = sys.modules["asyncio"].all_tasks(frame.f_locals["self"])
             return [(task.get_name(), task.get_coro()) for task in tasks]
-        if place == ("trio._core._run", "run"):
+        if location == ("trio._core._run", "run"):
             return [(task.name, task.coro) for task in tuple(frame.f_locals["runner"].tasks)]
     except Exception:
         pass  # a different loop, or another version of the library
     return ()
 
 
-def _waits_in(coroutine: Any) -> Iterator[tuple[str, int, str]]:
+def _suspended_frames(coroutine: Any) -> Iterator[tuple[str, int, str]]:
     """The frames of a suspended coroutine, outermost first; none if it is running."""
     if getattr(coroutine, "cr_running", False):
         return

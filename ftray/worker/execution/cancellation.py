@@ -1,11 +1,11 @@
 """The worker's side of task cancellation. For the owner's side, see `worker/submission/cancellation.py`.
 
-Role: shell, under the core's lock. The worker drops a cancelled task that has not started, interrupts a running one
-(`interrupts.py`), or, with `force`, dies with it.
+Role: shell, under the runtime's lock. The worker drops a cancelled task that has not started, interrupts a running one
+(`task_interrupts.py`), or, with `force`, dies with it.
 
 Rules:
 - The push must precede the cancellation, so the worker reads its task channels before it acts. If the push is still
-  late (another node), the worker remembers the id for `FORGET_MS`.
+  late (another node), the worker remembers the id for `EXPIRY_MS`.
 - A worker kills itself for a forced cancellation only while it runs that task, after it has cancelled the task's
   children and sent its raylet the reason.
 - A worker that owns objects held by others is interrupted first, and notifies the owner, which then waits longer. The
@@ -15,205 +15,191 @@ Rules:
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.ownership.streams import DROPPED
-from ftray.wire.messages import CancelTask, KillWorker, PushActorTask, PushTask, StreamRead, TaskFailed, WorkerFree
-
-if TYPE_CHECKING:
-    from ftray.wire.reactor import Link
-    from ftray.worker.execution.executor import Executor
+from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerFree
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.generators import GeneratorRunner
+from ftray.worker.execution.owned_state import OwnedState
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution.task_interrupts import TaskInterrupts
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.cancellation import Canceller
 
 GRACE_MS = 200.0
 """How long an interrupted task may take to end, in a worker that owns objects held by others."""
-FORGET_MS = 10_000.0
+EXPIRY_MS = 10_000.0
 """How long a worker remembers the cancellation of a task that it does not have."""
-LOOK_AGAIN_MS = (1.0, 5.0, 50.0, 500.0)
+RETRY_MS = (1.0, 5.0, 50.0, 500.0)
 """Retry delays for finding an actor call to cancel."""
-DRAIN_MS = 5.0
+POLL_MS = 5.0
 OWNER_GONE = "the owner of its task is gone"
 KILL_WAIT_S = 2.0
-DIE_TRIES = 50
-DIE_PAUSE_MS = 2.0
+KILL_TRIES = 50
+KILL_RETRY_MS = 2.0
 
 
-class WorkerCancels:
-    """The worker's side: drops, interrupts or kills cancelled tasks."""
+class CancelHandler:
+    """Drops, interrupts or kills cancelled tasks."""
 
-    def __init__(self, executor: Executor) -> None:
-        self.executor = executor
-        self._asked: dict[bytes, tuple[CancelTask, bytes]] = {}
-        self._draining = False
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender,
+        generators: GeneratorRunner, owned: OwnedState, interrupts: TaskInterrupts, functions: FunctionCache,
+        raylet: RayletClient, peers: Peers, canceller: Canceller,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._state = state
+        self._receiver = receiver
+        self._replies = replies
+        self._generators = generators
+        self._owned = owned
+        self._interrupts = interrupts
+        self._functions = functions
+        self._raylet = raylet
+        self._peers = peers
+        self._canceller = canceller
+        self._requests: dict[bytes, tuple[CancelTask, bytes]] = {}
+        self._flush_scheduled = False
 
-    def take(self, message: CancelTask, owner: bytes) -> None:
+    def on_cancel(self, message: CancelTask, owner: bytes) -> None:
         """Queues an owner's cancellation. A batch is handled with one scan of the task queue."""
-        before = self._asked.get(message.task_id)
+        before = self._requests.get(message.task_id)
         if before is not None:
             message.force |= before[0].force
             message.recursive |= before[0].recursive
-        if not self._asked:
-            self.executor.core.runtime.reactor.call_later(0, self._act)
-        self._asked[message.task_id] = (message, owner)
+        if not self._requests:
+            self._runtime.reactor.call_later(0, self._process)
+        self._requests[message.task_id] = (message, owner)
 
-    def abandon(self, owner: bytes) -> None:
+    def on_owner_dead(self, owner: bytes) -> None:
         """The running task's owner is dead: ends the task as if force-cancelled, and frees this worker."""
-        executor = self.executor
-        core, reactor = executor.core, executor.reactor
-        executor.abandoned.add(owner)  # first: a task that starts now sees it, or is seen below
-        with reactor.lock:
-            reactor.handle(reactor.poll_events(0, 64))
-            left = [item for item in executor.pending if item[0] is None or item[0].peer.worker_id != owner]
-            executor.pending.clear()
-            executor.pending.extend(left)
-        running = executor.running
+        self._state.dead_owners.add(owner)  # first: a task that starts now sees it, or is seen below
+        self._receiver.remove(lambda link, _: link.peer.worker_id == owner)
+        running = self._state.running
         if running is None:
-            core.raylet.send(WorkerFree())
-        elif not executor.replies.owning.owns():
-            core.raylet.send(KillWorker(core.runtime.worker_id, OWNER_GONE))
+            self._raylet.send(WorkerFree())
+        elif not self._owned.is_borrowed():
+            self._raylet.send(KillWorker(self._runtime.worker_id, OWNER_GONE))
         else:
-            core.canceller.cancel_children(running.task_id, running.attempt, True)
-            executor.interrupts.interrupt(running.task_id)
-            deadline_ms = core.runtime.reactor.now_ms() + GRACE_MS
+            self._canceller.cancel_children(running.task_id, running.attempt, True)
+            self._interrupts.interrupt(running.task_id)
+            deadline_ms = self._runtime.reactor.now_ms() + GRACE_MS
 
-            def look() -> None:
-                if executor.running is not running:
-                    core.raylet.send(WorkerFree())
-                elif core.runtime.reactor.now_ms() < deadline_ms:
-                    core.runtime.reactor.call_later(DRAIN_MS, look)
+            def check() -> None:
+                if self._state.running is not running:
+                    self._raylet.send(WorkerFree())
+                elif self._runtime.reactor.now_ms() < deadline_ms:
+                    self._runtime.reactor.call_later(POLL_MS, check)
                 else:
-                    core.raylet.send(KillWorker(core.runtime.worker_id, OWNER_GONE))
+                    self._raylet.send(KillWorker(self._runtime.worker_id, OWNER_GONE))
 
-            core.runtime.reactor.call_later(DRAIN_MS, look)
-        core.runtime.flush()
+            self._runtime.reactor.call_later(POLL_MS, check)
+        self._runtime.flush()
 
-    def _act(self) -> None:
-        executor = self.executor
-        core = executor.core
-        reactor = executor.reactor
-        asked, self._asked = self._asked, {}
-        # Mark as cancelled first, then search. The main thread uses the opposite order (`execute`).
-        executor.cancelled.update(asked)
-        parents = [(task_id, message) for task_id, (message, _) in asked.items() if message.recursive]
-        dropped: list[tuple[Link, PushTask | PushActorTask]] = []
-        with reactor.lock:
-            reactor.handle(reactor.poll_events(0, 64))
-            keep = []
-            while executor.pending:
-                item = executor.pending.popleft()
-                link, push, _payload = item
-                if link is not None and push.task_id in asked:
-                    dropped.append((link, push))
-                else:
-                    keep.append(item)
-            executor.pending.extend(keep)
-            if keep:
-                executor.wake()
-        generators = executor.replies.generators
-        for task_id, attempt in [key for key in tuple(generators.flows) if key[0] in asked]:
-            generators.told(StreamRead(task_id, attempt, DROPPED))  # stops the generator
+    def _process(self) -> None:
+        requests, self._requests = self._requests, {}
+        # Mark as cancelled first, then search. The main thread uses the opposite order (`TaskRunner.run`).
+        self._state.cancelled.update(requests)
+        parents = [(task_id, message) for task_id, (message, _) in requests.items() if message.recursive]
+        dropped = self._receiver.remove(lambda _, push: push.task_id in requests)
+        if self._receiver.pending:
+            self._receiver.wake()
+        for task_id, attempt in [key for key in tuple(self._generators.active) if key[0] in requests]:
+            self._generators.on_stream_read(StreamRead(task_id, attempt, DROPPED))  # stops the generator
         for link, push in dropped:
-            del asked[push.task_id]
-            executor.replies.cancelled(link, push)
-        for task_id, (message, owner) in asked.items():
-            self._not_pending(task_id, message, owner)
+            del requests[push.task_id]
+            self._replies.send_cancelled(link, push)
+        for task_id, (message, owner) in requests.items():
+            self._cancel_unqueued(task_id, message, owner)
         for task_id, message in parents:  # after the parent: they would wake it if it waits for them
-            core.canceller.cancel_children(task_id, message.attempt, message.force)
+            self._canceller.cancel_children(task_id, message.attempt, message.force)
         self._flush()
-        core.runtime.flush()
+        self._runtime.flush()
 
     def _flush(self) -> None:
         """Writes queued replies, including what the sockets do not accept at once, because the main thread may stay
         busy."""
-        reactor = self.executor.reactor
-        with reactor.lock:
-            reactor.flush_dirty()
-            if not any(link.writing for link in reactor.links.values()):
-                return
-            reactor.handle(reactor.poll_events(0, 64))
-        if not self._draining:
-            self._draining = True
-            self.executor.core.runtime.reactor.call_later(DRAIN_MS, self._drain)
+        if self._receiver.flush_nowait() and not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._runtime.reactor.call_later(POLL_MS, self._on_flush_timer)
 
-    def _drain(self) -> None:
-        self._draining = False
+    def _on_flush_timer(self) -> None:
+        self._flush_scheduled = False
         self._flush()
 
-    def _not_pending(self, task_id: bytes, message: CancelTask, owner: bytes) -> None:
-        executor = self.executor
-        if executor.actor is not None:
+    def _cancel_unqueued(self, task_id: bytes, message: CancelTask, owner: bytes) -> None:
+        if self._state.actor is not None:
             self._cancel_call(task_id, 0)
             return
-        running = executor.running
+        running = self._state.running
         if running is None or running.task_id != task_id:
             if message.stale:
-                executor.cancelled.discard(task_id)
+                self._state.cancelled.discard(task_id)
             else:
-                self._forget_later(task_id)
+                self._expire_later(task_id)
             if message.force:
-                self._say_not_here(task_id, owner)
+                self._report_absent(task_id, owner)
         elif message.force:
-            core = executor.core
             grace_ms = 0.0
-            if executor.replies.owning.owns():
+            if self._owned.is_borrowed():
                 grace_ms = GRACE_MS
-                executor.replies.owning.say()
-                executor.interrupts.interrupt(task_id)
-            core.runtime.reactor.call_later(grace_ms, lambda: self._die(running, owner, 0))
+                self._owned.report()
+                self._interrupts.interrupt(task_id)
+            self._runtime.reactor.call_later(grace_ms, lambda: self._kill_worker(running, owner, 0))
         else:
-            executor.interrupts.interrupt(task_id)
+            self._interrupts.interrupt(task_id)
 
     def _cancel_call(self, task_id: bytes, tries: int) -> None:
         """Cancels an actor call. One unknown to the mode has been answered, or is between the queue and the mode."""
-        executor = self.executor
-        core = executor.core
-        if executor.actor is None or executor.actor.cancel(executor, task_id):
+        if self._state.actor is None or self._state.actor.cancel(task_id):
             return
-        if tries == len(LOOK_AGAIN_MS):
-            self._forget_later(task_id)
+        if tries == len(RETRY_MS):
+            self._expire_later(task_id)
             return
 
-        def again() -> None:
-            if task_id in executor.cancelled:  # still unanswered
+        def retry() -> None:
+            if task_id in self._state.cancelled:  # still unanswered
                 self._cancel_call(task_id, tries + 1)
                 self._flush()
 
-        core.runtime.reactor.call_later(LOOK_AGAIN_MS[tries], again)
+        self._runtime.reactor.call_later(RETRY_MS[tries], retry)
 
-    def _forget_later(self, task_id: bytes) -> None:
+    def _expire_later(self, task_id: bytes) -> None:
         """Expires the cancellation of a task that has ended or not yet arrived."""
-        executor = self.executor
 
-        def forget() -> None:
-            running = executor.running
+        def expire() -> None:
+            running = self._state.running
             if running is None or running.task_id != task_id:
-                executor.cancelled.discard(task_id)
+                self._state.cancelled.discard(task_id)
 
-        executor.core.runtime.reactor.call_later(FORGET_MS, forget)
+        self._runtime.reactor.call_later(EXPIRY_MS, expire)
 
-    def _say_not_here(self, task_id: bytes, owner: bytes) -> None:
+    def _report_absent(self, task_id: bytes, owner: bytes) -> None:
         """Reports the task absent. If it ran here, the owner still expects its reply (sent, or awaiting borrows)."""
-        reactor = self.executor.reactor
+        reactor = self._receiver.reactor
         with reactor.lock:
             for link in reactor.links.values():
                 if link.peer is not None and link.peer.worker_id == owner:
                     link.send(TaskFailed(task_id, 0, cancelled=True, absent=True))
 
-    def _die(self, running: PushTask | PushActorTask, owner: bytes, tries: int) -> None:
+    def _kill_worker(self, running: PushTask, owner: bytes, tries: int) -> None:
         """Kills this process for a forced cancellation. No further reply is sent."""
-        executor = self.executor
-        core = executor.core
-        if tries < DIE_TRIES and any(link.out for link in core.peers.outgoing.values()):
+        if tries < KILL_TRIES and any(link.out for link in self._peers.outgoing.values()):
             # Notify the task's children first, on links that may still be connecting.
-            core.runtime.reactor.call_later(DIE_PAUSE_MS, lambda: self._die(running, owner, tries + 1))
+            self._runtime.reactor.call_later(KILL_RETRY_MS, lambda: self._kill_worker(running, owner, tries + 1))
             return
-        with executor.reactor.lock:
-            if executor.running is running:
-                executor.reactor.flush_dirty()
-                reason = f"{executor.running_name()} was cancelled with force"
-                core.raylet.send(KillWorker(core.runtime.worker_id, reason))
-                core.runtime.flush()
+        with self._receiver.reactor.lock:
+            if self._state.running is running:
+                self._receiver.reactor.flush_dirty()
+                reason = f"{self._functions.task_name(running)} was cancelled with force"
+                self._raylet.send(KillWorker(self._runtime.worker_id, reason))
+                self._runtime.flush()
                 system.sleep(KILL_WAIT_S)
                 system.kill(system.getpid(), signal.SIGKILL)
-        self._say_not_here(running.task_id, owner)  # it has ended: the reply is on its way
+        self._report_absent(running.task_id, owner)  # it has ended: the reply is on its way
         self._flush()

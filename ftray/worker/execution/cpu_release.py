@@ -1,7 +1,8 @@
 """Releases a blocked worker's CPU to other tasks while the objects it waits for are still being computed.
 
 Role: shell, in workers. A short wait releases nothing. After `block_notice_ms` the worker notifies its raylet, which
-runs another task, and returns the tasks queued behind the blocked one (`Executor.blocked`).
+runs another task, and returns the tasks queued behind the blocked one. So pipelining never queues a task behind
+one that waits for it.
 
 Only the owner knows whether a borrowed object is ready. While its answers are in transit, the task waits only for
 messages and copies, and needs its CPU. So the worker pings the owner first. The owner answers in order, so an object
@@ -14,19 +15,21 @@ half a CPU); a reply from the owner for each pending object (nearly all are read
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.ownership.objects import PENDING
-from ftray.wire.messages import PeerPing, PeerPong
+from ftray.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
+from ftray.wire.reactor import Link
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution.task_events import TaskEvents
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
-if TYPE_CHECKING:
-    from ftray.worker.core import Core
-    from ftray.worker.execution.executor import Executor
 
-
-class _Question:
+class _Probe:
     """A waiter used while owners are pinged: done when its own waiter is, or an object proves unfinished."""
 
     __slots__ = ("pings", "unfinished", "waiter")
@@ -46,75 +49,127 @@ class _Question:
         return 0 if self.unfinished else self.waiter.remaining
 
 
-class Lending:
+class CpuRelease:
     """Blocks a worker's thread, and decides when to release its CPU."""
 
-    def __init__(self, core: Core) -> None:
-        self.core = core
-        self._asked: dict[int, _Question] = {}
-        """Unanswered pings, by number."""
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, events: TaskEvents, raylet: RayletClient,
+        peers: Peers,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._state = state
+        self._receiver = receiver
+        self._events = events
+        self._raylet = raylet
+        self._peers = peers
+        self.blocked_threads = 0
+        self._probes: dict[int, _Probe] = {}
+        """By the number of an unanswered ping."""
         self._pings = 0
 
-    def block(
-        self, executor: Executor, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None
-    ) -> bool:
+    def block(self, waiter: Waiter, timeout_s: float | None, object_ids: Iterable[bytes] | None) -> bool:
         """`waiting.block` in a worker. `object_ids`: the awaited objects, or None if known to be unfinished."""
-        core = self.core
-        notice_s = core.runtime.config.block_notice_ms / 1000.0
+        runtime = self._runtime
+        notice_s = runtime.config.block_notice_ms / 1000.0
         if timeout_s is not None and timeout_s <= notice_s:
-            return block(core.runtime.reactor, waiter, timeout_s)
+            return block(runtime.reactor, waiter, timeout_s)
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
-        if block(core.runtime.reactor, waiter, notice_s):
+        if block(runtime.reactor, waiter, notice_s):
             return True
         if object_ids is not None and not self._is_unfinished(waiter, object_ids, deadline):
             return waiter.remaining <= 0
-        executor.blocked()
-        lent_s = system.perf_counter()
+        self.release()
+        started_s = system.perf_counter()
         try:
-            return block(core.runtime.reactor, waiter, _left(deadline))
+            return block(runtime.reactor, waiter, _left(deadline))
         finally:
-            executor.events.waited(core.runtime.context().task_id, lent_s)
-            executor.unblocked()
+            self.reacquire(runtime.context().task_id, started_s)
+
+    def release(self) -> None:
+        """A thread blocks: releases the CPU and returns the queued tasks."""
+        runtime = self._runtime
+        with runtime.lock:
+            self.blocked_threads += 1
+            if self.blocked_threads == 1:
+                self._raylet.send(WorkerBlocked())
+                if self._state.actor is None:
+                    self._return_tasks()
+                    runtime.reactor.watch(self._receiver.reactor.events_fileno(), self._return_tasks)
+                runtime.flush()
+        self._receiver.flush_channels()
+
+    def reacquire(self, task_id: bytes, started_s: float) -> None:
+        """Undoes `release`, and records the task's wait."""
+        runtime = self._runtime
+        self._events.record_wait(task_id, started_s)
+        with runtime.lock:
+            self.blocked_threads -= 1
+            if self.blocked_threads == 0:
+                self._raylet.send(WorkerUnblocked())
+                if self._state.actor is None:
+                    runtime.reactor.unwatch(self._receiver.reactor.events_fileno())
+                    self._receiver.wake()
+                runtime.flush()
+
+    def on_recall(self, message: RecallTasks) -> None:
+        """Returns these tasks to their owner if they have not started, under the runtime's lock."""
+        if self._state.actor is None:
+            self._return_tasks(frozenset(message.task_ids))
+
+    def _return_tasks(self, recalled: frozenset[bytes] | None = None) -> None:
+        """Returns the recalled tasks, or all queued ones because the worker is blocked. Under the runtime's lock."""
+        receiver, blocked = self._receiver, recalled is None
+        with receiver.reactor.lock:
+            returned: dict[Link, list[bytes]] = {}
+            for link, push in receiver.remove(lambda _, push: recalled is None or push.task_id in recalled):
+                returned.setdefault(link, []).append(push.task_id)
+            if blocked and not returned:  # stop the running task's owner from pushing more behind it
+                returned = {link: [] for link in receiver.reactor.links.values()}
+            if receiver.pending and not blocked:
+                receiver.wake()
+            for link, task_ids in returned.items():
+                link.send(TasksReturned(tuple(task_ids), blocked))
+            receiver.reactor.flush_dirty()
 
     def _is_unfinished(self, waiter: Waiter, object_ids: Iterable[bytes], deadline: float | None) -> bool:
         """Whether an awaited object is still being computed. False: the wait has finished or timed out."""
-        core = self.core
-        question = _Question(waiter)
+        runtime = self._runtime
+        probe = _Probe(waiter)
         borrowed: dict[bytes, tuple[str, list[bytes]]] = {}
-        with core.runtime.lock:
+        with runtime.lock:
             for object_id in object_ids:
-                entry = core.runtime.entries.get(object_id)
+                entry = runtime.entries.get(object_id)
                 if entry is None or entry.state is not PENDING:
                     continue
                 if entry.owner is None:
                     return True  # a task submitted here produces it
                 borrowed.setdefault(entry.owner, (entry.owner_endpoint, []))[1].append(object_id)
-            for owner, (endpoint, asked) in borrowed.items():
-                link = core.peers.link_to(owner, endpoint)
+            for owner, (endpoint, requested) in borrowed.items():
+                link = self._peers.link_to(owner, endpoint)
                 if link is not None:  # otherwise they have just failed
                     self._pings += 1
-                    self._asked[self._pings] = question
-                    question.pings[self._pings] = asked
+                    self._probes[self._pings] = probe
+                    probe.pings[self._pings] = requested
                     link.send(PeerPing(self._pings))
-            if not question.pings:
+            if not probe.pings:
                 return waiter.remaining > 0
-            core.runtime.flush()
+            runtime.flush()
         try:
-            block(core.runtime.reactor, question, _left(deadline))
+            block(runtime.reactor, probe, _left(deadline))
         finally:
-            with core.runtime.lock:
-                for number in question.pings:
-                    self._asked.pop(number, None)
-        return question.unfinished and waiter.remaining > 0
+            with runtime.lock:
+                for number in probe.pings:
+                    self._probes.pop(number, None)
+        return probe.unfinished and waiter.remaining > 0
 
-    def answered(self, message: PeerPong) -> None:
-        """Handles a pong: the owner has sent all that was ready. Under the core's lock."""
-        question = self._asked.pop(message.number, None)
-        if question is not None:
-            entries = self.core.runtime.entries
-            asked = question.pings.pop(message.number)
-            pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in asked)
-            question.unfinished = pending or not question.pings
+    def on_pong(self, message: PeerPong) -> None:
+        """Handles a pong: the owner has sent all that was ready. Under the runtime's lock."""
+        probe = self._probes.pop(message.number, None)
+        if probe is not None:
+            entries = self._runtime.entries
+            requested = probe.pings.pop(message.number)
+            pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in requested)
+            probe.unfinished = pending or not probe.pings
 
 
 def _left(deadline: float | None) -> float | None:

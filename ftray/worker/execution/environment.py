@@ -19,7 +19,8 @@ import logging
 import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from ftray import system
 from ftray.ids import driver_prefix
@@ -27,73 +28,97 @@ from ftray.runtime_env import HOOK_URI, THREAD_VARIABLES, decode, expand
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
-from ftray.worker.execution.gpus import show_gpus
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.gpus import set_visible_gpus
+from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.rpc.import_paths import enter
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import TaskContext
-
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer
 
 log = logging.getLogger("ftray.worker")
 
 
-def enter_job(executor: Executor, message: WorkerAssigned) -> None:
-    """Assigns the worker to a job. From the loop, under the core's lock."""
-    core = executor.core
-    core.runtime.job_id = message.job_id
-    core.runtime.namespace = message.namespace
-    # Ids created outside tasks (by a hook or a user thread) must be unique to this process.
-    core.runtime.root_context = TaskContext(driver_prefix(message.job_id, core.runtime.worker_id), b"")
-    threads = str(max(1, int(message.num_cpus)))
-    for name in THREAD_VARIABLES:
-        os.environ.setdefault(name, threads)
-    if message.gpu_variables:
-        show_gpus(message)
-    if message.trace and message.job_id:
-        from ftray.worker.diagnostics.tracing import trace_worker
+class JobSetup:
+    """`post` queues a message for the main thread, which passes it to `apply_environment`."""
 
-        trace_worker(core)
-    enter(message.sys_path)
-    if message.cwd:
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, functions: FunctionCache, output: OutputCapture,
+        post: Callable[[WorkerAssigned], None], start_tracing: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._raylet = raylet
+        self._functions = functions
+        self._output = output
+        self._post = post
+        self._start_tracing = start_tracing
+        self.assigned = Answer()
+        """Given once the worker is set up."""
+
+    def on_assigned(self, message: WorkerAssigned) -> None:
+        """Assigns the worker to a job. From the loop, under the runtime's lock."""
+        runtime = self._runtime
+        runtime.job_id = message.job_id
+        runtime.namespace = message.namespace
+        # Ids created outside tasks (by a hook or a user thread) must be unique to this process.
+        runtime.root_context = TaskContext(driver_prefix(message.job_id, runtime.worker_id), b"")
+        threads = str(max(1, int(message.num_cpus)))
+        for name in THREAD_VARIABLES:
+            os.environ.setdefault(name, threads)
+        if message.gpu_variables:
+            set_visible_gpus(message)
+        if message.trace and message.job_id:
+            self._start_tracing()
+        enter(message.sys_path)
+        if message.cwd:
+            try:
+                system.chdir(received(message.cwd))
+            except OSError as error:
+                log.warning("cannot enter the driver's directory %s: %s", message.cwd, error)
+        if message.environment:
+            self._post(message)
+        elif self.assigned.message is None:
+            self.assigned.give(message)
+
+    def apply_environment(self, message: WorkerAssigned) -> None:
+        """Applies the runtime environment and reports, in the main thread."""
+        runtime = self._runtime
+        step = ""
+        error = ""
         try:
-            system.chdir(received(message.cwd))
-        except OSError as error:
-            log.warning("cannot enter the driver's directory %s: %s", message.cwd, error)
-    if message.environment:
-        executor.pending.append((None, message, b""))
-        executor.wake()
-    elif executor.assigned.message is None:
-        executor.assigned.give(message)
+            packed = json.loads(message.environment)
+            env = decode(packed["environment"])
+            runtime.environment = packed["environment"]
+            step = "env_vars"
+            _set_variables(env.get("env_vars", {}))
+            step = "py_modules and working_dir"
+            _set_paths(packed["paths"], packed["working_dir"])
+            step = "worker_process_setup_hook"
+            hook = env.get("worker_process_setup_hook")
+            if hook:
+                self._run_hook(hook)
+        except BaseException as failure:  # also SystemExit, from the hook or a module that is imported for it
+            error = f"{step}: {remote_traceback(failure).rstrip()}"
+            failure.__traceback__ = None
+        self._output.flush()
+        with runtime.lock:
+            runtime.process_releases()
+            self._raylet.send(EnvironmentReady(error))
+            if not error and self.assigned.message is None:
+                self.assigned.give(message)
+            runtime.flush()
 
-
-def apply_environment(executor: Executor, message: WorkerAssigned) -> None:
-    """Applies the runtime environment and reports, in the main thread."""
-    core = executor.core
-    step = ""
-    error = ""
-    executor.ending.install()
-    try:
-        meaning = json.loads(message.environment)
-        env = decode(meaning["environment"])
-        core.runtime.environment = meaning["environment"]
-        step = "env_vars"
-        _set_variables(env.get("env_vars", {}))
-        step = "py_modules and working_dir"
-        _enter(meaning["paths"], meaning["working_dir"])
-        step = "worker_process_setup_hook"
-        hook = env.get("worker_process_setup_hook")
-        if hook:
-            _run_hook(executor, hook)
-    except BaseException as problem:  # also SystemExit, from the hook or a module that is imported for it
-        error = f"{step}: {remote_traceback(problem).rstrip()}"
-        problem.__traceback__ = None
-    executor.flush_prints()
-    with core.runtime.lock:
-        core.runtime.process_releases()
-        core.raylet.send(EnvironmentReady(error))
-        if not error and executor.assigned.message is None:
-            executor.assigned.give(message)
-        core.runtime.flush()
+    def _run_hook(self, hook: str) -> None:
+        match = HOOK_URI.fullmatch(hook)
+        if match is not None:
+            function: Any = self._functions.load(bytes.fromhex(match[1]))
+        else:
+            module, _, name = hook.rpartition(".")
+            function = getattr(importlib.import_module(module), name)
+            if not callable(function):
+                raise TypeError(f"{hook} is {function!r}, which is not callable")
+        function()
 
 
 def _set_variables(variables: dict[str, str]) -> None:
@@ -106,7 +131,7 @@ def _set_variables(variables: dict[str, str]) -> None:
         time.tzset()
 
 
-def _enter(paths: list[str], working_dir: str) -> None:
+def _set_paths(paths: list[str], working_dir: str) -> None:
     if working_dir:
         system.chdir(working_dir)
         paths = [*paths, working_dir]
@@ -120,18 +145,6 @@ def _enter(paths: list[str], working_dir: str) -> None:
     # For subprocesses of user code.
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = os.pathsep.join([*paths, *([before] if before else [])])
-
-
-def _run_hook(executor: Executor, hook: str) -> None:
-    match = HOOK_URI.fullmatch(hook)
-    if match is not None:
-        function: Any = executor.function(bytes.fromhex(match[1]))
-    else:
-        module, _, name = hook.rpartition(".")
-        function = getattr(importlib.import_module(module), name)
-        if not callable(function):
-            raise TypeError(f"{hook} is {function!r}, which can't be called")
-    function()
 
 
 def _prepend(paths: list[str]) -> None:

@@ -8,7 +8,7 @@ Rules:
   is final. There is no backpressure, since the returns are few and all wanted. Values that the owner's socket cannot
   take go through the store.
 - An item is serialised and sent like a return value; references in it are handed off first.
-- The generator resumes only when the window has room. While waiting it releases its CPU, as in `get`. `StreamRead`
+- The generator resumes only when the window has space. While waiting it releases its CPU, as in `get`. `StreamRead`
   arrives on the owner's link and is handled by the thread that reads it.
 - A generator with no reader left is closed with GeneratorExit.
 - An item is written at once if nothing was written in the last millisecond; otherwise with later items, or by the loop
@@ -30,43 +30,37 @@ from typing import TYPE_CHECKING, Any
 from ftray import system
 from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
-from ftray.wire.messages import (
-    DYNAMIC,
-    IN_STORE,
-    INLINE,
-    STREAMING,
-    PushActorTask,
-    PushTask,
-    StreamRead,
-    TaskReturns,
-    TaskYield,
-    Value,
-)
+from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link
+from ftray.worker.execution.cpu_release import CpuRelease
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import MAX_CALLS, ReplySender
+from ftray.worker.execution.state import Push, WorkerState
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.fork_guard import end_child
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
 if TYPE_CHECKING:
     import asyncio
 
-    from ftray.worker.execution.replies import Replies
-
 log = logging.getLogger("ftray.worker")
 
 FLUSH_BYTES = 65536
 FLUSH_AFTER_S = 0.001
-FLUSH_LATE_MS = 5
+FLUSH_DELAY_MS = 5
 BACKLOG_BYTES = 8 << 20
 """Above this output backlog to the owner, the values of a fixed number of returns go to the store."""
 
 
-class Flow:
+class GeneratorRun:
     """The state of a running generator."""
 
     __slots__ = ("handed_off", "link", "message", "wake", "window")
 
-    def __init__(self, link: Link, message: PushTask | PushActorTask, window: Window) -> None:
+    def __init__(self, link: Link, message: Push, window: Window) -> None:
         self.link = link
         self.message = message
         self.window = window
@@ -75,130 +69,122 @@ class Flow:
         self.handed_off = False
 
     @property
-    def may_go_on(self) -> bool:
-        """Whether the window has room, or waiting is pointless."""
+    def may_resume(self) -> bool:
+        """Whether the window has space, or waiting is pointless."""
         return self.window.has_room() or self.window.closed or self.link.closed
 
 
-class Generators:
+class GeneratorRunner:
     """Drives this worker's generators and sends their items."""
 
-    def __init__(self, replies: Replies) -> None:
-        self.replies = replies
-        self.executor = replies.executor
-        self.core = replies.core
-        self.reactor = replies.reactor
-        self.flows: dict[tuple[bytes, int], Flow] = {}
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, cpu: CpuRelease,
+        objects: ObjectPlane, liveness: Liveness,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._state = state
+        self._receiver = receiver
+        self._replies = replies
+        self._cpu = cpu
+        self._objects = objects
+        self._liveness = liveness
+        receiver.close_callbacks.append(self._on_channel_closed)
+        self.active: dict[tuple[bytes, int], GeneratorRun] = {}
         """By task and attempt."""
         self.yielded: dict[tuple[bytes, int], int] = {}
         """Items sent by each generator that raised, for its reply."""
-        self.flushed = 0.0
-        self.flush_late = False
+        self._flushed_s = 0.0
+        self._flush_scheduled = False
         """A background flush is scheduled."""
 
     # --- in a thread -------------------------------------------------------------------------------------------------
 
-    def run(self, link: Link, message: PushTask | PushActorTask, result: Any, started: float, held: bool) -> None:
+    def run(self, link: Link, message: Push, result: Any, started: float, held: bool) -> None:
         """Runs a generator to its end and replies. Raises its error, SerializationError naming an item, or TypeError if
         the result is not a generator."""
         iterator = iterate(result, message)
         del result
-        flow = self._begin(link, message)
-        window = flow.window
+        run = self._begin(link, message)
+        window = run.window
         try:
             while True:
                 if not window.has_room():
-                    self._wait(flow)
+                    self._wait(run)
                 if window.closed or link.closed:
                     break
                 try:
                     item = next(iterator)
                 except StopIteration:
                     break
-                if self.executor.forked:
+                if self._state.forked:
                     end_child()
-                self._send(flow, item)
+                self._send(run, item)
                 item = None
             close(iterator)
-            self._check_count(flow)
+            self._check_count(run)
         except BaseException as error:
-            self._failed(flow, error)
+            self._on_error(run, error)
             item = None
             close_quietly(iterator)
             raise
         finally:
-            self._end(flow)
-        self._reply(flow, started, held)
+            self._end(run)
+        self._reply(run, started, held)
 
-    def _wait(self, flow: Flow) -> None:
+    def _wait(self, run: GeneratorRun) -> None:
         """Waits until the generator may be resumed."""
-        core, executor = self.core, self.executor
-        self._flush()
-        timeout_s: float | None = core.runtime.config.block_notice_ms / 1000.0
-        blocked = False
-        started_s = 0.0
+        self._receiver.flush_channels()
+        if self._block(run, self._runtime.config.block_notice_ms / 1000.0):
+            return
+        started_s = system.perf_counter()
+        runtime, fd = self._runtime, self._receiver.reactor.events_fileno()
+        # The loop serves an actor's channels meanwhile, as it does a task's: the owner may die, or the socket be full.
+        serve = self._state.actor is not None and system.get_ident() == self._state.main_thread
         try:
-            while not flow.may_go_on:
-                waiter = Waiter(1)
-                flow.wake = functools.partial(_release, waiter)
-                if flow.may_go_on or block(core.runtime.reactor, waiter, timeout_s):
-                    continue
-                if not blocked:
-                    blocked = True
-                    timeout_s = None
-                    started_s = system.perf_counter()
-                    executor.blocked()
-                    self._watch_channels(True)
+            self._cpu.release()
+            if serve:
+                with runtime.lock:
+                    runtime.reactor.watch(fd, self._receiver.handle_events)
+            self._block(run, None)
         finally:
-            flow.wake = None
-            if blocked:
-                self._watch_channels(False)
-                executor.unblocked()
-                executor.events.waited(flow.message.task_id, started_s)
+            if serve:
+                with runtime.lock:
+                    runtime.reactor.unwatch(fd)
+            self._cpu.reacquire(run.message.task_id, started_s)
 
-    def _watch_channels(self, on: bool) -> None:
-        """Serves the task channels while an actor's main thread waits, as `blocked` does for tasks: the owner may die,
-        or the socket may be full."""
-        executor, core = self.executor, self.core
-        if executor.actor is not None and system.get_ident() == executor.main_thread:
-            with core.runtime.lock:
-                if on:
-                    core.runtime.reactor.watch(self.reactor._epoll.fileno(), self._serve_channels)
-                else:
-                    core.runtime.reactor.unwatch(self.reactor._epoll.fileno())
-
-    def _serve_channels(self) -> None:
-        """From the thread that drives the core's reactor, under its lock."""
-        reactor = self.reactor
-        with reactor.lock:
-            reactor.handle(reactor.poll_events(0, 64))
+    def _block(self, run: GeneratorRun, timeout_s: float | None) -> bool:
+        """False if no wakeup comes for `timeout_s`."""
+        while not run.may_resume:
+            waiter = Waiter(1)
+            run.wake = functools.partial(_release, waiter)
+            if not run.may_resume and not block(self._runtime.reactor, waiter, timeout_s):
+                return False
+        return True
 
     # --- in a coroutine ----------------------------------------------------------------------------------------------
 
-    async def arun(
-        self, link: Link, message: PushTask | PushActorTask, result: Any, started: float, held: bool
-    ) -> None:
+    async def arun(self, link: Link, message: Push, result: Any, started: float, held: bool) -> None:
         """As `run`, in an event loop that must not be blocked."""
         is_async = hasattr(result, "__aiter__")
         iterator = result.__aiter__() if is_async else iterate(result, message)
         del result
-        flow = self._begin(link, message)
-        window = flow.window
+        run = self._begin(link, message)
+        window = run.window
         pause, wait = _primitives()
         try:
             while True:
-                while not flow.may_go_on:
-                    self._flush()
-                    await wait(flow)
+                while not run.may_resume:
+                    self._receiver.flush_channels()
+                    await wait(run)
                 if window.closed or link.closed:
                     break
                 try:
                     item = await iterator.__anext__() if is_async else next(iterator)
                 except (StopAsyncIteration, StopIteration):
                     break
-                if self.executor.forked:
+                if self._state.forked:
                     end_child()
-                flushed = self._send(flow, item)
+                flushed = self._send(run, item)
                 item = None
                 if flushed:
                     await pause()  # a generator that never awaits must not starve other calls
@@ -207,9 +193,9 @@ class Generators:
                     await iterator.aclose()
             else:
                 close(iterator)
-            self._check_count(flow)
+            self._check_count(run)
         except BaseException as error:
-            self._failed(flow, error)
+            self._on_error(run, error)
             item = None
             if not is_async:
                 close_quietly(iterator)
@@ -220,28 +206,28 @@ class Generators:
                     pass
             raise
         finally:
-            flow.wake = None
-            self._end(flow)
-        self._reply(flow, started, held)
+            self._end(run)
+        self._reply(run, started, held)
 
     # --- both --------------------------------------------------------------------------------------------------------
 
-    def _begin(self, link: Link, message: PushTask | PushActorTask) -> Flow:
-        config = self.core.runtime.config
-        most = config.generator_ahead_max
+    def _begin(self, link: Link, message: Push) -> GeneratorRun:
+        config = self._runtime.config
+        limit = config.generator_ahead_max
         if message.num_returns > 0:
             window = Window(message.num_returns + 1, 0, sys.maxsize)
         else:
-            window = Window(message.ahead_max or most, most, config.generator_ahead_bytes_max)
-        flow = Flow(link, message, window)
-        self.flows[message.task_id, message.attempt] = flow
-        return flow
+            window = Window(message.ahead_max or limit, limit, config.generator_ahead_bytes_max)
+        run = GeneratorRun(link, message, window)
+        self.active[message.task_id, message.attempt] = run
+        return run
 
-    def _end(self, flow: Flow) -> None:
-        self.flows.pop((flow.message.task_id, flow.message.attempt), None)
+    def _end(self, run: GeneratorRun) -> None:
+        run.wake = None
+        self.active.pop((run.message.task_id, run.message.attempt), None)
 
-    def _failed(self, flow: Flow, error: BaseException) -> None:
-        message, sent = flow.message, flow.window.sent
+    def _on_error(self, run: GeneratorRun, error: BaseException) -> None:
+        message, sent = run.message, run.window.sent
         if message.num_returns < 0:
             self.yielded[message.task_id, message.attempt] = sent
         elif sent == message.num_returns and isinstance(error, Exception):
@@ -250,24 +236,24 @@ class Generators:
             name = context.function_name if context is not None else "a generator"
             log.warning("%s failed after its %d values had been delivered: %r", name, sent, error)
 
-    def _check_count(self, flow: Flow) -> None:
+    def _check_count(self, run: GeneratorRun) -> None:
         """Raises ValueError when a generator has ended before it had yielded all returns."""
-        count, sent = flow.message.num_returns, flow.window.sent
-        if sent < count and not flow.window.closed and not flow.link.closed:
+        count, sent = run.message.num_returns, run.window.sent
+        if sent < count and not run.window.closed and not run.link.closed:
             values = "1 value" if sent == 1 else f"{sent} values"
             raise ValueError(f"num_returns is {count}, but the task yielded {values}")
 
-    def _reply(self, flow: Flow, started: float, held: bool) -> None:
-        replies, message = self.replies, flow.message
-        if replies.exits:
-            replies.leave_after()
+    def _reply(self, run: GeneratorRun, started: float, held: bool) -> None:
+        state, message = self._state, run.message
+        if state.last_task:
+            state.retire(MAX_CALLS)
         work_us = int((system.perf_counter() - started) * 1e6)
-        answer = TaskReturns(message.task_id, work_us, (), exits=replies.exits, yielded=flow.window.sent)
-        replies.reply(flow.link, message, answer, b"", held or flow.handed_off)
+        reply = TaskReturns(message.task_id, work_us, (), exits=state.last_task, yielded=run.window.sent)
+        self._replies.send(run.link, message, reply, b"", held or run.handed_off)
 
-    def _send(self, flow: Flow, item: Any) -> bool:
+    def _send(self, run: GeneratorRun, item: Any) -> bool:
         """Sends an item; returns whether it was written at once."""
-        core, link, message, window = self.core, flow.link, flow.message, flow.window
+        runtime, link, message, window = self._runtime, run.link, run.message, run.window
         index = window.sent
         fixed = message.num_returns > 0
         if index == message.num_returns:
@@ -275,83 +261,79 @@ class Generators:
         serialized = serialize(item, f"return value {index}" if fixed else f"item {index}")
         size = serialized.size
         refs = tuple(ref.wire() for ref in serialized.refs)
-        if size <= core.runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
+        if size <= runtime.config.inline_bytes_max and not (fixed and len(link.out) > BACKLOG_BYTES):
             data = serialized.to_bytes()
             value = Value(INLINE, size, b"", refs)
         else:
             object_id = item_id(message.task_id, message.num_returns, index)
             attempt = message.attempt if index >= message.kept else 0  # do not replace items the owner has
-            core.objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
+            self._objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
             data = b""
-            value = Value(IN_STORE, size, core.runtime.node_id, refs)
+            value = Value(IN_STORE, size, runtime.node_id, refs)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
-            with core.runtime.lock:
-                core.runtime.process_releases()
-                if not link.closed and link.peer.worker_id not in core.liveness.dead:
-                    core.runtime.table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
-                    flow.handed_off = True
-                core.runtime.flush()
+            with runtime.lock:
+                runtime.process_releases()
+                if not link.closed and link.peer.worker_id not in self._liveness.dead:
+                    runtime.table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
+                    run.handed_off = True
+                runtime.flush()
         window.yielded(size)
-        reactor = self.reactor
+        reactor = self._receiver.reactor
         with reactor.lock:
             link.send(TaskYield(message.task_id, message.attempt, index, value), data)
             now = system.perf_counter()
-            if now - self.flushed > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES or not data:
-                self.flushed = now
+            if now - self._flushed_s > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES or not data:
+                self._flushed_s = now
                 reactor.flush_dirty()
                 if link.writing:
-                    reactor.handle(reactor.poll_events(0, 64))  # the socket was full and may be writable again
+                    self._receiver.handle_events()  # the socket was full and may be writable again
                 return True
-        if not self.flush_late:
-            self.flush_late = True
-            with core.runtime.lock:
-                core.runtime.reactor.call_later(FLUSH_LATE_MS, self._flush_now)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            with runtime.lock:
+                runtime.reactor.call_later(FLUSH_DELAY_MS, self._on_flush_timer)
         return False
 
-    def closed(self, link: Link) -> None:
+    def _on_channel_closed(self, link: Link) -> None:
         """Wakes the generators of a closed task channel, which have no reader. Under the channels' lock."""
-        for flow in tuple(self.flows.values()):
-            wake = flow.wake
-            if flow.link is link and wake is not None:
+        for run in tuple(self.active.values()):
+            wake = run.wake
+            if run.link is link and wake is not None:
                 wake()
 
-    def _flush(self) -> None:
-        with self.reactor.lock:
-            self.reactor.flush_dirty()
-
-    def _flush_now(self) -> None:
-        """From the loop, under the core's lock."""
-        self.flush_late = False  # cleared first, so that a later item schedules another flush
-        self._flush()
+    def _on_flush_timer(self) -> None:
+        """From the loop, under the runtime's lock."""
+        self._flush_scheduled = False  # cleared first, so that a later item schedules another flush
+        self._receiver.flush_channels()
 
     # --- from owners -------------------------------------------------------------------------------------------------
 
-    def told(self, message: StreamRead) -> None:
-        """Records an owner's read progress, under the core's lock. Ignored if the generator has ended."""
-        flow = self.flows.get((message.task_id, message.attempt))
-        if flow is not None:
-            flow.window.told(message.read)
-            wake = flow.wake  # not cleared: it may be a newer one by then
+    def on_stream_read(self, message: StreamRead) -> None:
+        """Records an owner's read progress, under the runtime's lock. Ignored if the generator has ended."""
+        run = self.active.get((message.task_id, message.attempt))
+        if run is not None:
+            run.window.told(message.read)
+            wake = run.wake  # not cleared: it may be a newer one by then
             if wake is not None:
                 wake()
 
 
-def yields_returns(message: PushTask | PushActorTask, result: Any) -> bool:
+def yields_returns(message: Push, result: Any) -> bool:
     """Whether a task with a fixed number of returns, more than one, yields them one by one."""
     return message.num_returns > 1 and (
         hasattr(result, "__aiter__") or (hasattr(result, "__iter__") and not hasattr(result, "__len__"))
     )
 
 
-def iterate(result: Any, message: PushTask | PushActorTask) -> Any:
+def iterate(result: Any, message: Push) -> Any:
     """The iterator of a generator task's result. Raises TypeError when it has none."""
     if inspect.isasyncgen(result):
         raise TypeError("an async generator must be a method of an async actor: there is no event loop here")
     if not hasattr(result, "__iter__") or isinstance(result, str | bytes | bytearray | dict):
-        asked = {STREAMING: '"streaming"', DYNAMIC: '"dynamic"'}.get(message.num_returns, message.num_returns)
+        option = {STREAMING: '"streaming"', DYNAMIC: '"dynamic"'}.get(message.num_returns, message.num_returns)
         raise TypeError(
-            f"num_returns is {asked}, but the task returned one {type(result).__name__}: yield the values, or return "
+            f"num_returns is {option}, but the task returned one {type(result).__name__}: yield the values, or return "
             "an iterator of them"
         )
     return iter(result)
@@ -380,7 +362,7 @@ def _release(waiter: Waiter) -> None:
         pass
 
 
-def _primitives() -> tuple[Callable[[], Any], Callable[[Flow], Any]]:
+def _primitives() -> tuple[Callable[[], Any], Callable[[GeneratorRun], Any]]:
     """The functions to yield control and to wait for window space in the running event loop."""
     import asyncio  # imported late: it is slow to import, and few workers need it
 
@@ -398,7 +380,7 @@ def _wake_future(event: asyncio.Future[None]) -> None:
         event.set_result(None)
 
 
-async def _wait_in_asyncio(flow: Flow) -> None:
+async def _wait_in_asyncio(run: GeneratorRun) -> None:
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -410,12 +392,12 @@ async def _wait_in_asyncio(flow: Flow) -> None:
         except RuntimeError:
             pass  # the loop is closed
 
-    flow.wake = wake
-    if not flow.may_go_on:
+    run.wake = wake
+    if not run.may_resume:
         await event
 
 
-async def _wait_in_trio(flow: Flow) -> None:
+async def _wait_in_trio(run: GeneratorRun) -> None:
     import trio
 
     event = trio.Event()
@@ -427,6 +409,6 @@ async def _wait_in_trio(flow: Flow) -> None:
         except trio.RunFinishedError:
             pass
 
-    flow.wake = wake
-    if not flow.may_go_on:
+    run.wake = wake
+    if not run.may_resume:
         await event.wait()

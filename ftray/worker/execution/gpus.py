@@ -33,7 +33,7 @@ class _State:
 _state = system.process_local(_State)
 
 
-def show_gpus(message: WorkerAssigned) -> None:
+def set_visible_gpus(message: WorkerAssigned) -> None:
     """Sets the device variables when a worker is assigned to a job."""
     _state.ids = message.gpu_ids
     environ: dict[str, str] = dict(os.environ)

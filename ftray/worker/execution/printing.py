@@ -1,7 +1,8 @@
 """A worker's stdout and stderr: buffering, and attributing output to tasks and actors.
 
 Role: shell. The node reads both from pipes (`raylet/base/logs.py`). Complete lines are written at once. A partial line,
-as from `print(..., end="")`, is written after `FLUSH_S` by a thread that otherwise sleeps.
+as from `print(..., end="")`, is written after `FLUSH_S` by a thread that otherwise sleeps. The service loop
+cannot do this: a write to a full pipe blocks.
 
 A marker in the stream names the source of the following output: an actor (all of its output) or a task. Python code
 writes the marker when it prints. Native code and subprocesses cannot, so one is also written when a different function
@@ -29,7 +30,7 @@ FLUSH_S = 0.05
 MARKS_MAX, MARK_EVERY_S = 50, 0.01
 
 
-class Prints:
+class OutputCapture:
     """Tracks the source of this process's output, and flushes partial lines."""
 
     def __init__(self) -> None:
@@ -39,13 +40,13 @@ class Prints:
         self.task = ""
         """The name of the task that the main thread started last."""
         self.asleep = True
-        self._bell: Any = None
+        self._wakeup: Any = None
         self._marks_left: float = MARKS_MAX
         self._marked_s = 0.0
 
     # --- attribution -------------------------------------------------------------------------------------------------
 
-    def begin(self, task: str, now_s: float) -> None:
+    def on_task_started(self, task: str, now_s: float) -> None:
         """A different task starts in the main thread."""
         self.task = task
         self._marks_left = min(MARKS_MAX, self._marks_left + (now_s - self._marked_s) / MARK_EVERY_S)
@@ -54,7 +55,7 @@ class Prints:
             self._marks_left -= 1
             self._mark(task)
 
-    def become(self, actor: str) -> None:
+    def set_actor(self, actor: str) -> None:
         """Attributes all further output to this actor."""
         self.actor = actor
         self._mark(actor)
@@ -70,26 +71,26 @@ class Prints:
 
     def wake(self) -> None:
         self.asleep = False
-        if self._bell is None:
-            self._bell = system.Lock()
+        if self._wakeup is None:
+            self._wakeup = system.Lock()
             try:
                 system.start_new_thread(self._run, ())
             except RuntimeError:  # no thread could be started: write now, and retry on the next line
-                self._bell, self.asleep = None, True
+                self._wakeup, self.asleep = None, True
                 self.flush()
         else:
             try:
-                self._bell.release()
+                self._wakeup.release()
             except RuntimeError:
                 pass  # another thread has printed at the same moment
 
     def _run(self) -> None:
-        self._bell.acquire()
+        self._wakeup.acquire()
         while True:
             system.sleep(FLUSH_S)
             self.asleep = True  # set first, so that later output wakes the thread again
             self.flush()
-            self._bell.acquire()
+            self._wakeup.acquire()
 
     def flush(self) -> None:
         """Writes buffered partial lines."""
@@ -108,14 +109,14 @@ class TaskStream(io.TextIOWrapper):
     _name = ""
     partial = False
     """The buffer holds a partial line."""
-    prints: Prints
+    capture: OutputCapture
 
     def write(self, text: str) -> int:
-        prints = self.prints
-        name = prints.actor
+        capture = self.capture
+        name = capture.actor
         if not name:
             context = current_task.get()
-            name = context.function_name if context is not None else prints.task
+            name = context.function_name if context is not None else capture.task
         if name != self._name:
             self.mark(name)
         written = super().write(text)
@@ -123,8 +124,8 @@ class TaskStream(io.TextIOWrapper):
             self.partial = False
         else:
             self.partial = True
-            if prints.asleep:
-                prints.wake()
+            if capture.asleep:
+                capture.wake()
         return written
 
     def mark(self, name: str) -> None:
@@ -134,24 +135,24 @@ class TaskStream(io.TextIOWrapper):
             super().write(f"{MARKER}{visible(name, NAME_CHARS_MAX)}\n")
 
 
-def wrap_streams() -> Prints:
+def wrap_streams() -> OutputCapture:
     """Replaces `sys.stdout` and `sys.stderr` with `TaskStream`s."""
-    prints = Prints()
+    capture = OutputCapture()
     for number, attribute in ((1, "stdout"), (2, "stderr")):
         raw = system.raw_output(number)
         stream = TaskStream(io.BufferedWriter(raw), encoding="utf-8", errors="backslashreplace", line_buffering=True)
-        stream.prints = prints
+        stream.capture = capture
         setattr(sys, attribute, stream)
-        prints.streams.append(stream)
-    return prints
+        capture.streams.append(stream)
+    return capture
 
 
-def name_of_actor(instance: Any, class_name: str) -> str:
+def actor_display_name(instance: Any, class_name: str) -> str:
     """The instance's custom `__repr__`, or else its class name."""
     if isinstance(type(instance).__repr__, WrapperDescriptorType):  # of object, dict, ...
         return class_name
     try:
-        said = repr(instance)
+        text = repr(instance)
     except Exception:
         return class_name
-    return said or class_name
+    return text or class_name

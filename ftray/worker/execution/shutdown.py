@@ -10,6 +10,7 @@ Rules:
 - The handler is installed just before user code first runs, so a worker that has run none dies at once.
 - `PROCESS_NAME` shows that the exit has started. A worker stuck in native code may be killed sooner than one that is
   already exiting.
+- The time limit and signal retries have their own threads: they must work while the service loop or its lock is stuck.
 
 Rejected: raising SystemExit from the handler (user code may catch it and continue); `Py_Finalize` (it waits for threads
 that may never end, and does nothing that the next program would miss).
@@ -20,9 +21,10 @@ from __future__ import annotations
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from functools import partial
 from types import CodeType, FrameType
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import msgspec
 
@@ -30,42 +32,65 @@ from ftray import system
 from ftray.wire.messages import ClientAnswer, Unregister
 from ftray.wire.process_endpoints import place_of
 from ftray.wire.termination import termination_flags
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.migration import Migration
+from ftray.worker.execution.owned_state import OwnedState
+from ftray.worker.execution.printing import OutputCapture
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution.task_events import TaskEvents
+from ftray.worker.execution.task_interrupts import is_importing
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime import interrupts
 from ftray.worker.runtime.flushing import flush_before_exit
+from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block, wait_events, wait_lock
 
-if TYPE_CHECKING:
-    from ftray.worker.execution.executor import Executor
-
-END_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 """After this time the process sends its last messages and ends, whatever its main thread does."""
 GRACE_S = 1.0
 """How long an interrupted worker waits for results of its submitted tasks that others hold."""
 RETRY_S = 0.001
-LOOK_S = 0.02
+POLL_S = 0.02
 IMPORT_S = 0.5
 """How long an import may delay the exit. Exit functions would otherwise find a half-imported module."""
-LEAVE_SIGNAL = signal.SIGRTMIN + 11
+EXIT_SIGNAL = signal.SIGRTMIN + 11
 """Sent by other threads of this process to make a busy main thread exit."""
 PROCESS_NAME = "ftray:ending"
 TERMINATED = 128 + signal.SIGTERM
 """The exit code after SIGTERM, if the graceful exit times out."""
 
 
-class Ending:
+class Shutdown:
     """Handles exit signals and runs the worker's exit sequence."""
 
-    def __init__(self, executor: Executor) -> None:
-        self.executor = executor
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, owned: OwnedState,
+        migration: Migration, functions: FunctionCache, events: TaskEvents, output: OutputCapture, raylet: RayletClient,
+        return_leases: Callable[[], None], transfer_ownership: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._state = state
+        self._receiver = receiver
+        self._replies = replies
+        self._owned = owned
+        self._migration = migration
+        self._functions = functions
+        self._events = events
+        self._output = output
+        self._raylet = raylet
+        self._return_leases = return_leases
+        self._transfer_ownership = transfer_ownership
         self._installed = False
         self._forking = threading.local()
-        self._begun = False
-        self._code = 0
-        self.hands_over = False
+        self._started = False
+        self._signal_code = 0
+        self.graceful = False
         """Whether to transfer ownership to a successor if needed, even when a signal ends this process."""
-        self._put_off = 0
+        self._deferrals = 0
         self._forced = False
-        """`leave_now` was called: there is little time to wait for submitted tasks."""
+        """`force_exit` was called: there is little time to wait for submitted tasks."""
         self._waited = False
         self._finishing = system.Lock()
         self._finished = False
@@ -75,9 +100,9 @@ class Ending:
         """Installs the handlers before user code first runs. In the main thread."""
         if not self._installed:
             self._installed = True
-            interrupts.install(self.executor.core.runtime.ask_loop, self.executor.core.runtime.inside)
+            interrupts.install(self._runtime.ask_loop, self._runtime.inside)
             system.set_signal_handler(signal.SIGTERM, self._on_signal)
-            system.set_signal_handler(LEAVE_SIGNAL, self._on_signal)
+            system.set_signal_handler(EXIT_SIGNAL, self._on_signal)
             system.register_at_fork(
                 before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._in_child
             )
@@ -94,142 +119,130 @@ class Ending:
             system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
         self._after_fork()
 
-    def leave(self) -> NoReturn:
-        """Unregisters and exits the process. In the main thread."""
-        executor = self.executor
-        core = executor.core
-        executor.replies.finish()
-        executor.write_out()
-        if executor.moves and executor.actor is not None:
-            executor.moving.finish()
-        self.hands_over = True
-        self._await_submitted()
-        with core.runtime.lock:
-            if core.raylet.link is not None and (rows := executor.events.rows(executor.events.kept_max)):
-                core.raylet.link.send(ClientAnswer(0), msgspec.json.encode({"events": rows}))
-            core.raylet.send(Unregister(executor.exiting, executor.exit_code))
-            core.runtime.flush()
+    def exit(self) -> NoReturn:
+        """Sends the last replies, unregisters and exits the process. In the main thread."""
+        runtime, state = self._runtime, self._state
+        if state.lingers and state.actor is None:
+            self._owned.linger(self._replies.deferred, self._functions.loaded.clear)  # functions may keep much memory
+        self._replies.wait_for_deferred()
+        with runtime.lock:
+            self._return_leases()
+        self._receiver.flush_before_exit()
+        if state.migrating and state.actor is not None:
+            self._migration.finish()
+        self.graceful = True
+        self._wait_for_submitted()
+        with runtime.lock:
+            if self._raylet.link is not None and (rows := self._events.rows(self._events.capacity)):
+                self._raylet.link.send(ClientAnswer(0), msgspec.json.encode({"events": rows}))
+            self._raylet.send(Unregister(state.exit_reason, state.exit_code))
+            runtime.flush()
         self._run_exit_functions()
-        system.exit_now(executor.exit_code)
+        system.exit_now(state.exit_code)
 
-    def _await_submitted(self) -> None:
+    def _wait_for_submitted(self) -> None:
         """A successor does not take over unfinished tasks, so their results would fail."""
-        executor, replies = self.executor, self.executor.replies
-        if self._waited:  # the signal of `leave_now` has interrupted this method
+        owned = self._owned
+        if self._waited:  # the signal of `force_exit` has interrupted this method
             return
         self._waited = True
-        while executor.actor is None and not self._forced and replies.lent and replies.owning.unfinished():
-            executor.reactor.poll(LOOK_S)
+        while self._state.actor is None and not self._forced and owned.borrowed and owned.has_unfinished_tasks():
+            self._receiver.reactor.poll(POLL_S)
         deadline = system.monotonic() + GRACE_S
         while self._forced and system.monotonic() < deadline:
-            with executor.core.runtime.lock:
-                pending = replies.owning.pending_lent()
-                executor.core.runtime.flush()
+            with self._runtime.lock:
+                pending = owned.pending_borrowed()
+                self._runtime.flush()
             if not pending:
                 return
-            executor.reactor.poll(LOOK_S)
+            self._receiver.reactor.poll(POLL_S)
 
-    def leave_now(self) -> None:
-        """Interrupts the main thread to run `leave`. From any thread."""
-        self._forced = self.hands_over = True
-        self._limit()
-        system.pthread_kill(self.executor.main_thread, LEAVE_SIGNAL)
+    def force_exit(self) -> None:
+        """Interrupts the main thread to run `exit`. From any thread."""
+        self._forced = self.graceful = True
+        self._start_deadline()
+        system.pthread_kill(self._state.main_thread, EXIT_SIGNAL)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
-        if self._begun:
+        if self._started:
             return
-        core = self.executor.core
-        waits = _waits_in(frame)
-        imports = self._put_off < IMPORT_S / RETRY_S and _imports(frame)
-        if core.runtime.inside() or waits is block.__code__ or imports:  # in a short critical section
-            self._put_off += 1
+        runtime = self._runtime
+        site = _wait_site(frame)
+        importing = self._deferrals < IMPORT_S / RETRY_S and is_importing(frame)
+        if runtime.inside() or site is block.__code__ or importing:  # in a short critical section
+            self._deferrals += 1
             try:
-                system.start_new_thread(self._again, (signum,))
+                system.start_new_thread(self._resend, (signum,))
             except RuntimeError:  # no thread could be started
-                core.runtime.ask_loop(partial(self._again, signum))
+                runtime.ask_loop(partial(self._resend, signum))
             return
-        if (
-            signum == signal.SIGTERM
-            and place_of(core.runtime.endpoint).address
-            and not termination_flags().should_exit()
-        ):
+        if signum == signal.SIGTERM and place_of(runtime.endpoint).address and not termination_flags().should_exit():
             return
-        if waits is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
-            core.runtime.reactor.open_gate()
-            core.runtime.reactor.reader.release()
-        if signum == LEAVE_SIGNAL:
-            self.leave()
-        self._code = TERMINATED
+        if site is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
+            runtime.reactor.open_gate()
+            runtime.reactor.reader.release()
+        if signum == EXIT_SIGNAL:
+            self.exit()
+        self._signal_code = TERMINATED
         self._run_exit_functions()
         system.set_signal_handler(signal.SIGTERM, signal.SIG_DFL)
         system.kill(system.getpid(), signal.SIGTERM)
 
-    def _again(self, signum: int) -> None:
+    def _resend(self, signum: int) -> None:
         system.sleep(RETRY_S)
-        system.pthread_kill(self.executor.main_thread, signum)
+        system.pthread_kill(self._state.main_thread, signum)
 
     def _run_exit_functions(self) -> None:
-        self._begun = True
-        self._limit()
+        self._started = True
+        self._start_deadline()
         system.set_process_name(PROCESS_NAME)
         try:
             system.run_exit_functions()
         except BaseException:
             pass  # the error has been printed
         self._send_last_messages()
-        self.executor.flush_prints()
-        for stream in (sys.stdout, sys.stderr, *self.executor.prints.streams):
+        self._output.flush()
+        for stream in (sys.stdout, sys.stderr, *self._output.streams):
             try:
                 stream.flush()
             except (AttributeError, OSError, RuntimeError, ValueError):
                 pass  # closed, or in the middle of a write
-        self.executor.core.runtime.closed = True
+        self._runtime.closed = True
 
     def _send_last_messages(self) -> None:
-        """Transfers ownership and writes all queued output, once. `END_S` does not cut this short."""
+        """Transfers ownership and writes all queued output, once. `EXIT_TIMEOUT_S` does not cut this short."""
         with self._finishing:
             if not self._finished:
                 self._finished = True
-                self._hand_over()
-                flush_before_exit(self.executor.core.runtime, self.executor.core.raylet.link)
+                if self._needs_successor():
+                    self._transfer_ownership()
+                flush_before_exit(self._runtime, self._raylet.link)
 
-    def _hand_over(self) -> None:
-        """Transfers ownership to a successor if others hold this process's objects."""
-        core = self.executor.core
-        with core.runtime.lock:
-            if core.raylet.link is not None:
-                core.runtime.reactor.read_rest(core.raylet.link)  # `EndInOrder` was sent before the signal
-            needed = self.hands_over and (core.runtime.table.holders() or core.actors.creation.may_repeat())
-        if needed:
-            core.ownership_transfer().hand_over()
+    def _needs_successor(self) -> bool:
+        with self._runtime.lock:
+            if self._raylet.link is not None:
+                self._runtime.reactor.read_rest(self._raylet.link)  # `EndInOrder` was sent before the signal
+            return self.graceful and self._owned.needs_successor()
 
-    def _limit(self) -> None:
-        """Starts the `END_S` deadline."""
+    def _start_deadline(self) -> None:
+        """Starts the `EXIT_TIMEOUT_S` deadline."""
         try:
-            system.start_new_thread(self._cut_short, ())
+            system.start_new_thread(self._exit_at_deadline, ())
         except RuntimeError:
             pass  # no thread could be started; the node has its own limit
 
-    def _cut_short(self) -> None:
-        system.sleep(END_S)
+    def _exit_at_deadline(self) -> None:
+        system.sleep(EXIT_TIMEOUT_S)
         try:
             self._send_last_messages()
         finally:
-            system.exit_now(self._code or self.executor.exit_code)
+            system.exit_now(self._signal_code or self._state.exit_code)
 
 
-def _waits_in(frame: FrameType | None) -> CodeType | None:
+def _wait_site(frame: FrameType | None) -> CodeType | None:
     """Where in `block` the main thread is, if it is there."""
     while frame is not None:
         if frame.f_code in (wait_events.__code__, wait_lock.__code__, block.__code__):
             return frame.f_code
         frame = frame.f_back
     return None
-
-
-def _imports(frame: FrameType | None) -> bool:
-    while frame is not None:
-        if frame.f_code.co_filename.startswith("<frozen importlib"):
-            return True
-        frame = frame.f_back
-    return False

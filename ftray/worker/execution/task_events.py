@@ -15,27 +15,27 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.wire.messages import PushTask
+from ftray.worker.execution.state import Push
 
 TASK, WAIT = "task", "wait"
 
 
 class TaskEvents:
-    """The last `kept_max` events of this worker; 0 keeps none.
+    """The last `capacity` events of this worker; 0 keeps none.
 
     A reply appends `(message, work_us, failed, ended, thread)` through `append`, with `ended` from `time.perf_counter`.
     Names and wall-clock times are computed on request.
     """
 
-    __slots__ = ("_name_of", "_ring", "append", "kept_max")
+    __slots__ = ("_name_of", "_ring", "append", "capacity")
 
-    def __init__(self, kept_max: int, name_of: Callable[[bytes], str]) -> None:
-        self.kept_max = kept_max
-        self._ring: deque[tuple[Any, ...]] = deque(maxlen=kept_max)
+    def __init__(self, capacity: int, name_of: Callable[[Push], str]) -> None:
+        self.capacity = capacity
+        self._ring: deque[tuple[Any, ...]] = deque(maxlen=capacity)
         self.append = self._ring.append
         self._name_of = name_of
 
-    def waited(self, task_id: bytes, started_s: float) -> None:
+    def record_wait(self, task_id: bytes, started_s: float) -> None:
         """Records a wait in `get` or `wait` since `started_s`, a `time.perf_counter` value."""
         now = system.perf_counter()
         self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
@@ -43,21 +43,21 @@ class TaskEvents:
     def rows(self, limit: int) -> list[dict[str, Any]]:
         """The newest `limit`, oldest first, with times in microseconds since the epoch."""
         newest = list(self._ring)[-limit:] if limit else []
-        began_s = system.wall_time() - system.perf_counter()
+        origin_s = system.wall_time() - system.perf_counter()
         rows = []
-        for what, work_us, failed, ended_s, thread in newest:
-            if isinstance(what, bytes):
-                kind, name, task_id, attempt = WAIT, WAIT, what, 0
+        for subject, work_us, failed, ended_s, thread in newest:
+            if isinstance(subject, bytes):
+                kind, name, task_id, attempt = WAIT, WAIT, subject, 0
             else:
-                kind, task_id, attempt = TASK, what.task_id, what.attempt
-                name = what.name or (self._name_of(what.function_id) if type(what) is PushTask else what.method)
+                kind, task_id, attempt = TASK, subject.task_id, subject.attempt
+                name = self._name_of(subject)
             rows.append(
                 {
                     "kind": kind,
                     "name": name,
                     "task_id": task_id.hex(),
                     "attempt": attempt,
-                    "start_us": int((began_s + ended_s) * 1e6) - work_us,
+                    "start_us": int((origin_s + ended_s) * 1e6) - work_us,
                     "duration_us": work_us,
                     "failed": failed,
                     "thread": thread,
@@ -66,6 +66,6 @@ class TaskEvents:
         return rows
 
 
-def bare(message: Any) -> Any:
+def without_deps(message: Any) -> Any:
     """A push without its dependencies, of which there may be ten thousand."""
     return msgspec.structs.replace(message, deps=())

@@ -89,6 +89,11 @@ class Runtime:
         self._idle_ms = IDLE_TICK_MS
         self._loop: Background | None = None
 
+    def add_lock(self, lock: system.RLock) -> None:
+        """A thread that holds `lock` also counts as `inside` the runtime."""
+        inside, holds = self.inside, lock._is_owned  # type: ignore[attr-defined]
+        self.inside = lambda: inside() or holds()
+
     def context(self) -> TaskContext:
         """The running task's context, or the root context."""
         return current_task.get() or self.root_context

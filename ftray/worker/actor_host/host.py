@@ -1,0 +1,95 @@
+"""The operations through which an actor's mode receives, runs and answers calls.
+
+Role: shell, in the actor's worker. Operations on the path of every call are bound methods of the executing components,
+so the interface adds no call.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ftray import system
+from ftray.wire.messages import PushActorTask
+from ftray.wire.reactor import Link
+from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.generators import GeneratorRunner
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.results import ResultWriter
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.coroutines import in_thread
+from ftray.worker.runtime.fork_guard import end_child
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.threads import until_started
+
+READ_AHEAD_MAX = 64
+"""Maximum task channel reads when searching for a call to cancel."""
+
+
+class ActorHost:
+    """All that a mode may use of its worker."""
+
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, arguments: ArgumentLoader,
+        results: ResultWriter, replies: ReplySender, generators: GeneratorRunner, callbacks: Callbacks,
+        force_exit: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._receiver = receiver
+        self._arguments = arguments
+        self._callbacks = callbacks
+        self.state = state
+        self.next_call, self.put_back = receiver.next, receiver.put_back
+        self.fileno, self.poll, self.wake = receiver.reactor.events_fileno, receiver.poll, receiver.wake
+        self.load_arguments = arguments.load_call
+        self.succeed, self.fail, self.stream = results.succeed, results.fail, generators.arun
+        self.reply_cancelled = replies.send_cancelled
+        self.flush, self.schedule_flush = receiver.flush, receiver.schedule_flush
+        self.force_exit = force_exit
+
+    def set_reader_thread(self) -> None:
+        """The calling thread reads the task channels from now on."""
+        self._receiver.reader_thread = system.get_ident()
+
+    def set_flush_interval(self, interval_ms: int) -> None:
+        self._receiver.flush_interval_ms = interval_ms
+
+    async def load_arguments_in_thread(
+        self, message: PushActorTask, payload: Any
+    ) -> tuple[list[Any], dict[str, Any], bool]:
+        load = partial(self.load_arguments, message, payload)
+        return await in_thread(self._callbacks, load, partial(self._arguments.release, message))
+
+    def remove_call(self, task_id: bytes) -> tuple[Link, PushActorTask] | None:
+        """Removes a call that `next_call` has not returned yet, even if it is still unread."""
+        self._receiver.handle_events(READ_AHEAD_MAX)
+        removed = self._receiver.remove(lambda _, push: push.task_id == task_id)
+        self.wake()  # this read consumed the reader thread's readiness event
+        return removed[0] if removed else None
+
+    def until_started(self, start: Callable[[], object]) -> None:
+        """Calls `start`, which starts a thread, and retries in the background until the system allows one."""
+        until_started(self._runtime, start)
+
+    def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
+        """Schedules a function in the service loop."""
+        with self._runtime.lock:
+            self._runtime.reactor.call_later(delay_s * 1000.0, function)
+
+
+def exit_uncleanly(state: WorkerState, error: BaseException) -> bool:
+    """If the exception is `sys.exit` with a non-zero code, makes the process end like a crash and returns True. No
+    reply is sent, so the call is retried if allowed, and the actor restarts."""
+    if not isinstance(error, SystemExit) or error.code is None or error.code == 0:
+        return False
+    if state.forked:
+        end_child(error)
+    if not isinstance(error.code, int):
+        print(error.code, file=sys.stderr)  # as the interpreter does
+    state.exit_code = error.code & 0xFF or 1 if isinstance(error.code, int) else 1
+    state.exit_reason = f"a method called sys.exit({error.code!r})"
+    return True

@@ -1,0 +1,89 @@
+"""Loads the arguments of tasks and actor calls.
+
+Role: shell, in workers.
+
+Rule: a task whose arguments may hold references is bracketed by `begin_task` and `end_task`
+(`ownership/references.py`). Its reply ends it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
+from ftray.serialization.errors import load_task_error
+from ftray.wire.messages import ERROR, INLINE
+from ftray.worker.execution.state import Push
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.runtime.state import Runtime
+
+
+class ArgumentLoader:
+    def __init__(self, runtime: Runtime, objects: ObjectPlane) -> None:
+        self._runtime = runtime
+        self._objects = objects
+
+    def load_call(self, message: Push, payload: Any) -> tuple[list[Any], dict[str, Any], bool]:
+        """The arguments of an actor call, and whether it holds references."""
+        if message.deps or (message.args_bytes and b"ftray" in payload):
+            try:
+                args, kwargs = self.load_with_refs(message, payload, wait=True)
+            except BaseException:
+                self.release(message)
+                raise
+            return args, kwargs, True
+        if message.args_bytes:
+            args, kwargs = deserialize_args(payload)
+            return args, kwargs, False
+        return [], {}, False
+
+    def release(self, message: Push) -> None:
+        """Releases the arguments of a call that will not run."""
+        with self._runtime.lock:
+            self._runtime.table.end_task((message.task_id, message.attempt))
+            self._runtime.flush()
+
+    def load_with_refs(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any]]:
+        """Begins the task, and loads its arguments with top-level references replaced by their values. Unless `wait`,
+        raises ArgumentsPendingError if one is being reconstructed."""
+        runtime, objects = self._runtime, self._objects
+        token = (message.task_id, message.attempt)
+        with runtime.lock:
+            runtime.table.begin_task(token)
+        offset = message.args_bytes
+        with loading_refs(objects.task_ref_loader(token)):
+            args, kwargs = deserialize_args(payload[:offset])
+        stored: list[tuple[int | str, bytes]] = []
+        for dep in message.deps:
+            value: Any = dep.value
+            if value.kind == INLINE:
+                data = payload[offset : offset + value.size]
+                offset += value.size
+                if b"ftray" in data:  # it may contain references, which this one covers
+                    with runtime.lock:
+                        runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
+                    value = objects.load(dep.object_id, data)
+                else:
+                    value = deserialize(data)
+            elif value.kind == ERROR:
+                raise load_task_error(payload[offset : offset + value.size])
+            else:
+                with runtime.lock:
+                    runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
+                    objects.take_value(dep.object_id, value, b"")
+                stored.append((dep.position, dep.object_id))
+                continue
+            if isinstance(dep.position, int):
+                args[dep.position] = value
+            else:
+                kwargs[dep.position] = value
+        if stored:
+            values = objects.load_stored([object_id for _, object_id in stored], arguments=True, patient=wait)
+            for (position, _), value in zip(stored, values, strict=True):
+                if isinstance(position, int):
+                    args[position] = value
+                else:
+                    kwargs[position] = value
+        if runtime.observer is not None:
+            runtime.observer.on_arguments_loaded(message)
+        return args, kwargs

@@ -1,0 +1,245 @@
+"""A worker's task channels, and the queue of what has arrived on them.
+
+Role: shell, in workers. The channels have their own reactor, which the main thread or an actor's reader thread drives.
+The service loop reads and flushes them only while that thread is blocked or busy.
+
+Rule: the channels' lock (`TaskReceiver.reactor.lock`) is taken after the runtime's lock, never before it.
+
+Rejected: receiving in the service loop (two handoffs per task).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ftray import system
+from ftray.wire.messages import Message, PeerHello, PushActorTask, PushTask
+from ftray.wire.reactor import Link, Reactor
+from ftray.wire.wakeup import Bell
+from ftray.worker.execution.printing import OutputCapture
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
+from ftray.worker.runtime.state import Runtime
+
+TERMINATE = "__ftray_terminate__"
+FLUSH_INTERVAL_MS = 5
+WAKE_AGAIN_MS = 1
+
+Item = tuple[Link | None, Any, Any]
+"""A channel, a push and its payload. A control message has no channel."""
+
+
+class Termination(NamedTuple):
+    """A call that asks the actor to exit. Earlier calls finish and are answered, then it acts like `exit_actor`. Later
+    calls do not start."""
+
+    link: Link
+    call: PushActorTask
+
+
+class TaskReceiver:
+    """Queues pushes and control messages, and flushes replies."""
+
+    def __init__(self, runtime: Runtime, liveness: Liveness, output: OutputCapture) -> None:
+        self._runtime = runtime
+        self._liveness = liveness
+        self.flush_output = output.flush
+        self.reactor = Reactor(runtime.config, runtime.token, runtime.cluster_id, None, "tasks")
+        self.pending: deque[Item] = deque()
+        self.last_taken = b""
+        """The push that `next` returned last."""
+        self.reader_thread = system.get_ident()
+        self.notice: Message | None = None
+        """Sent to every caller that connects."""
+        self.close_callbacks: list[Callable[[Link], None]] = []
+        self.disconnected: deque[PeerHello] = deque()
+        """Callers whose channels have closed, until `report_disconnected`."""
+        self.flush_interval_ms = FLUSH_INTERVAL_MS
+        self.flush_scheduled = False
+        self.active = False
+        """A task has run since the last background flush."""
+        self._wakeup = Bell()
+        self.reactor.watch(self._wakeup.fileno(), self._on_wakeup)
+
+    def wake(self) -> None:
+        """Wakes the reader thread."""
+        self._wakeup.ring()
+
+    def _on_wakeup(self) -> None:
+        if self._wakeup.heard() and system.get_ident() != self.reader_thread:
+            reactor = self._runtime.reactor
+            if not reactor.is_watching(self.reactor.events_fileno()):
+                # The loop polled the channels and consumed a wakeup meant for the reader thread.
+                reactor.call_later(WAKE_AGAIN_MS, self.wake)
+
+    # --- channels ----------------------------------------------------------------------------------------------------
+
+    def accept(self, link: Link) -> _NewChannel:
+        """The handler of a channel that has connected to the runtime's reactor."""
+        if self.notice is not None:
+            link.send(self.notice)
+        return _NewChannel(self)
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, PushTask | PushActorTask):
+            if type(message) is PushActorTask and message.method == TERMINATE:
+                self.pending.append((None, Termination(link, message), b""))
+            else:
+                self.pending.append((link, message, payload))
+            if system.get_ident() != self.reader_thread:
+                self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket
+        else:
+            self.reactor.drop(link, f"unexpected {type(message).__name__} on a task channel")
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        if link.peer is not None:
+            self.disconnected.append(link.peer)
+            for callback in self.close_callbacks:
+                callback(link)
+            if system.get_ident() != self.reader_thread:
+                self.wake()
+
+    def on_node_dead(self, node_id: bytes, reason: str) -> None:
+        """Drops the channels from a dead node, under the runtime's lock."""
+        with self.reactor.lock:
+            for link in list(self.reactor.links.values()):
+                if link.peer is not None and link.peer.node_id == node_id:
+                    self.reactor.drop(link, reason)
+
+    def poll(self, timeout_s: float) -> None:
+        """Reads the channels, in the reader thread."""
+        self.reactor.poll(timeout_s)
+        if self.disconnected:
+            self.report_disconnected()
+
+    def report_disconnected(self) -> None:
+        """Has `Liveness` decide whether the callers of closed channels are dead."""
+        with self._runtime.lock:
+            while self.disconnected:
+                caller = self.disconnected.popleft()
+                self._liveness.lost(caller.worker_id, caller.endpoint, "its task channel was closed", caller.node_id)
+            self._runtime.flush()
+
+    def handle_events(self, rounds: int = 1) -> None:
+        """Reads and writes what the sockets allow now, up to `rounds` times. From any thread."""
+        with self.reactor.lock:
+            for _ in range(rounds):
+                events = self.reactor.poll_events(0, 64)
+                self.reactor.handle(events)
+                if not events:
+                    break
+
+    # --- the queue ---------------------------------------------------------------------------------------------------
+
+    def post(self, message: Message, payload: bytes = b"") -> None:
+        """Queues a control message for the main thread, under the runtime's lock."""
+        self.pending.append((None, message, payload))
+        self.wake()
+
+    def next(self) -> Item | None:
+        with self.reactor.lock:
+            if not self.pending:
+                return None
+            item = self.pending.popleft()
+            if item[0] is not None:
+                self.last_taken = item[1].task_id
+            return item
+
+    def put_back(self, item: Item) -> None:
+        """Puts an item at the head of the queue. Locks, because another thread may be in `remove`."""
+        with self.reactor.lock:
+            self.pending.appendleft(item)
+
+    def remove(self, matches: Callable[[Link, Any], bool]) -> list[tuple[Link, Any]]:
+        """Reads the channels, and removes the matching pushes from the queue. The caller wakes the reader thread."""
+        removed, kept = [], []
+        with self.reactor.lock:
+            self.handle_events()
+            while self.pending:
+                link, message, _ = item = self.pending.popleft()
+                if link is not None and matches(link, message):
+                    removed.append((link, message))
+                else:
+                    kept.append(item)
+            self.pending.extend(kept)
+        return removed
+
+    # --- flushing replies --------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Writes the queued replies, after any partial printed line, since a reply may be the worker's last act."""
+        self.flush_output()
+        with self.reactor.lock:
+            self.reactor.flush_dirty()
+
+    def flush_channels(self) -> None:
+        """Writes the queued replies only. May be called under either lock."""
+        with self.reactor.lock:
+            self.reactor.flush_dirty()
+
+    def flush_nowait(self) -> bool:
+        """Like `flush_channels`, and also retries full sockets. Returns whether there was one."""
+        with self.reactor.lock:
+            self.reactor.flush_dirty()
+            backlog = any(link.writing for link in self.reactor.links.values())
+            if backlog:
+                self.handle_events()
+        return backlog
+
+    def flush_before_exit(self) -> None:
+        """Writes the queued replies, for as long as the callers keep reading."""
+        reactor = self.reactor
+        flush_links(reactor, reactor.links.values, lambda: reactor.poll(0.05), CALLER_STALL_MS)
+
+    def schedule_flush(self) -> None:
+        """Starts flushing in the background, for replies that a running task would delay."""
+        self.active = True
+        if not self.flush_scheduled:
+            self.flush_scheduled = True
+            with self._runtime.lock:
+                self._runtime.reactor.call_later(self.flush_interval_ms, self._on_flush_timer)
+
+    def _on_flush_timer(self) -> None:
+        """Repeats while replies are produced or wait for a full socket."""
+        self.flush_scheduled = False  # cleared first, so that a later reply schedules another flush
+        if (self.flush_nowait() or self.active) and not self.flush_scheduled:
+            self.active = False
+            self.flush_scheduled = True
+            self._runtime.reactor.call_later(self.flush_interval_ms, self._on_flush_timer)
+
+
+class _NewChannel:
+    """Handles a channel until its caller identifies itself, then moves it to the receiver's reactor."""
+
+    def __init__(self, receiver: TaskReceiver) -> None:
+        self._receiver = receiver
+        self._early: list[tuple[Message, bytes | bytearray]] = []
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if link.peer is not None:
+            self._early.append((message, payload))
+        elif isinstance(message, PeerHello):
+            link.peer = message
+            link.reactor.detach(link)
+            # Deferred: the main thread would read on while the rest of this batch is still being split into frames.
+            link.reactor.call_later(0, lambda: self._attach(link))
+        else:
+            link.reactor.drop(link, "the first message on a task channel must be PeerHello")
+
+    def _attach(self, link: Link) -> None:
+        if link.closed:
+            return
+        receiver = self._receiver
+        if receiver.notice is not None:
+            link.send(receiver.notice)
+        with receiver.reactor.lock:
+            receiver.reactor.attach(link, receiver)
+            for message, payload in self._early:
+                receiver.on_message(link, message, payload)
+        self._early.clear()
+        receiver.wake()
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        pass

@@ -1,0 +1,183 @@
+"""Turns a task's result or exception into the reply to its owner.
+
+Role: shell, in workers. Small values are sent in the reply; large ones are written to the node's store first.
+
+Rule: all returns are serialised before any is written or handed off.
+"""
+
+from __future__ import annotations
+
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any
+
+from ftray import system
+from ftray.exceptions import ActorExit, SerializationError
+from ftray.ids import return_id
+from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.errors import task_error_payload
+from ftray.wire.messages import IN_STORE, INLINE, Ref, TaskDone, TaskFailed, TaskReturns, Value
+from ftray.wire.reactor import Link
+from ftray.worker.execution.generators import GeneratorRunner, yields_returns
+from ftray.worker.execution.replies import MAX_CALLS, ReplySender
+from ftray.worker.execution.state import Push, WorkerState
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.runtime.fork_guard import end_child
+from ftray.worker.runtime.state import Runtime
+
+BACKLOG_BYTES_MAX = 16 << 20
+"""Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
+SMALL_BYTES = 1024
+
+
+def _serialize_all(results: list[Any]) -> list[Serialized]:
+    """Raises SerializationError, which names the return value if there are several."""
+    try:
+        return [serialize(item, "return value") for item in results]
+    except SerializationError:
+        if len(results) == 1:
+            raise
+        for index, item in enumerate(results):
+            serialize(item, f"return value {index}")
+        raise
+
+
+def explain_unserializable(result: Any, error: SerializationError) -> Exception:
+    """The error for a single result that cannot be pickled: a generator needs another `num_returns`."""
+    if not isinstance(result, GeneratorType | AsyncGeneratorType):
+        return error
+    return TypeError(
+        f"num_returns is 1, but the task returned the generator {result.__name__}, which cannot be sent: use "
+        'num_returns="streaming" to get its items one by one, or return a list'
+    )
+
+
+class ResultWriter:
+    """Builds the replies to tasks and actor calls. `held`: the task was begun in the reference table."""
+
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, replies: ReplySender, generators: GeneratorRunner,
+        objects: ObjectPlane, liveness: Liveness,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._state = state
+        self._replies = replies
+        self._generators = generators
+        self._objects = objects
+        self._liveness = liveness
+
+    def succeed(self, link: Link, message: Push, result: Any, started: float, held: bool) -> None:
+        """Serialises the result and replies."""
+        runtime, state = self._runtime, self._state
+        if runtime.observer is not None:
+            runtime.observer.on_task_ran(message, started, False)
+        count = message.num_returns
+        if count < 0 or (count > 1 and type(result) is not tuple and yields_returns(message, result)):
+            self._generators.run(link, message, result, started, held)
+            return
+        if state.last_task:
+            state.retire(MAX_CALLS)
+        if count == 1:
+            try:
+                serialized = serialize(result, "return value")
+            except SerializationError as error:
+                raise explain_unserializable(result, error) from None
+            size = serialized.size
+            small = size <= SMALL_BYTES or (
+                size <= runtime.config.inline_bytes_max and len(link.out) < BACKLOG_BYTES_MAX
+            )
+            if small and not serialized.refs and not state.last_task:
+                result = None
+                data = serialized.to_bytes()
+                work_us = int((system.perf_counter() - started) * 1e6)
+                self._replies.send(link, message, TaskDone(message.task_id, work_us), data, held)
+                return
+            results = [result]
+        elif count == 0:
+            results = []
+        else:
+            if (
+                not isinstance(result, tuple | list)
+                and hasattr(result, "__iter__")
+                and not isinstance(result, str | bytes)
+            ):
+                result = list(result)
+            if not isinstance(result, tuple | list):
+                raise ValueError(
+                    f"num_returns is {count}, but the task returned one {type(result).__name__}: return a tuple or "
+                    f"list of {count} values"
+                )
+            if len(result) != count:
+                raise ValueError(f"num_returns is {count}, but the task returned {len(result)} values")
+            results = list(result)
+        result = None
+        parts: list[bytes] = []
+        kept: list[tuple[Any, list[bytes]]] = []
+        limit = runtime.config.inline_bytes_max if len(link.out) < BACKLOG_BYTES_MAX else SMALL_BYTES
+        frame_bytes = runtime.config.frame_bytes_max
+        # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
+        # while the store frees space, would leak the holds of the others.
+        packed = _serialize_all(results)
+        sizes = tuple([serialized.size for serialized in packed if not serialized.refs])
+        if len(sizes) == len(packed) and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes:
+            results.clear()
+            parts = [serialized.to_bytes() for serialized in packed]
+            work_us = int((system.perf_counter() - started) * 1e6)
+            reply = TaskReturns(message.task_id, work_us, (), sizes, state.last_task)
+            self._replies.send(link, message, reply, b"".join(parts), held)
+            return
+        values: list[Value] = []
+        for index, serialized in enumerate(packed):
+            refs: tuple[Ref, ...] = ()
+            if serialized.refs:
+                refs = tuple(ref.wire() for ref in serialized.refs)
+                kept.append(((message.task_id, message.attempt, index), [ref.object_id for ref in refs]))
+            if serialized.size <= min(limit, frame_bytes):
+                data = serialized.to_bytes()
+                frame_bytes -= len(data)
+                parts.append(data)
+                values.append(Value(INLINE, len(data), b"", refs))
+            else:
+                object_id = return_id(message.task_id, index)
+                self._objects.write(
+                    object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id
+                )
+                values.append(Value(IN_STORE, serialized.size, runtime.node_id, refs))
+        if kept:
+            with runtime.lock:
+                runtime.process_releases()
+                if not link.closed and link.peer.worker_id not in self._liveness.dead:  # else the holds leak
+                    for token, ids in kept:
+                        runtime.table.hand_off(token, ids, link.peer.worker_id)
+            held = True
+        results.clear()
+        packed.clear()
+        serialized = None  # type: ignore[assignment]
+        work_us = int((system.perf_counter() - started) * 1e6)
+        reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task)
+        self._replies.send(link, message, reply, b"".join(parts), held)
+
+    def fail(self, link: Link, message: Push, error: BaseException, started: float, held: bool, name: str) -> None:
+        """Packs the exception and replies."""
+        runtime, state = self._runtime, self._state
+        if runtime.observer is not None:
+            runtime.observer.on_task_ran(message, started, True)
+        if state.forked:
+            end_child(error)
+        if state.last_task:
+            state.retire(MAX_CALLS)
+        exits = state.last_task or isinstance(error, SystemExit | ActorExit)
+        cancelled = bool(state.cancelled) and message.task_id in state.cancelled
+        if cancelled:
+            payload = b""  # the owner creates the error
+        else:
+            payload = task_error_payload(error, name, system.getpid(), runtime.node_id.hex())
+        mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
+        BaseException.with_traceback(error, None)  # its class may forbid setting attributes
+        work_us = int((system.perf_counter() - started) * 1e6)
+        reply = TaskFailed(message.task_id, work_us, exits, mro, cancelled)
+        if message.num_returns < 0:
+            reply.yielded = self._generators.yielded.pop((message.task_id, message.attempt), 0)
+        self._replies.send(link, message, reply, payload, held)
+        if exits and not state.last_task:
+            state.retire("exit_actor was called" if isinstance(error, ActorExit) else "the task called sys.exit")

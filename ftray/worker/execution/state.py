@@ -1,0 +1,106 @@
+"""What a worker is running, which actor it hosts, and whether it is exiting.
+
+Role: shell, in workers. The executing components and the public API share `WorkerState`. Its fields are plain, and any
+thread may read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from typing import Any, Protocol
+
+from ftray import system
+from ftray.wire.messages import ActorCreation, PushActorTask, PushTask
+from ftray.wire.reactor import Link
+
+Push = PushTask | PushActorTask
+
+
+class ActorMode(Protocol):
+    """Runs the calls of the hosted actor: serially, in threads, or in event loops."""
+
+    instance: Any
+    serial: bool
+    """`dispatch` runs the call in the main thread."""
+    takes_over: bool
+    """`serve` is called instead of waiting for arrivals."""
+
+    def dispatch(self, link: Link, message: Any, payload: Any) -> None:
+        """Runs or schedules a call."""
+
+    def serve(self) -> None:
+        """Receives and runs calls until the worker exits or has a control message."""
+
+    def finish(self) -> None:
+        """Waits for all dispatched calls."""
+
+    def running(self) -> Iterable[bytes]:
+        """Calls that have started and have no reply yet. From any thread."""
+
+    def drop_queued(self) -> None:
+        """Drops the calls that have not started. From any thread."""
+
+    def cancel(self, task_id: bytes) -> bool:
+        """Cancels a call, under the runtime's lock, in the loop's thread. False if it has not arrived or has ended.
+
+        A queued call is answered as cancelled. A coroutine is cancelled. A synchronous call only gets a flag
+        (`TaskContext.cancelled`).
+        """
+
+
+class WorkerView(Protocol):
+    """The part of `WorkerState` that the public API uses. Local mode has one for each task and actor."""
+
+    @property
+    def actor(self) -> object | None: ...
+    @property
+    def actor_class(self) -> Any: ...
+    @property
+    def actor_id(self) -> bytes: ...
+    @property
+    def incarnation(self) -> int: ...
+    @property
+    def creation(self) -> ActorCreation | None: ...
+    @property
+    def cancelled(self) -> Container[bytes]: ...
+    def request_exit(self, reason: str) -> None: ...
+
+
+class WorkerState:
+    """Created in the main thread. `wake` wakes the thread that reads the task channels."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self.main_thread = system.get_ident()
+        self.running: PushTask | None = None
+        self.cancelled: set[bytes] = set()
+        """Tasks and calls here that their owners have cancelled, until they are answered."""
+        self.dead_owners: set[bytes] = set()
+        """Tasks still read from their channels are not run."""
+        self.actor: ActorMode | None = None
+        self.actor_class: Any = None
+        self.actor_id = b""
+        self.incarnation = 0
+        self.creation: ActorCreation | None = None
+        self.forked = False
+        """This is a child that user code has forked. It must not reply."""
+        self.last_task = False
+        """The worker exits after the next reply: its function has reached `max_calls`."""
+        self.exit_reason = ""
+        """Not empty once the worker is exiting."""
+        self.exit_code = 0
+        """Non-zero means an unclean exit, after which an actor may be restarted."""
+        self.lingers = False
+        """The exit is voluntary, so it waits until others no longer need what this worker owns."""
+        self.migrating = False
+        """The actor is restarting on another node."""
+
+    def request_exit(self, reason: str) -> None:
+        """Makes the worker exit after the running task. An earlier reason stands. From any thread."""
+        self.exit_reason = self.exit_reason or reason
+        self._wake()
+
+    def retire(self, reason: str) -> None:
+        """Makes the worker exit voluntarily after the current reply."""
+        self.lingers = True
+        self.exit_reason = reason

@@ -1,0 +1,112 @@
+"""Interrupts a cancelled task in a worker's main thread, and nothing else.
+
+Role: shell. A dedicated signal wakes the main thread from `time.sleep`, a lock or a system call. If the task is still
+running and the main thread is in its code, the handler acts like Ctrl-C: it calls the program's SIGINT handler
+(asyncio's and trio's end their runs gracefully) or raises KeyboardInterrupt. Nothing else uses this signal, so a late
+one is recognised and ignored. Imports may finish first: an interrupted C module (numpy's) cannot be imported again in
+that process.
+
+A thread resends the signal until it takes effect. A timer would not do: a main thread that waits in `get` runs the
+timers itself, and would always be inside the runtime when the signal came.
+
+Rejected: an asynchronous exception (`PyThreadState_SetAsyncExc` wakes nothing that blocks, and may hit the next task);
+SIGINT (a late one looks like one that the task sends to itself).
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Collection
+from types import CodeType, FrameType
+
+from ftray import system
+from ftray.wire.threads import start_thread
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, interruptible
+from ftray.worker.runtime.state import Runtime
+
+CANCEL_SIGNAL = signal.SIGRTMIN + 8
+RETRY_S, RETRY_MAX_S = 0.001, 0.02
+NO_THREAD_RETRY_MS = 50.0
+FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.scheduling.", "ftray.api.")
+_CALL_CODE: CodeType = interruptible(len).__code__
+
+
+def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) -> bool:
+    """Whether a module is being imported, between `frame` and the first of `callers`."""
+    while frame is not None and frame.f_code not in callers:
+        if frame.f_code.co_filename.startswith("<frozen importlib"):
+            return True
+        frame = frame.f_back
+    return False
+
+
+class TaskInterrupts:
+    """Interrupts a cancelled task in a worker's main thread."""
+
+    def __init__(self, runtime: Runtime, state: WorkerState, callers: Collection[CodeType]) -> None:
+        self._runtime = runtime
+        self._state = state
+        self._callers = callers
+        """Code that calls tasks. Its callees may be interrupted, but not these frames themselves."""
+        self.target = b""
+        """The task to interrupt; empty once it has been."""
+
+    def install(self) -> None:
+        """In the worker's main thread, at its start."""
+        system.set_signal_handler(CANCEL_SIGNAL, self._on_signal)
+
+    def interrupt(self, task_id: bytes) -> None:
+        """Interrupts the main thread shortly if it runs this task. From any thread, under the runtime's lock."""
+        self.target = task_id
+        try:
+            start_thread("ftray-interrupt", self._send_signals, task_id)
+        except RuntimeError:  # one signal nearly always suffices; the retry may get a thread
+            system.pthread_kill(self._state.main_thread, CANCEL_SIGNAL)
+            self._runtime.reactor.call_later(NO_THREAD_RETRY_MS, lambda: self._retry(task_id))
+
+    def _is_due(self, task_id: bytes) -> bool:
+        running = self._state.running
+        return self.target == task_id and running is not None and running.task_id == task_id
+
+    def _retry(self, task_id: bytes) -> None:
+        if self._is_due(task_id):
+            self.interrupt(task_id)
+
+    def _send_signals(self, task_id: bytes) -> None:
+        pause_s = RETRY_S
+        while self._is_due(task_id):
+            system.pthread_kill(self._state.main_thread, CANCEL_SIGNAL)
+            system.sleep(pause_s)
+            pause_s = min(pause_s * 1.5, RETRY_MAX_S)
+
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
+        target, running = self.target, self._state.running
+        # A late signal must change nothing: `self.target` may already name the next task.
+        if not target or running is None or running.task_id != target or not self._in_task(frame):
+            return
+        if is_importing(frame, self._callers):
+            return
+        self.target = b""
+        handler = system.get_signal_handler(signal.SIGINT)
+        if callable(handler):
+            handler(signal.SIGINT, frame)
+        else:
+            raise KeyboardInterrupt
+
+    def _in_task(self, frame: FrameType | None) -> bool:
+        """Whether the main thread is in the task's code, or waits on its behalf, so that raising is safe."""
+        innermost = frame
+        while frame is not None:
+            code = frame.f_code
+            if code in WAIT_SITES or code is _CALL_CODE:
+                return True
+            if code in self._callers:
+                return frame is not innermost
+            if code.co_name == "__del__":
+                return False  # exceptions in finalisers are ignored
+            name = frame.f_globals.get("__name__", "")
+            if name.startswith(FTRAY_MODULES):
+                return name in USER_FACING_MODULES
+            frame = frame.f_back
+        return False

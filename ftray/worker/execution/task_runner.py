@@ -1,0 +1,103 @@
+"""Runs one task in a worker's main thread, from its push to its reply.
+
+Role: shell. This is the hottest path of a worker: a task without references takes no lock but the channels'.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ftray import system
+from ftray.serialization.codec import deserialize_args
+from ftray.wire.messages import PushTask, TasksReturned
+from ftray.wire.reactor import Link
+from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.printing import OutputCapture
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.results import ResultWriter
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.runtime.context import current_task, task_context
+from ftray.worker.runtime.fork_guard import end_child
+
+
+class TaskRunner:
+    """`before_user_code` is called before a function is unpickled."""
+
+    def __init__(
+        self, state: WorkerState, functions: FunctionCache, arguments: ArgumentLoader, results: ResultWriter,
+        replies: ReplySender, output: OutputCapture, before_user_code: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._state = state
+        self._functions = functions
+        self._arguments = arguments
+        self._results = results
+        self._replies = replies
+        self._output = output
+        self._before_user_code = before_user_code
+        self._calls: dict[bytes, int] = {}
+        """Functions with `max_calls` -> how often they have run here."""
+
+    def run(self, link: Link, message: PushTask, payload: Any) -> None:
+        """Runs a function and queues its reply."""
+        state = self._state
+        task_id = message.task_id
+        state.running = message
+        if state.dead_owners and link.peer.worker_id in state.dead_owners:
+            state.running = None
+            return
+        if state.cancelled and task_id in state.cancelled:
+            state.running = None
+            self._replies.send_cancelled(link, message)
+            return
+        if message.max_calls:
+            count = self._calls[message.function_id] = self._calls.get(message.function_id, 0) + 1
+            state.last_task = count >= message.max_calls
+        started = system.perf_counter()
+        context = task_context(task_id, message.attempt, "")
+        if message.place:
+            context.place = message.place
+        variable = current_task.set(context)
+        held = False
+        args: Any = None
+        kwargs: Any = None
+        result: Any = None
+        try:
+            function = self._functions.loaded.get(message.function_id)
+            if function is None:
+                self._before_user_code()
+                function = self._functions.load(message.function_id, link.peer)
+            context.function_name = function.__name__
+            if message.name:
+                context.rename(message.name)
+            if context.function_name != self._output.task:
+                self._output.on_task_started(context.function_name, started)
+            if message.deps or (message.args_bytes and b"ftray" in payload):
+                held = True
+                args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
+                result = function(*args, **kwargs)
+                args = kwargs = None
+            elif message.args_bytes:
+                args, kwargs = deserialize_args(payload)
+                result = function(*args, **kwargs)
+                args = kwargs = None
+            else:
+                result = function()
+            if state.forked:
+                end_child()
+            self._results.succeed(link, message, result, started, held)
+            result = None
+        except ArgumentsPendingError as pending:
+            pending.__traceback__ = pending.__context__ = None  # its frames hold references of the arguments
+            if message.max_calls:  # it has not run, and the next reply may be another function's or an actor's
+                self._calls[message.function_id] -= 1
+                state.last_task = False
+            self._replies.send(link, message, TasksReturned((task_id,), lost=pending.object_ids), b"", held)
+        except BaseException as error:
+            args = kwargs = result = None
+            self._results.fail(link, message, error, started, held, context.function_name)
+        finally:
+            current_task.reset(variable)
+            state.running = None

@@ -1,0 +1,123 @@
+"""Builds the components that run tasks and host an actor, lowest first, and registers their message handlers.
+
+Role: wiring, in workers. No component refers to `Execution`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from ftray.wire import messages
+from ftray.wire.reactor import Link
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.actor_host.startup import ActorStartup
+from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.cancellation import CancelHandler
+from ftray.worker.execution.cpu_release import CpuRelease
+from ftray.worker.execution.environment import JobSetup
+from ftray.worker.execution.executor import Executor
+from ftray.worker.execution.functions import FunctionCache
+from ftray.worker.execution.generators import GeneratorRunner
+from ftray.worker.execution.migration import Migration
+from ftray.worker.execution.owned_state import OwnedState
+from ftray.worker.execution.printing import OutputCapture
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.results import ResultWriter
+from ftray.worker.execution.shutdown import Shutdown
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution.task_events import TaskEvents
+from ftray.worker.execution.task_interrupts import TaskInterrupts
+from ftray.worker.execution.task_runner import TaskRunner
+from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.task_submitter import Submitter
+
+if TYPE_CHECKING:
+    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
+
+
+class Execution:
+    """The executing components of one worker. Built in its main thread."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
+        function_table: FunctionTable, objects: ObjectPlane, callbacks: Callbacks, submitter: Submitter,
+        actors: ActorClient, canceller: Canceller, ownership_transfer: Callable[[], OwnershipTransfer],
+        output: OutputCapture,
+    ) -> None:  # fmt: skip
+        def start_tracing() -> None:
+            from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
+
+            trace_worker(runtime, raylet, functions.task_name)
+
+        def on_end_in_order(message: messages.EndInOrder) -> None:
+            shutdown.graceful = True
+
+        def on_inherit(link: Link, message: messages.Inherit, payload: bytes | bytearray) -> None:
+            ownership_transfer().take_up(bytes(payload))
+            state.lingers = True
+            receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
+
+        self.receiver = receiver = TaskReceiver(runtime, liveness, output)
+        self.state = state = WorkerState(receiver.wake)
+        self.functions = functions = FunctionCache(function_table)
+        self.events = events = TaskEvents(runtime.config.task_events_max, functions.task_name)
+        self.cpu = cpu = CpuRelease(runtime, state, receiver, events, raylet, peers)
+        self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)
+        self.replies = replies = ReplySender(runtime, state, receiver.reactor, owned, events)
+        generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness)
+        results = ResultWriter(runtime, state, replies, generators, objects, liveness)
+        arguments = ArgumentLoader(runtime, objects)
+        migration = Migration(runtime, receiver)
+        self.shutdown = shutdown = Shutdown(
+            runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
+            lambda: ownership_transfer().hand_over(),
+        )  # fmt: skip
+        runner = TaskRunner(state, functions, arguments, results, replies, output, shutdown.install)
+        interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
+        cancels = CancelHandler(
+            runtime, state, receiver, replies, generators, owned, interrupts, functions, raylet, peers, canceller
+        )
+        setup = JobSetup(runtime, raylet, functions, output, receiver.post, start_tracing)
+        host = ActorHost(
+            runtime, state, receiver, arguments, results, replies, generators, callbacks, shutdown.force_exit
+        )
+        startup = ActorStartup(runtime, host, functions, arguments, replies, output, objects, raylet)
+        self.executor = Executor(
+            runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, startup.create_actor
+        )
+
+        interrupts.install()
+        runtime.add_lock(receiver.reactor.lock)
+        objects.block_in_task = cpu.block
+        router = raylet.router
+        router.register(messages.WorkerAssigned, setup.on_assigned)
+        router.register(messages.ExitWorker, self.executor.on_exit_request)
+        router.register(messages.OwnerGone, lambda message: cancels.on_owner_dead(message.owner))
+        router.register(messages.EndInOrder, on_end_in_order)
+        router.register_raw(messages.Inherit, on_inherit)
+        router.register_raw(messages.CreateActor, lambda _, message, payload: receiver.post(message, bytes(payload)))
+        router = peers.router
+        router.register(messages.PeerPong, cpu.on_pong)
+        router.register(messages.RecallTasks, cpu.on_recall)
+        router.register(messages.StreamRead, generators.on_stream_read)
+        router.register_raw(
+            messages.CancelTask, lambda link, message, _: cancels.on_cancel(message, link.peer.worker_id)
+        )
+
+    def running_name(self) -> str | None:
+        running = self.state.running
+        return None if running is None else self.functions.task_name(running)
+
+    def recent_events(self, limit: int) -> list[dict[str, Any]]:
+        return self.events.rows(limit)
