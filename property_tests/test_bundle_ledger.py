@@ -202,7 +202,7 @@ class Ledger(RuleBasedStateMachine):
         assert self.scheduler.total == OWN and self.scheduler.available == OWN
 
 
-def test_a_lease_in_any_bundle_of_a_group_ends_when_no_bundle_has_what_it_asked_for() -> None:
+def test_a_lease_in_any_bundle_of_a_group_ends_when_no_bundle_has_its_resources() -> None:
     scheduler = LeaseScheduler(OWN)
     bundles = NodeBundles(scheduler, NODE)
     (group, *_) = GROUPS

@@ -1,5 +1,6 @@
-"""Leases over several nodes: real schedulers, real division, and messages that take their time, arrive after a death,
-or are lost with a link. Nothing is given twice, and everybody who wants something that there is gets it in the end."""
+"""Leases over several nodes, with real schedulers and messages that are delayed, arrive after a death, or are lost with
+a link. No resource is granted twice, and all feasible demand is eventually met.
+"""
 
 from __future__ import annotations
 

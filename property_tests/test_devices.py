@@ -1,5 +1,6 @@
-"""Devices under any sequence of leases: nobody has too much of one, whole ones are nobody else's, and what could be had
-is had. The twin looks at all that is held each time, and tries every choice."""
+"""Devices under any sequence of leases: none is oversubscribed, whole ones are exclusive, and a request that fits is
+granted. The reference model scans all allocations and tries every choice.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +77,7 @@ def test_devices_are_given_out_as_by_the_twin(sequence: list[tuple[str, int]]) -
 
 
 @given(st.lists(st.integers(1, 3), max_size=3), st.lists(st.tuples(st.booleans(), amounts), max_size=12))
-def test_a_group_gives_out_what_it_has(bundles: list[int], takes: list[tuple[bool, int]]) -> None:
+def test_a_group_allocates_its_own_devices(bundles: list[int], takes: list[tuple[bool, int]]) -> None:
     """Also more than fits, when the amounts are there in all: then leases share devices, but of their group alone."""
     node = Devices.counted(10 * ONE)
     node.take(ONE)

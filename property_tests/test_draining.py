@@ -1,5 +1,4 @@
-"""A node that hands on what it has, whatever happens meanwhile: all of it leaves, in time, and nothing is given up that
-could have left."""
+"""A draining node under any events: everything is transferred in time, and nothing transferable is abandoned."""
 
 from __future__ import annotations
 

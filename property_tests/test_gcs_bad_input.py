@@ -1,4 +1,4 @@
-"""Encodings changed at random: what takes them never sees anything but what it knows how to refuse.
+"""Randomly mutated encodings: decoders raise only their documented errors.
 
 A command reaches every head by way of the log, so an exception that one of them brings about in one head it would bring
 about in all. What a peer says may stop the head that hears it, with a typed error, and nobody else.
@@ -115,7 +115,7 @@ def test_a_command_is_one_or_refused(seed: int) -> None:
 
 @settings(max_examples=15)
 @given(st.integers(0, 2**32))
-def test_a_head_answers_whatever_it_is_sent_and_comes_back_with_the_same_state(seed: int) -> None:
+def test_a_head_answers_any_input_and_restarts_with_the_same_state(seed: int) -> None:
     rng = random.Random(seed)
     with tempfile.TemporaryDirectory() as directory:
         replica = SingleReplica(directory, CLUSTER, fsync=False)
@@ -231,7 +231,7 @@ def _real_messages() -> list[bytes]:
 
 
 @given(st.integers(0, 2**32))
-def test_what_a_peer_says_is_a_message_or_none(seed: int) -> None:
+def test_peer_bytes_decode_to_a_message_or_are_refused(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(30):
         body = mutated(rng, rng.choice(_real_messages()))
@@ -245,7 +245,7 @@ def test_what_a_peer_says_is_a_message_or_none(seed: int) -> None:
 
 @settings(max_examples=12)
 @given(st.integers(0, 2**32))
-def test_a_peer_that_says_nonsense_stops_at_worst_the_head_that_hears_it(seed: int) -> None:
+def test_an_invalid_peer_message_stops_at_worst_its_receiver(seed: int) -> None:
     """With right checksums, so that it is taken for what the peer means: entries and votes that no head has ever given
     can't be told from true ones then, so what the victim makes of them stays with it."""
     rng = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Keys that go with the last job that needs them, against a twin that looks at everything after each command."""
+"""Keys that are deleted with the last job that uses them, against a model that scans everything after each command."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def prefixes(expected: list[list[Record]]) -> list[list[Record]]:
 
 
 @given(batches, st.booleans(), st.none() | st.binary(max_size=50))
-def test_what_was_written_comes_back(written: list[list[Record]], closed: bool, snapshot: bytes | None) -> None:
+def test_written_records_are_replayed(written: list[list[Record]], closed: bool, snapshot: bytes | None) -> None:
     with journal_path() as path:
         expected = write(path, written, closed, snapshot)
         assert replay(path) == flat(expected)
@@ -89,7 +89,7 @@ def test_what_was_written_comes_back(written: list[list[Record]], closed: bool, 
 
 
 @given(batches, st.binary(max_size=60), batches, st.lists(st.integers(0, 3)), st.integers(1, 40), st.booleans())
-def test_a_compaction_in_pieces_takes_over_what_comes_meanwhile(
+def test_an_incremental_compaction_copies_concurrent_writes(
     written: list[list[Record]], state: bytes, meanwhile: list[list[Record]], steps: list[int], piece: int, stop: bool
 ) -> None:
     """Batches and steps in any order. A crash leaves the old journal or the new one, and all batches."""

@@ -1,4 +1,4 @@
-"""The lease scheduler under any sequence of events: resources are conserved, demand is respected, nobody starves."""
+"""The lease scheduler under any sequence of events: resources are conserved, demand is respected, no client starves."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_resources_are_conserved_and_demand_is_respected(sequence: list[tuple[An
     st.integers(1, 40),
     st.randoms(use_true_random=False),
 )
-def test_nobody_starves_while_holders_give_back_what_is_recalled(
+def test_no_client_starves_while_holders_return_recalled_leases(
     demands: list[tuple[bytes, int]], hold_rounds: int, random: Any
 ) -> None:
     """Everybody is served within 15 s."""

@@ -1,5 +1,4 @@
-"""What an owner remembers of its tasks, against a twin that knows all that ever ran and looks for what matters by
-search.
+"""An owner's lineage, against a model that records every task and searches for the needed ones.
 
 Lost results can be made again whenever the rules say so, with each task run once and after its arguments; and when
 nobody holds anything, nothing is remembered.

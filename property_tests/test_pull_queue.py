@@ -1,5 +1,4 @@
-"""The order in which objects are fetched, under any sequence of wishes: all come in the end, none holds room for
-nothing."""
+"""The pull queue under any sequence of requests: all objects are eventually fetched, and no budget is leaked."""
 
 from __future__ import annotations
 

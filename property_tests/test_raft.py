@@ -1,4 +1,4 @@
-"""Replicas of the GCS under random faults, and what Raft promises (checked by `raft_world`, after each step).
+"""GCS replicas under random faults; `raft_world` checks Raft's guarantees after each step.
 
 Each seed is one schedule: crashes, crashes within a sync, power cuts, freezes, stalled and slow links, broken links,
 full disks, compactions, hand-overs, while clients write. Then the faults end, and all must converge with every

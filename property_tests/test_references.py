@@ -1,4 +1,4 @@
-"""Reference counting between processes: hypothesis chooses what happens in `reference_world`, whose twin judges it.
+"""Reference counting between processes: hypothesis chooses the events in `reference_world`, and its model checks them.
 
 Canaries: tables with a planted bug, each of which the machine must catch. Some of these races take a dozen steps in the
 right order, so a canary may start in the middle (`openings`); the real table starts there, too, now and then.

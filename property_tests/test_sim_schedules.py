@@ -1,4 +1,4 @@
-"""Clusters under schedules that hypothesis draws, and what the strategies promise.
+"""Clusters under schedules that hypothesis draws, and the strategies' guarantees.
 
 The number of runs follows the profile: `HYPOTHESIS_PROFILE=thorough` runs thousands. A failure is shrunk by
 hypothesis, and its file for `ftray sim run --schedule` is printed.
@@ -43,7 +43,7 @@ def test_drawn_schedules_are_right_and_survive_a_file(options: Options) -> None:
 
 
 @given(st.data(), strategies.options(heads=(3,), faults_max=6))
-def test_what_is_tried_in_place_of_a_failure_is_simpler_and_right(data: st.DataObject, failed: Options) -> None:
+def test_shrinking_candidates_are_simpler_and_valid(data: st.DataObject, failed: Options) -> None:
     tried = data.draw(strategies.simpler(failed))
     before = {each.number: each for each in failed.schedule or ()}
     after = tried.schedule or ()
@@ -65,7 +65,7 @@ def test_kinds_that_were_not_asked_for_are_not_drawn() -> None:
     drawn()
 
 
-def test_what_hypothesis_draws_finds_a_planted_defect_and_shrinks_to_one_fault() -> None:
+def test_drawn_schedules_find_a_planted_defect_and_shrink_to_one_fault() -> None:
     ran: list[Options] = []
 
     def fails(options: Options) -> bool:

@@ -1,4 +1,4 @@
-"""The store under pressure against a naive twin: what is in memory and in files is simulated byte for byte.
+"""The store under pressure, against a naive model that simulates memory and files byte for byte.
 
 Each generation of an object has contents of its own (a number). The twin has a memory (page -> contents), a disk (file
 -> contents), and plays the clients: what each of them has pinned, and whether it looks into it.

@@ -1,5 +1,4 @@
-"""An object that goes to many nodes while any of them may die: all get it, each byte once, and nobody waits in a
-circle."""
+"""Broadcast of an object while any node may die: all receive it, each byte once, and no nodes wait in a cycle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Both ends of a stream with two lossless queues between them, against a naive twin: the list of what was read.
+"""Both ends of a stream with two lossless queues between them, against a naive model: the list of items read.
 
 The task may die at any time and be repeated, with items of other sizes and another number of them.
 
@@ -185,7 +185,7 @@ def test_streams(items_max: int, script: list[tuple[list[tuple[Any, ...]], tuple
         assert len(world.sizes) == before + 1 + 3 * FREE_MAX
 
 
-def test_a_window_of_a_thousand_is_told_in_a_few_messages() -> None:
+def test_a_window_of_a_thousand_needs_few_progress_messages() -> None:
     stream, said = Stream(1_000, 1_000, 1 << 24), []
     for index in range(10_000):
         assert stream.item(0, index, 10) is TAKE
@@ -195,7 +195,7 @@ def test_a_window_of_a_thousand_is_told_in_a_few_messages() -> None:
     assert said == list(range(125, 10_001, 125))
 
 
-def test_a_repeated_attempt_with_larger_items_does_not_wait_for_reads_that_were_too_small_to_tell() -> None:
+def test_a_retry_with_larger_items_does_not_wait_for_unreported_small_reads() -> None:
     world = World(30)
     for _ in range(3):
         world.do_yield()
@@ -212,7 +212,7 @@ def test_a_repeated_attempt_with_larger_items_does_not_wait_for_reads_that_were_
     assert world.window.has_room()
 
 
-def test_what_was_read_before_an_attempt_does_not_fill_its_window() -> None:
+def test_items_read_before_an_attempt_do_not_fill_its_window() -> None:
     window = Window(5, 5, 10)
     window.told(3)
     for _ in range(3):
@@ -226,7 +226,7 @@ def test_what_was_read_before_an_attempt_does_not_fill_its_window() -> None:
     assert window.has_room()
 
 
-def test_reads_of_large_items_are_told_at_once() -> None:
+def test_reads_of_large_items_are_reported_at_once() -> None:
     stream = Stream(1_000, 1_000, 800)
     for size in (99, 1, 1):
         stream.item(0, stream.arrived, size)
@@ -258,7 +258,7 @@ def test_gaps_are_seen() -> None:
     assert not stream.end(2)
 
 
-def test_a_worker_that_repeats_a_task_hears_what_was_read_and_that_it_is_dropped() -> None:
+def test_a_worker_that_retries_a_task_learns_the_read_count_and_the_drop() -> None:
     stream = Stream(100, 100, 100)
     for index in range(3):
         stream.item(0, index, 1)

@@ -35,7 +35,7 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_what_is_written_is_read(arena: Arena) -> None:
+def test_written_bytes_are_read_back(arena: Arena) -> None:
     released: deque[int] = deque()
     arena.write_view(2 * P, 5)[:] = b"hello"
     view = arena.read_view(2 * P, 5, partial(released.append, 1))
@@ -77,7 +77,7 @@ def test_the_callback_comes_with_the_last_of_all_views(arena: Arena) -> None:
     assert arena.live_maps == 0
 
 
-def test_a_view_in_a_cycle_tells_when_it_is_collected(arena: Arena) -> None:
+def test_a_view_in_a_cycle_reports_its_release_when_collected(arena: Arena) -> None:
     released: deque[int] = deque()
     cycle: list[object] = [arena.read_view(0, 10, partial(released.append, 1))]
     cycle.append(cycle)
@@ -86,7 +86,7 @@ def test_a_view_in_a_cycle_tells_when_it_is_collected(arena: Arena) -> None:
     assert list(released) == [1]
 
 
-def test_many_views_of_one_object_tell_one_by_one(arena: Arena) -> None:
+def test_each_view_of_one_object_reports_its_own_release(arena: Arena) -> None:
     released: deque[int] = deque()
     views = [arena.read_view(P, 10, partial(released.append, number)) for number in range(3)]
     del views[1]
@@ -228,7 +228,7 @@ def test_a_small_dev_shm_is_passed_over(monkeypatch: pytest.MonkeyPatch, tmp_pat
     os.close(fd)
 
 
-def test_where_there_is_none_the_error_says_what_was_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_shared_memory_the_error_lists_each_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     refuse_memfd(monkeypatch)
     monkeypatch.setattr(tempfile, "tempdir", "/nowhere")
     before = descriptors()
@@ -242,7 +242,7 @@ def test_where_there_is_none_the_error_says_what_was_tried(monkeypatch: pytest.M
     assert descriptors() == before
 
 
-def test_who_has_no_descriptors_left_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     refuse_memfd(monkeypatch, errno.EMFILE)
     with pytest.raises(OSError) as caught:
         Arena.create(P)
@@ -261,7 +261,7 @@ def test_other_processes_see_the_same_memory(arena: Arena) -> None:
     other.close()
 
 
-def test_what_is_not_the_arena_announced_is_refused(arena: Arena) -> None:
+def test_a_descriptor_of_another_arena_is_refused(arena: Arena) -> None:
     before = descriptors()
     with pytest.raises(ValueError, match="was announced"):
         Arena(arena.fd, arena.size_bytes + 1)

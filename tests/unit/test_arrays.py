@@ -1,4 +1,4 @@
-"""Arrays that are rebuilt without unpickling are what unpickling gives, and nothing else is taken for one."""
+"""Arrays rebuilt without unpickling equal the unpickled ones, and no other value takes that path."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_nothing_else_is_remembered(value: Any) -> None:
         assert again is None or (type(value) is np.ndarray and np.array_equal(again, value))
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_layout_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrays, "KNOWN_MAX", 10)
     for size in range(1, 30):
         loaded(np.arange(size))

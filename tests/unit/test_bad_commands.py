@@ -1,4 +1,4 @@
-"""What is wrong with a command is said to who has sent it, by one head and by the leader of three; the log keeps clean.
+"""Invalid commands get an error reply, from one head or the leader of three, and never reach the log.
 
 A command that one head let into the log would reach all of them, and stop them all. So whatever is wrong must be
 refused before, and the client that sent it goes on.
@@ -120,7 +120,7 @@ def ask(client: RawClient, sequence: int, command: bytes) -> m.GcsResult:
     return result
 
 
-def test_what_is_wrong_is_answered_and_the_client_goes_on(served: Any) -> None:
+def test_an_invalid_command_is_answered_and_the_client_continues(served: Any) -> None:
     client = RawClient(served)
     answers(client)
     for number, (name, (command, code, said)) in enumerate(BAD.items()):
@@ -133,7 +133,7 @@ def test_what_is_wrong_is_answered_and_the_client_goes_on(served: Any) -> None:
     client.close()
 
 
-def test_what_cannot_be_read_is_not_written(served: Any) -> None:
+def test_an_undecodable_command_is_not_written(served: Any) -> None:
     """What an older head could not read must not reach it by way of the log."""
     client = RawClient(served)
     answers(client)
@@ -195,7 +195,7 @@ def test_a_stolen_number_changes_nothing_and_its_owner_gets_no_foreign_answer(se
     owner.close(), thief.close()
 
 
-def test_what_a_number_was_used_for_survives_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_use_of_a_sequence_number_survives_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with gcs_world(tmp_path, monkeypatch) as world:
         first = RawClient(world)
         assert ask(first, 1, PUT).code == ""

@@ -1,4 +1,4 @@
-"""What is wrong with a head's directory is named and refused; what a crash cut short, and nothing else, is cut off."""
+"""A damaged head directory is refused with the cause; only a torn write is truncated."""
 
 from __future__ import annotations
 
@@ -254,7 +254,7 @@ def a_text(path: Path) -> None:
         (a_text, JournalCorruptError, "begins with b'a letter' instead of"),
     ],
 )
-def test_what_is_no_journal_is_named_and_left_alone(
+def test_a_file_that_is_not_a_journal_is_reported_and_left_alone(
     kind: type[Single], lies_there: Callable[[Path], None], error: type[GcsError], said: str, tmp_path: Path
 ) -> None:
     path = tmp_path / kind.name
@@ -277,7 +277,7 @@ def test_what_is_no_journal_is_named_and_left_alone(
         (errno.EIO, "Input/output error.*check the directory and its disk"),
     ],
 )
-def test_what_the_system_refuses_is_said_with_a_remedy(code: int, said: str, tmp_path: Path) -> None:
+def test_os_errors_are_reported_with_a_remedy(code: int, said: str, tmp_path: Path) -> None:
     class Refusing(OsFiles):
         def __init__(self, what: str) -> None:
             self.what = what
@@ -329,7 +329,7 @@ def test_a_directory_that_is_deleted_meanwhile_loses_nothing_that_runs(tmp_path:
 # --- directories of another kind -------------------------------------------------------------------------------------
 
 
-def test_the_directory_of_one_of_several_heads_is_not_begun_anew_by_one_alone(tmp_path: Path) -> None:
+def test_a_single_head_does_not_reuse_a_multi_head_directory(tmp_path: Path) -> None:
     """Beside the journal of the many, an empty one would be made."""
     made(OneOfSeveral, tmp_path)
     spec = NodeSpec(gcs_dir=str(tmp_path))

@@ -1,4 +1,4 @@
-"""Heads that are not what they say they are, and strangers at a head's port: recognised, told why, of no effect."""
+"""Heads with a false identity, and unauthenticated connections: both are refused with a reason, and have no effect."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_an_older_copy_of_a_directory_is_refused_and_the_right_one_is_not() -> N
     assert head.error is None
 
 
-def test_an_older_copy_of_the_leaders_directory_is_refused_by_those_who_followed() -> None:
+def test_an_older_copy_of_the_leaders_directory_is_refused_by_its_followers() -> None:
     """In the same term: it has sent them more than it has."""
     world = made()
     leader = world.leader()
@@ -102,7 +102,7 @@ def test_without_that_memory_an_older_copy_would_vote_again(monkeypatch: pytest.
     assert head.replica is not None and head.error is None
 
 
-def test_two_processes_with_one_identity_are_told_so() -> None:
+def test_two_processes_with_one_identity_are_reported() -> None:
     """A copy that is as new as the original: nothing is forgotten yet, and both can't stay."""
     world = made()
     world.write(b"a")
@@ -127,7 +127,7 @@ def hello(boot: int, term: int = 0, last: int = 0, replica_id: bytes = b"x" * 16
     return m.Hello(m.PEER_VERSION, CLUSTER, replica_id, "x:1", boot, (), (), 0, True, False, term, last)
 
 
-def test_what_a_head_remembers_of_another_ones_disk() -> None:
+def test_a_head_detects_the_rollback_of_a_peers_disk() -> None:
     log = RaftLog(MemoryJournal(Disk(b"a" * 16)))
     log.term = 5
     detector = RollbackDetector(log)
@@ -201,12 +201,12 @@ def test_each_flipped_bit_of_a_message_is_noticed() -> None:
         b"",
     ],
 )
-def test_what_is_out_of_range_is_no_message(body: bytes) -> None:
+def test_out_of_range_fields_make_a_message_invalid(body: bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         m.decode(zlib.crc32(body).to_bytes(4, "little") + body)
 
 
-def test_heads_of_different_versions_refuse_each_other_and_say_so_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_heads_of_different_versions_refuse_each_other_and_log_it_once(caplog: pytest.LogCaptureFixture) -> None:
     world = made()
     follower = a_follower(world)
     assert follower.replica is not None
@@ -224,7 +224,7 @@ def test_heads_of_different_versions_refuse_each_other_and_say_so_once(caplog: p
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-def test_both_heads_with_different_lists_say_so(
+def test_both_heads_report_different_lists(
     order: tuple[int, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever hears the other first stops; the other must not wait for it in vain. And neither forms a cluster."""

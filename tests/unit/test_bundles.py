@@ -1,4 +1,4 @@
-"""The bundles that a node holds: prepared, committed, used by leases, given back."""
+"""A node's bundles: prepared, committed, used by leases, and released."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def node() -> Node:
     return Node()
 
 
-def test_resources_are_held_and_offered_and_given_back(node: Node) -> None:
+def test_resources_are_reserved_offered_and_released(node: Node) -> None:
     bundles = {0: {"CPU": 1.0}, 2: {"CPU": 2.0, "disk": 1.0}}
     assert node.prepare(bundles=bundles) == [BundlesPrepared(G, 0, NODE)]
     assert node.free == 1.0 and node.scheduler.total == {"CPU": 4.0, "disk": 2.0}
@@ -102,7 +102,7 @@ def test_repeats_are_answered_and_do_nothing(node: Node) -> None:
     assert node.bundles.not_wanted(G, 0, "") == []
 
 
-def test_what_tasks_hold_is_waited_for_like_an_actor_does(node: Node) -> None:
+def test_a_bundle_waits_for_resources_that_tasks_hold(node: Node) -> None:
     leases = node.lease(4, CPU=1.0)
     assert node.prepare(bundles={0: {"CPU": 2.0}}) == []
     assert node.prepare(bundles={0: {"CPU": 2.0}}) == []
@@ -114,7 +114,7 @@ def test_what_tasks_hold_is_waited_for_like_an_actor_does(node: Node) -> None:
     assert node.settle()[0] == [BundlesPrepared(G, 0, NODE)]
 
 
-def test_what_waits_for_long_is_refused(node: Node) -> None:
+def test_a_reservation_that_waits_too_long_is_refused(node: Node) -> None:
     node.lease(4, CPU=1.0)
     node.prepare()
     node.now_ms = PREPARE_WAIT_MS - 1
@@ -130,7 +130,7 @@ def test_what_waits_for_long_is_refused(node: Node) -> None:
     assert node.free == 4.0
 
 
-def test_what_the_node_has_not_is_refused(node: Node) -> None:
+def test_a_bundle_that_the_node_cannot_fit_is_refused(node: Node) -> None:
     (refused,) = node.prepare(bundles={0: {"GPU": 1.0}})
     assert refused == BundlesRefused(G, 0, NODE, "1 GPU requested, the node has none")
     (refused,) = node.prepare(bundles={0: {"CPU": -1.0}})
@@ -198,7 +198,7 @@ def test_a_bundle_is_returned_when_the_last_lease_in_it_has_ended(node: Node) ->
     node.scheduler.end_lease(outside)
 
 
-def test_what_runs_in_any_bundle_ends_with_the_last_one_here(node: Node) -> None:
+def test_work_in_any_bundle_ends_with_the_last_local_bundle(node: Node) -> None:
     node.make(attempt=0, bundles={0: {"CPU": 1.0}})
     node.make(attempt=1, bundles={1: {"CPU": 1.0}})
     (anywhere,) = node.lease(1, **{group_resource("CPU", G): 1.0})
@@ -207,7 +207,7 @@ def test_what_runs_in_any_bundle_ends_with_the_last_one_here(node: Node) -> None
     assert isinstance(end, EndLeases) and end.lease_ids == (anywhere,)
 
 
-def test_a_bundle_that_is_placed_anew_replaces_the_old_one(node: Node) -> None:
+def test_a_new_attempt_replaces_the_old_bundle(node: Node) -> None:
     node.make(attempt=1, bundles={0: {"CPU": 1.0}, 1: {"CPU": 1.0}})
     assert node.bundles.prepare(G, 0, ONE, 0.0) == []  # under way for long
     effects = node.prepare(attempt=2, bundles={1: {"CPU": 3.0}})
@@ -227,13 +227,13 @@ def test_an_old_request_takes_nothing_back() -> None:
     assert sorted(each.attempt for each in node.bundles.held()) == [3, 5]
 
 
-def test_what_the_gcs_does_not_want_is_freed(node: Node) -> None:
+def test_bundles_that_the_gcs_rejects_are_freed(node: Node) -> None:
     node.prepare()
     assert node.bundles.not_wanted(G, 0, "the group is gone") == [BundlesReturned(G, 0, NODE, "the group is gone")]
     assert node.free == 4.0
 
 
-def test_a_grant_that_comes_too_late_is_given_back(node: Node) -> None:
+def test_a_late_grant_is_released(node: Node) -> None:
     node.bundles.prepare(G, 0, ONE, 0.0)
     (grant,) = node.scheduler.dispatch(0.0, 1)
     assert isinstance(grant, DedicatedGrant)
@@ -242,7 +242,7 @@ def test_a_grant_that_comes_too_late_is_given_back(node: Node) -> None:
     assert node.free == 4.0
 
 
-def test_a_fenced_node_drops_all_and_answers_nobody(node: Node) -> None:
+def test_a_fenced_node_drops_all_bundles_without_replies(node: Node) -> None:
     node.make()
     node.prepare(H)
     (lease,) = node.lease(1, **{group_resource("CPU", G, 0): 1.0})

@@ -1,4 +1,4 @@
-"""The order of actor calls over lives and deaths, without any process."""
+"""The order of actor calls across restarts and deaths, without any process."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_the_bound_counts_all_that_have_no_answer() -> None:
     assert not calls.full
 
 
-def test_what_is_taken_out_is_passed_over() -> None:
+def test_a_removed_call_is_skipped() -> None:
     calls = ActorCalls(b"a", "A", b"h")
     tasks = [call(0, deps_left=1), call(1), call(2, group="io"), call(3)]
     submit(calls, *tasks)
@@ -140,7 +140,7 @@ def test_at_most_once_unless_retries_are_allowed() -> None:
     assert pushed(calls) == [b"1", b"3", b"4"]
 
 
-def test_lanes_start_anew_with_each_life() -> None:
+def test_lanes_are_reset_for_each_incarnation() -> None:
     calls = ActorCalls(b"a", "A", b"h", inflight_max=1)
     alive(calls)
     submit(calls, *(call(number, retries=-1, group="io") for number in range(3)))
@@ -153,7 +153,7 @@ def test_lanes_start_anew_with_each_life() -> None:
     assert pushed(calls) == [b"1"]
 
 
-def test_nothing_is_pushed_to_a_life_that_is_over() -> None:
+def test_nothing_is_pushed_to_an_ended_incarnation() -> None:
     calls = ActorCalls(b"a", "A", b"h")
     alive(calls)
     assert calls.go(call(0))
@@ -165,7 +165,7 @@ def test_nothing_is_pushed_to_a_life_that_is_over() -> None:
     assert calls.done(b"0") is not None
 
 
-def test_the_next_life_may_begin_before_the_link_to_the_last_one_closes() -> None:
+def test_the_next_incarnation_may_start_before_the_old_link_closes() -> None:
     calls = ActorCalls(b"a", "A", b"h")
     alive(calls)
     assert not calls.update(RESTARTING, 1, b"", b"", "", None)
@@ -183,7 +183,7 @@ def test_old_news_is_ignored() -> None:
     assert calls.state == DEAD
 
 
-def test_a_dead_actor_gives_up_everything_in_order() -> None:
+def test_a_dead_actor_fails_all_calls_in_order() -> None:
     calls = ActorCalls(b"a", "A", b"h", inflight_max=1)
     alive(calls)
     tasks = list(map(call, range(4)))

@@ -1,4 +1,4 @@
-"""How one node divides what its owners want over the cluster."""
+"""How a node divides its owners' demand over the cluster."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ def test_packs_until_half_full_then_spreads() -> None:
     assert nodes.divide("x", CPU, 12, {}) == {A: 4, B: 4, C: 4}
 
 
-def test_what_holds_the_arguments_comes_first() -> None:
+def test_the_node_with_the_arguments_comes_first() -> None:
     nodes = view(a=(4, 4), b=(4, 4), c=(4, 3))
     assert nodes.divide("x", CPU, 1, {}, prefer=C) == {C: 1}
     assert nodes.divide("x", CPU, 1, {}) == {A: 1}
     assert nodes.divide("x", CPU, 4, {}, prefer=C) == {C: 3, A: 1}, "also when half of it is in use"
 
 
-def test_what_has_room_nowhere_waits_everywhere() -> None:
+def test_demand_that_fits_nowhere_waits_on_all_nodes() -> None:
     nodes = view(a=(1, 0), b=(1, 0), c=(1, 0))
     assert nodes.divide("x", CPU, 3, {B: 1}) == {A: 2, B: 3, C: 2}
     assert nodes.divide("x", ResourceSet.of({"CPU": 2}), 3, {}) == {}
     assert "the most that any of the 3 nodes has is 1 CPU" in nodes.missing(ResourceSet.of({"CPU": 2}))
 
 
-def test_what_was_asked_for_is_not_free() -> None:
+def test_requested_resources_do_not_count_as_free() -> None:
     nodes = view(a=(2, 0), b=(2, 2), c=(2, 2))
     assert nodes.divide("x", CPU, 2, {}) == {B: 1, C: 1}
     assert nodes.divide("y", CPU, 2, {}) == {B: 1, C: 1}
@@ -61,7 +61,7 @@ def test_spread_goes_round_full_or_not() -> None:
     assert filled.divide("x", CPU, 6, {}, turns={}) == {B: 3, C: 3}
 
 
-def test_spread_does_not_wait_only_for_a_full_node_while_another_has_room() -> None:
+def test_spread_does_not_wait_only_for_a_full_node_while_another_has_capacity() -> None:
     nodes = view(a=(1, 0), b=(1, 1))
     assert nodes.divide("x", CPU, 2, {A: 1}, turns={B: 5}) == {A: 1, B: 1}
     assert nodes.divide("x", CPU, 4, {A: 1}, turns={B: 5}) == {A: 3, B: 1}

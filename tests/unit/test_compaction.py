@@ -1,4 +1,4 @@
-"""Compaction piece by piece: what it costs a turn, and what is in the journal whatever happens in the middle of it."""
+"""Incremental compaction: the cost of a step, and the journal's contents after an interruption at any point."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def filled(rows: int = 300) -> GcsState:
     return state
 
 
-def test_a_state_read_in_pieces_is_what_one_call_gives() -> None:
+def test_a_snapshot_read_in_chunks_equals_one_read_at_once() -> None:
     state = filled()
     whole = state.snapshot()
     body = whole[snapshot.StateSnapshot.head_bytes :]
@@ -64,7 +64,7 @@ def test_a_state_read_in_pieces_is_what_one_call_gives() -> None:
         assert picture.head(len(body), zlib.crc32(body)) == whole[: snapshot.StateSnapshot.head_bytes]
 
 
-def test_a_picture_does_not_change_with_the_state() -> None:
+def test_a_snapshot_does_not_change_with_the_state() -> None:
     state = filled()
     before, picture = state.snapshot(), state.capture()
     parts = [picture.read(500)]
@@ -114,7 +114,7 @@ def test_a_journal_in_the_layout_of_former_versions_is_read(tmp_path: Path) -> N
 # --- entries, terms and votes that come meanwhile ---------------------------------------------------------------------
 
 
-def test_what_is_synced_meanwhile_is_carried_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_synced_during_a_compaction_are_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     small(monkeypatch)
     files = SimFiles(Disk(random.Random(1), (5.0, 20.0)), lambda ms: None)
     journal, _ = opened(files)
@@ -144,7 +144,7 @@ def test_what_is_synced_meanwhile_is_carried_over(monkeypatch: pytest.MonkeyPatc
     assert (records[0].kind, records[0].index) == (SNAPSHOT, 30)
 
 
-def test_what_is_cut_off_meanwhile_and_the_vote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncations_and_votes_during_a_compaction_are_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries that another leader's take the place of, a new table of members, a term and a vote."""
     small(monkeypatch)
     path = tmp_path / "journal"
@@ -268,7 +268,7 @@ def test_a_snapshot_that_takes_the_place_of_everything_ends_it(tmp_path: Path, m
     again.journal.close()
 
 
-def test_what_can_not_be_read_back_is_not_given_a_new_checksum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_frame_does_not_get_a_new_checksum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     small(monkeypatch)
     path = tmp_path / "journal"
     journal, _ = opened(OsFiles(), path)
@@ -454,7 +454,7 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
 # --- the real files ---------------------------------------------------------------------------------------------------
 
 
-def test_a_sync_in_the_background_outlives_the_descriptor_and_tells_of_errors(
+def test_a_background_sync_outlives_the_descriptor_and_reports_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     go, files, numbers = threading.Event(), OsFiles(), count()

@@ -1,4 +1,4 @@
-"""A journal under compaction, with a crash, an error or a failed sync at each call: what was acknowledged is there."""
+"""Acknowledged records survive a crash, an error or a failed sync at each call of a compaction."""
 
 from __future__ import annotations
 

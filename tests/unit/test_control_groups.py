@@ -67,7 +67,7 @@ def test_all_groups_above_count() -> None:
     assert cpus(read) == 2
 
 
-def test_each_controller_is_looked_for_in_its_own_hierarchy() -> None:
+def test_each_controller_is_found_in_its_own_hierarchy() -> None:
     read = tree(
         "9:name=systemd:/user.slice\n4:memory:/user.slice/job\n3:cpuset:/\n1:cpu,cpuacct:/shares\n0::/user.slice\n",
         SEPARATE,

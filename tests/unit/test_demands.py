@@ -1,4 +1,4 @@
-"""What a node tells its clients of demands that no node can meet."""
+"""How a node reports infeasible demand to its clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ftray.wire.placement import IN, NODE_ID_LABELS, LabelRule, Where
 OWN, OTHER = b"own" + bytes(13), b"other" + bytes(11)
 
 
-def test_who_needs_a_node_waits_while_its_link_is_broken_and_hears_when_it_is_dead() -> None:
+def test_demand_for_a_node_waits_while_its_link_is_broken_and_fails_when_it_dies() -> None:
     view = ClusterView(OWN)
     for node_id in (OWN, OTHER):
         view.label(node_id, {})
@@ -84,7 +84,7 @@ def test_an_avoided_node_is_used_when_a_client_starves_or_nothing_else_fits():
     assert demands.age(STARVED_MS) and OWN in asked(demands)
 
 
-def test_an_environment_is_tried_on_another_node_that_has_room():
+def test_an_environment_is_tried_on_another_node_with_capacity():
     demands, busy = two_nodes(), two_nodes(free_there=0.0)
     assert asked(demands) == asked(busy) == {OWN}
     assert not busy.try_elsewhere(KEY, OWN)
@@ -104,7 +104,7 @@ def test_an_environment_is_tried_on_another_node_that_has_room():
         (None, Where(hard=(LabelRule(NODE_ID_LABELS[0], IN, (b"dead".hex(),)),)), False),
     ],
 )
-def test_work_waits_only_for_what_a_replacement_of_a_lost_node_could_run(resources, where, waits):
+def test_work_waits_only_if_a_replacement_of_a_lost_node_could_run_it(resources, where, waits):
     demands = two_nodes(resources=resources, where=where)
     demands.divide()
     assert (KEY in demands.awaiting) == waits

@@ -90,7 +90,7 @@ def test_long_tasks_are_never_pipelined() -> None:
     assert setup.pushed() == [(1, b"t2")]
 
 
-def test_a_stuck_head_gives_up_what_queues_behind_it() -> None:
+def test_tasks_queued_behind_a_stuck_task_are_recalled() -> None:
     setup = Setup(leases=1)
     setup.submit()
     setup.dispatcher.done(setup.leases[0], b"t1", 10)
@@ -136,7 +136,7 @@ def test_after_a_death_the_unfinished_run_alone() -> None:
     assert setup.pushed() == [(lease.lease_id, b"t3")]
 
 
-def test_a_task_without_retries_shares_a_worker_with_nobody() -> None:
+def test_a_task_without_retries_does_not_share_a_worker() -> None:
     setup = Setup(leases=2)
     setup.submit()
     setup.dispatcher.done(setup.leases[0], b"t1", 10)
@@ -192,7 +192,7 @@ def test_a_lease_that_is_recalled_before_it_is_granted_runs_one_task() -> None:
     assert setup.dispatcher.returns == [1, 2]  # without a task it goes straight back
 
 
-def test_a_grant_that_nobody_needs_goes_straight_back() -> None:
+def test_an_unneeded_grant_is_returned_at_once() -> None:
     setup = Setup()
     lease = setup.grant()
     assert setup.dispatcher.returns == [lease.lease_id]
@@ -285,7 +285,7 @@ def test_a_worker_that_is_ended_on_purpose_gets_nothing_and_its_tasks_are_not_su
     assert [(task.task_id, task.solo) for task in lost] == [(b"t3", False)]
 
 
-def test_a_worker_that_is_spared_goes_on() -> None:
+def test_a_spared_worker_continues() -> None:
     setup = Setup(leases=1)
     setup.submit()
     lease = setup.leases[0]
@@ -323,7 +323,7 @@ def test_an_ended_worker_that_was_reclaimed_is_returned_when_it_is_spared() -> N
     assert setup.dispatcher.returns == [1]
 
 
-def test_an_infeasible_class_gives_up_only_what_is_not_cancelled() -> None:
+def test_an_infeasible_class_fails_only_uncancelled_tasks() -> None:
     setup = Setup()
     tasks = [setup.submit() for _ in range(3)]
     setup.dispatcher.cancel_queued(tasks[1])
@@ -331,7 +331,7 @@ def test_an_infeasible_class_gives_up_only_what_is_not_cancelled() -> None:
     assert setup.dispatcher.waiting() == 0
 
 
-def test_a_worker_that_owns_something_goes_on_with_its_function_alone() -> None:
+def test_a_worker_that_owns_objects_runs_only_its_own_function() -> None:
     setup = Setup(leases=1)
     lends, other = setup.function, FunctionInfo(b"g", "g")
     lends.mean_us = other.mean_us = 10.0
@@ -369,7 +369,7 @@ def test_a_worker_that_owns_something_is_kept_by_a_program_of_one_function() -> 
     assert setup.dispatcher.returns == [1]
 
 
-def test_stragglers_are_told_when_nothing_else_waits() -> None:
+def test_stragglers_are_reported_when_nothing_else_waits() -> None:
     setup = Setup(leases=2, work_us=1.0)
     setup.function.speculative = True
     long, other = setup.submit(), setup.submit()

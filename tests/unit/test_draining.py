@@ -1,4 +1,4 @@
-"""What a node that is to end hands on, and when it goes."""
+"""How a draining node transfers its contents, and when it exits."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_node_with_nothing_goes_at_once() -> None:
     assert drain.plan(Here(), NODES, 1) == []
 
 
-def test_what_runs_may_finish_in_time_and_is_asked_once() -> None:
+def test_running_tasks_may_finish_in_time_and_are_recalled_once() -> None:
     drain = Drain(0, 1_000)
     here = Here(tasks=[5], actors={"moves": True, "stays": False}, bundles={GROUP: True}, drivers=1)
     assert drain.plan(here, NODES, 0) == [AskBack(5), MoveActor("moves", False)]
@@ -48,13 +48,13 @@ def test_an_actor_that_no_other_node_could_host_waits_for_one_until_the_deadline
     assert drain.plan(Here(actors={"other": True}, homeless={"other"}), NODES, 1_000) == [MoveActor("other", True)]
 
 
-def test_bundles_are_given_back_when_nothing_runs_in_them() -> None:
+def test_idle_bundles_are_released() -> None:
     drain = Drain(0, 1_000)
     assert drain.plan(Here(bundles={GROUP: True}), NODES, 0) == []
     assert drain.plan(Here(bundles={GROUP: False}), NODES, 1) == [GiveBack(GROUP)]
 
 
-def test_owners_hand_over_when_they_run_nothing() -> None:
+def test_idle_owners_transfer_ownership() -> None:
     drain = Drain(0, 1_000)
     assert drain.plan(Here(owners=[b"w"]), NODES, 0) == [HandOver(b"w")]
     assert drain.plan(Here(owners=[b"w"]), NODES, 1) == []
@@ -70,7 +70,7 @@ def test_objects_go_where_a_copy_is_and_else_where_least_was_given() -> None:
     assert full == [Send(b"o", (b"1", b"2", b"3", b"4"))]
 
 
-def test_who_does_not_take_an_object_is_asked_again_or_another_one() -> None:
+def test_a_refused_object_is_resent_or_goes_to_another_node() -> None:
     drain = Drain(0, 1_000)
     here = Here(objects={b"1": Primary(10)})
     assert drain.plan(here, NODES, 0) == [Send(b"m", (b"1",))]
@@ -82,7 +82,7 @@ def test_who_does_not_take_an_object_is_asked_again_or_another_one() -> None:
     assert drain.plan(here, {}, 4) == []  # one may join
 
 
-def test_what_does_not_get_on_is_given_up_after_a_while() -> None:
+def test_a_stuck_drain_is_abandoned_after_a_while() -> None:
     drain = Drain(0, 1_000)
     two, one = Here(objects={b"1": Primary(1), b"2": Primary(1)}), Here(objects={b"1": Primary(1)})
     drain.plan(two, NODES, 0)
@@ -91,7 +91,7 @@ def test_what_does_not_get_on_is_given_up_after_a_while() -> None:
     assert drain.plan(one, NODES, 5_000 + STUCK_MS) == [Finish({"objects": 1})]
 
 
-def test_a_limit_holds_whatever_is_left() -> None:
+def test_the_deadline_applies_regardless_of_remaining_work() -> None:
     drain = Drain(0, 1_000, 2_000)
     drain.plan(Here(tasks=[1]), NODES, 0)
     assert drain.plan(Here(tasks=[1]), NODES, 2_000) == [Finish({"tasks": 1})]

@@ -1,4 +1,4 @@
-"""Exceptions between processes: as values, and as what a task raised, with traceback and chain, whatever they do."""
+"""Serialization of exceptions, as values and as task errors with traceback and chain, including misbehaving ones."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ class BecomesInt(Exception):
 
 
 @pytest.mark.parametrize("kind", [Unpicklable, BadEverything, LoadsBadly, BecomesInt])
-def test_what_can_not_be_carried_is_replaced(kind: type[Exception]) -> None:
+def test_an_unpicklable_exception_is_replaced(kind: type[Exception]) -> None:
     def raises() -> None:
         raise kind
 

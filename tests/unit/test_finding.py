@@ -42,7 +42,7 @@ def test_a_queue_is_read_once() -> None:
     assert queue.looked <= 11
 
 
-def test_what_has_left_is_not_found() -> None:
+def test_a_dequeued_task_is_not_found() -> None:
     queue = deque(tasks(1, 2, 3))
     index = QueueIndex()
     assert index.find(queue, b"1") is queue[0]
@@ -56,7 +56,7 @@ def test_what_has_left_is_not_found() -> None:
 
 
 @given(st.lists(st.one_of(st.just("append"), st.just("pop"), st.just("back"), st.just("clear"), st.integers(0, 30))))
-def test_it_finds_what_a_scan_finds(steps: list[str | int]) -> None:
+def test_the_index_agrees_with_a_scan(steps: list[str | int]) -> None:
     queue: deque[TaskRecord] = deque()
     index = QueueIndex()
     made: list[TaskRecord] = []

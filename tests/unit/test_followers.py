@@ -1,4 +1,4 @@
-"""Heads that do not lead, over real sockets: what they serve, what they hold back, and what they never say."""
+"""Followers over real sockets: the reads that they serve, defer, or never answer."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_the_last_head_serves_watches_and_cached_reads_and_the_rest_waits(world:
     world.until(lambda: any(change.key == key(b"b") for change in told))
 
 
-def test_a_follower_that_is_behind_holds_what_it_is_asked(world: HeadsWorld) -> None:
+def test_a_lagging_follower_defers_requests(world: HeadsWorld) -> None:
     client, leader, (other, late) = begin(world)
     late.frozen = True
     cut_off(late)
@@ -150,7 +150,7 @@ def test_a_follower_that_is_behind_holds_what_it_is_asked(world: HeadsWorld) -> 
     assert status(late)["held"] == 0
 
 
-def test_a_follower_has_what_was_acknowledged_without_any_time_passing(world: HeadsWorld) -> None:
+def test_a_follower_has_acknowledged_writes_without_delay(world: HeadsWorld) -> None:
     client, _, followers = begin(world)
     for number in range(5):
         results = Events()
@@ -162,7 +162,7 @@ def test_a_follower_has_what_was_acknowledged_without_any_time_passing(world: He
             assert follower.host is not None and follower.host.replica.state.revision == client.seen
 
 
-def test_what_is_held_is_answered_in_order_when_the_head_gets_there_and_goes_with_its_link(world: HeadsWorld) -> None:
+def test_deferred_requests_are_answered_in_order_or_dropped_with_their_link(world: HeadsWorld) -> None:
     client, _, (_, late) = begin(world)
     assert late.host is not None
     seen = client.seen
@@ -187,7 +187,7 @@ def test_what_is_held_is_answered_in_order_when_the_head_gets_there_and_goes_wit
     assert status(late)["held"] == 0
 
 
-def test_a_follower_does_not_say_that_something_is_not_there(world: HeadsWorld) -> None:
+def test_a_follower_does_not_report_a_key_as_absent(world: HeadsWorld) -> None:
     client, leader, (follower, other) = begin(world)
     raw = Raw(world, follower)
     raw.say(m.GcsWatch((), -1, (("kv", key(b"no")), ("kv", key(b"a")), ("kv", key(b"later")))))
@@ -219,7 +219,7 @@ def test_a_follower_does_not_say_that_something_is_not_there(world: HeadsWorld) 
     assert raw.rows(3) == {key(b"no"): None}
 
 
-def test_a_stale_leader_does_not_say_so_either(world: HeadsWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stale_leader_does_not_report_a_key_as_absent(world: HeadsWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     client, leader, _ = begin(world)
     assert leader.host is not None
     raw = Raw(world, leader)
@@ -277,7 +277,7 @@ def test_a_client_is_served_by_a_follower_until_the_leader_answers(world: HeadsW
     world.until(lambda: len(told) == 2)
 
 
-def test_a_snapshot_at_a_follower_reaches_those_who_watch_and_wait_there(
+def test_a_snapshot_at_a_follower_reaches_its_watchers_and_waiting_reads(
     world: HeadsWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(raft_log, "KEEP_ENTRIES", 0)
@@ -318,7 +318,7 @@ def test_a_snapshot_at_a_follower_reaches_those_who_watch_and_wait_there(
     assert leader.leads
 
 
-def test_a_head_that_begins_to_lead_says_so_before_it_asks_anything_of_a_raylet(world: HeadsWorld) -> None:
+def test_a_new_leader_announces_itself_before_it_sends_a_raylet_requests(world: HeadsWorld) -> None:
     client, leader, followers = begin(world)
     assert world.run(client, c.RegisterNode(NODE, "tcp:127.0.0.1:9", {"CPU": 1.0}, {}, 1, "host", 1)).ok
     assert world.run(client, c.AddJob(JOB, WORKER, 2, NODE, "main.py", "")).ok
@@ -331,7 +331,7 @@ def test_a_head_that_begins_to_lead_says_so_before_it_asks_anything_of_a_raylet(
     assert all(m.StartActor not in kinds[: kinds.index(m.GcsHeads)] for kinds in told if m.GcsHeads in kinds)
 
 
-def test_a_head_that_knows_nothing_yet_serves_nobody(world: HeadsWorld) -> None:
+def test_a_head_without_state_serves_no_client(world: HeadsWorld) -> None:
     world.heads[0].start(world.endpoints)
     world.settle()
     raw = Raw(world, world.heads[0])
@@ -346,7 +346,7 @@ def test_a_head_that_knows_nothing_yet_serves_nobody(world: HeadsWorld) -> None:
     world.until(lambda: raw.changes() == [(key(b"k"), b"v")] and raw.of(m.GcsResult))
 
 
-def test_what_a_client_sends_a_follower_wrongly_costs_its_link(world: HeadsWorld) -> None:
+def test_an_invalid_message_to_a_follower_closes_its_link(world: HeadsWorld) -> None:
     _, _, (follower, _) = begin(world)
     for wrong in (m.GcsWatch(("nonsense",)), m.GcsRead(1, "nonsense", cached=True), m.NodeFenced("from a client")):
         raw = Raw(world, follower)
@@ -364,7 +364,7 @@ def test_too_many_questions_that_wait_cost_the_link(world: HeadsWorld, monkeypat
     assert raw.told.closed and status(follower)["held"] == 0
 
 
-def test_held_questions_are_taken_in_order_and_forgotten_with_their_link() -> None:
+def test_deferred_requests_are_taken_in_order_and_forgotten_with_their_link() -> None:
     held: DeferredRequests[str, int] = DeferredRequests()
     for number, (seen, link) in enumerate([(5, "a"), (3, "b"), (5, "b"), (3, "a"), (9, "a")]):
         assert held.add(seen, link, number)

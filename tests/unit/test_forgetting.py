@@ -1,4 +1,4 @@
-"""What scheduling keeps does not grow with the number of classes that there have been: each placement group has one."""
+"""Scheduling state does not grow with the number of past classes, although each placement group has one."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_node_keeps_nothing_of_groups_that_are_gone(forgets: bool) -> None:
     assert (growth(scheduler, group) == 0) is forgets
 
 
-def test_other_nodes_are_told_when_their_last_lease_is_back() -> None:
+def test_other_nodes_are_notified_when_their_last_lease_is_returned() -> None:
     demands = Demands(ClusterView(b"own"), lambda client, class_id: 0)
 
     def group(number: int) -> None:
@@ -74,7 +74,7 @@ def test_other_nodes_are_told_when_their_last_lease_is_back() -> None:
     assert growth(demands, group) == 0
 
 
-def test_an_owner_forgets_idle_classes_and_names_them_anew_when_they_are_used() -> None:
+def test_an_owner_forgets_idle_classes_and_gives_them_new_ids_on_reuse() -> None:
     dispatcher = TaskDispatcher(want_max=64, depth_max=4, pipeline_work_us=4000.0)
     busy, idle = (dispatcher.class_for(name, {"CPU": 1.0}, name) for name in ("busy", "idle"))
     dispatcher.class_for("never used", {}, "f")

@@ -1,4 +1,4 @@
-"""The GCS client: connecting, moving on, and what it says when nobody answers."""
+"""The GCS client: connecting, failover, and its errors when no head answers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_client_connects_when_it_is_first_used(world: World) -> None:
     assert client.connected
 
 
-def test_a_client_tries_all_endpoints_and_says_what_is_wrong_with_each(world: World) -> None:
+def test_a_client_tries_all_endpoints_and_reports_each_failure(world: World) -> None:
     reactor = make_reactor()
     world.reactors.append(reactor)
     client = GcsClient(reactor, [f"unix:{world.path}/x", "nonsense", f"unix:{world.path}/y"], CLIENT)
@@ -47,7 +47,7 @@ def test_a_client_tries_all_endpoints_and_says_what_is_wrong_with_each(world: Wo
     assert client.failures == {}
 
 
-def test_closing_a_client_answers_what_still_waits(world: World) -> None:
+def test_closing_a_client_fails_pending_requests(world: World) -> None:
     world.stop()
     client = world.client()
     events = Events()

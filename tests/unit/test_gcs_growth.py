@@ -1,4 +1,4 @@
-"""What the GCS lets go of: keys of ended jobs and actors, watches that ended, clients that were silent for long."""
+"""The GCS releases the keys of ended jobs and actors, ended watches, and the sessions of long silent clients."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_key_goes_with_the_last_job_that_has_put_it() -> None:
     assert list(gcs.state.store.kv) == [kv_key("ns", b"of nobody")]
 
 
-def test_what_is_put_for_no_job_or_one_that_is_over_is_refused() -> None:
+def test_a_put_for_an_unknown_or_finished_job_is_refused() -> None:
     gcs = Gcs()
     assert gcs.do(export(OTHER, b"k")).code is Code.NOT_FOUND
     gcs.do(c.FinishJob(JOB))
@@ -84,7 +84,7 @@ def test_detached_actors_keep_the_keys_of_their_job_until_the_last_is_dead() -> 
     assert gcs.state.store.kv == {}
 
 
-def test_what_is_kept_for_a_named_actor_goes_with_it() -> None:
+def test_the_keys_of_a_named_actor_are_deleted_with_it() -> None:
     gcs = Gcs()
     for actor_id in (A, B):
         gcs.do(c.JobKvPut(JOB, HANDLES, actor_id, b"facts"))
@@ -103,7 +103,7 @@ def test_a_refused_actors_facts_go_with_the_job() -> None:
     assert gcs.state.store.kv == {}
 
 
-def test_a_deleted_key_is_needed_by_nobody() -> None:
+def test_no_job_uses_a_deleted_key() -> None:
     gcs = Gcs()
     for key in (b"a", b"b1", b"b2"):
         gcs.do(export(JOB, key))
@@ -191,7 +191,7 @@ def forget(world: World, client_id: bytes = CLIENT) -> None:
     world.replica.flush()
 
 
-def test_a_client_that_was_forgotten_goes_on_under_a_new_id(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forgotten_client_continues_under_a_new_id(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "CLIENTS_MAX", 3)
     quiet = world.client()
     told: list[Change] = []

@@ -1,4 +1,4 @@
-"""What the leading head does by itself: dead nodes, actors' starts and stops, ended jobs."""
+"""The leader's own actions: declaring nodes dead, starting and stopping actors, and ending jobs."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_effects_wait_for_a_raylet_that_is_not_connected(world: World) -> None:
     assert {type(message) for message in events.of("other")} == {m.StopActor}
 
 
-def test_a_start_that_was_lost_with_the_link_is_told_again(world: World) -> None:
+def test_a_start_that_was_lost_with_the_link_is_resent(world: World) -> None:
     events = Events()
     raylet(world, events)
     driver = world.client(WORKER)
@@ -101,7 +101,7 @@ def test_a_start_that_was_lost_with_the_link_is_told_again(world: World) -> None
     assert [(type(message), message.incarnation) for message in events.of("other")] == [(m.StartActor, 0)] * 2
 
 
-def test_a_new_leader_carries_on_with_what_was_begun(world: World) -> None:
+def test_a_new_leader_resumes_unfinished_work(world: World) -> None:
     events = Events()
     driver = world.client(WORKER)
     node = world.client(NODE, NODE, events)
@@ -173,7 +173,7 @@ def test_a_node_whose_process_is_gone_is_dead_at_once(world: World) -> None:
     assert record.cause is not None and "refused" in record.cause.reason
 
 
-def test_a_node_whose_link_breaks_but_who_is_there_lives(world: World) -> None:
+def test_a_reachable_node_survives_a_broken_link(world: World) -> None:
     events = Events()
     node = raylet(world, events)
     [link] = [link for link in world.server._links if link.peer.node_id]
@@ -204,7 +204,7 @@ def test_the_actor_of_a_dead_node_starts_on_another(world: World) -> None:
     assert [(start.actor_id, start.incarnation) for start in starts] == [(ACTOR, 1)]
 
 
-def test_the_end_of_a_job_is_told_to_raylets(world: World) -> None:
+def test_raylets_are_notified_when_a_job_ends(world: World) -> None:
     events = Events()
     raylet(world, events)
     driver = world.client(WORKER)
@@ -213,7 +213,7 @@ def test_the_end_of_a_job_is_told_to_raylets(world: World) -> None:
     assert events.of("other") == [m.JobEnded(JOB)]
 
 
-def test_status_names_what_an_actor_waits_for(world: World) -> None:
+def test_status_explains_why_an_actor_waits(world: World) -> None:
     events = Events()
     raylet(world, events)
     driver = world.client(WORKER)

@@ -129,7 +129,7 @@ def test_a_refused_placement_is_thought_over() -> None:
     assert isinstance(start.message, StartActor) and (start.node_id, start.message.actor_id) == (N2, B)
 
 
-def test_actors_are_spread_by_what_they_hold() -> None:
+def test_actors_are_spread_by_their_resource_use() -> None:
     leader = Leader(4, 4)
     ids = [ident(f"x{i}") for i in range(8)]
     for actor_id in ids:
@@ -327,7 +327,7 @@ def test_a_new_leader_carries_on() -> None:
     assert leader.plan() == []
 
 
-def test_a_raylet_that_connects_anew_is_compared_with_the_tables() -> None:
+def test_a_reconnected_raylet_is_compared_with_the_tables() -> None:
     leader = Leader(8)
     placing, alive, lost, killed = (ident(name) for name in ("placing", "alive", "lost", "killed"))
     for actor_id in (placing, alive, lost, killed):
@@ -375,7 +375,7 @@ def test_a_finished_job_is_ended_on_each_live_node_once() -> None:
 # --- suspect, avoided and lost nodes ----------------------------------------------------------------------------------
 
 
-def test_a_silent_node_gets_nothing_new_and_keeps_what_it_has() -> None:
+def test_a_silent_node_gets_no_new_actors_and_keeps_its_own() -> None:
     leader = Leader(1, 1)
     placement = leader.actors.placement
     placement.hold(b"kept", N1, {"CPU": UNITS})

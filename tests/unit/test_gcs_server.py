@@ -1,4 +1,4 @@
-"""What GCS clients get for commands and reads: once, durable first, and never somebody else's fault."""
+"""GCS commands and reads: executed once, durable before the reply, and isolated from other clients' errors."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_persist_before_reply_and_one_sync_for_a_batch(world: World, monkeypatch
     assert names == ["sync", "GcsChanges"] + ["GcsResult"] * 5
 
 
-def test_what_a_full_disk_refuses_is_repeated_for_a_while(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_refused_by_a_full_disk_is_retried_for_a_while(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     client = world.client()
     tries: list[int] = []
 
@@ -160,7 +160,7 @@ def test_a_full_disk_is_an_answer_in_the_end(world: World, monkeypatch: pytest.M
     assert world.run(client, put(b"k")).value == 1
 
 
-def test_a_fault_in_the_replica_leaves_nobody_waiting(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fault_in_the_replica_fails_all_pending_requests(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     client = world.client()
     assert world.run(client, put(b"before")).ok
     results: list[Result] = []
@@ -175,7 +175,7 @@ def test_a_fault_in_the_replica_leaves_nobody_waiting(world: World, monkeypatch:
     assert [result.code for result in results] == [Code.OK]
 
 
-def test_what_is_not_a_command_is_refused_as_an_answer(world: World) -> None:
+def test_an_invalid_command_gets_an_error_reply(world: World) -> None:
     raw = RawClient(world)
     raw.send(m.GcsCommand(1, 1), b"\x01\xc1 garbage")
     [(answer, _)] = raw.received()
@@ -193,7 +193,7 @@ def test_what_is_not_a_command_is_refused_as_an_answer(world: World) -> None:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_what_a_client_sends_wrong_costs_its_own_link(world: World, message: m.Message) -> None:
+def test_an_invalid_message_closes_only_its_own_link(world: World, message: m.Message) -> None:
     good = world.client(b"good")
     assert world.run(good, put(b"k")).ok
     bad = RawClient(world)

@@ -1,4 +1,4 @@
-"""The GCS state machine: commands, nodes, jobs, key-value, and the life of actors through all failures."""
+"""The GCS state machine: commands, nodes, jobs, key-value, and the actor lifecycle under all failures."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_a_dead_node_is_fenced_until_it_comes_with_a_higher_incarnation() -> Non
     assert gcs.do(c.MarkNodeDead(ident("who"), 1, CAUSE)).code is Code.NOT_FOUND
 
 
-def test_a_node_that_is_drained_lives_and_gets_nothing_new() -> None:
+def test_a_draining_node_stays_alive_and_gets_no_new_work() -> None:
     gcs = Gcs()
     gcs.register(A)
     assert gcs.do(c.DrainNode(N2, 1, "maintenance")).ok
@@ -137,7 +137,7 @@ def test_heads_are_drained_while_the_others_are_a_majority() -> None:
     assert gcs.do(c.DrainNode(N2, 1, "", heads)).ok
 
 
-def test_actors_outlive_the_node_of_an_owner_that_has_an_heir() -> None:
+def test_actors_outlive_the_node_of_an_owner_that_has_a_successor() -> None:
     gcs = Gcs(3)
     worker = ident("w")
     gcs.register(A, owner=worker, node=N2)
@@ -167,7 +167,7 @@ def test_actors_of_a_drained_node_begin_again_for_nothing() -> None:
     assert gcs.do(c.ActorMoved(A, 0, CAUSE)).code is Code.STALE_INCARNATION
 
 
-def test_a_nodes_death_restarts_its_actors_and_ends_what_its_workers_owned() -> None:
+def test_a_nodes_death_restarts_its_actors_and_ends_those_its_workers_owned() -> None:
     gcs = Gcs(3)
     gcs.register(A, max_restarts=1)
     worker = gcs.alive(A, N2)
@@ -249,7 +249,7 @@ def test_job_ids_are_one_drivers() -> None:
     assert gcs.do(c.AddJob(JOB, DRIVER, 7, N1, "main.py", "ns")).code is Code.ENDED
 
 
-def test_a_finished_job_ends_all_but_detached_actors_and_what_they_own() -> None:
+def test_a_finished_job_ends_all_but_detached_actors_and_their_children() -> None:
     gcs = Gcs()
     gcs.register(A)
     gcs.alive(A, N1)
@@ -318,7 +318,7 @@ def test_the_transition_table_is_closed() -> None:
     assert all((state, ActorEvent.END) in TRANSITIONS for state in set(ActorState) - {ActorState.DEAD})
 
 
-def test_an_actors_life_with_restarts() -> None:
+def test_the_actor_lifecycle_with_restarts() -> None:
     gcs = Gcs()
     assert gcs.register(max_restarts=2).value == A
     for restart in (1, 2):
@@ -487,7 +487,7 @@ def test_a_long_chain_of_owners_falls_with_the_first() -> None:
     assert all(len(each.cause.reason) < 200 for each in dead if each.cause is not None)
 
 
-def test_what_a_dead_worker_or_node_says_does_not_count() -> None:
+def test_reports_from_a_dead_worker_or_node_are_ignored() -> None:
     gcs = Gcs()
     gcs.register(max_restarts=1)
     gcs.do(c.ActorPlacing(A, 0, N2))

@@ -1,4 +1,4 @@
-"""Watches: how it is, then each change; resumed after a cut; bounded for those who do not read."""
+"""Watches: the current state, then each change; resumed after a broken link; bounded for slow readers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def values(changes: list[Change]) -> list[tuple[bytes, bytes | None]]:
     return [(change.key[3:], None if change.record is None else change.record.value) for change in changes]  # type: ignore[union-attr]
 
 
-def test_a_watch_tells_how_it_is_and_then_each_change(world: World) -> None:
+def test_a_watch_delivers_the_current_state_and_then_each_change(world: World) -> None:
     watcher, writer = world.client(b"watcher"), world.client(b"writer")
     world.run(writer, put(b"a", b"1"))
     changes: list[Change] = []
@@ -40,7 +40,7 @@ def test_a_watch_tells_how_it_is_and_then_each_change(world: World) -> None:
     assert values(changes) == [(b"a", b"1"), (b"a", b"2"), (b"a", None)]
 
 
-def test_a_watch_of_keys_hears_of_these_alone_and_keys_can_be_added(world: World) -> None:
+def test_a_watch_of_keys_gets_only_their_changes_and_keys_can_be_added(world: World) -> None:
     watcher, writer = world.client(b"watcher"), world.client(b"writer")
     world.run(writer, put(b"b", b"1"))
     changes: list[Change] = []
@@ -124,7 +124,7 @@ def test_after_compaction_a_watch_resumes_with_a_snapshot(
     assert values(changes)[-1] == (b"kept", b"after")
 
 
-def test_two_watches_in_one_client_hear_the_same(world: World) -> None:
+def test_two_watches_in_one_client_get_the_same_changes(world: World) -> None:
     client = world.client()
     one: list[Change] = []
     two: list[Change] = []
@@ -155,7 +155,7 @@ def test_a_watcher_that_does_not_read_is_bounded_and_misses_only_states_in_betwe
     watcher.close()
 
 
-def test_a_callback_that_raises_costs_nobody_anything(world: World) -> None:
+def test_a_raising_callback_affects_no_other(world: World) -> None:
     client = world.client()
     events = Events()
 

@@ -31,7 +31,7 @@ def test_values_are_the_same(value: Any) -> None:
     assert pickle.dumps(got) == pickle.dumps(value)
 
 
-def test_damaged_values_are_told() -> None:
+def test_damaged_values_are_reported() -> None:
     data = serialize(list(range(100_000))).to_bytes()
     with pytest.raises(SerializationError, match="can't be read back"):
         deserialize(data[:-10_000], load=loads_gently)

@@ -1,4 +1,4 @@
-"""The leader's manager of placement groups: two phases, retries, changes of leader, room shared with actors."""
+"""The placement group manager: two phases, retries, leader changes, and resources shared with actors."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_all_bundles_of_a_node_are_asked_for_at_once() -> None:
     assert leader.plan() == [ToNode(N1, PrepareBundles(G, 0, {0: {"CPU": 1.0}, 1: {"CPU": 2.0}}))]
 
 
-def test_a_new_leader_goes_on_where_the_last_one_was() -> None:
+def test_a_new_leader_resumes_the_work_of_the_last_one() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.plan()
@@ -66,7 +66,7 @@ def test_a_new_leader_goes_on_where_the_last_one_was() -> None:
     assert leader.plan() == [] and leader.actors.placement.used(N1) == {}
 
 
-def test_a_node_that_connects_is_told_again() -> None:
+def test_requests_are_resent_to_a_node_that_connects() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.plan()
@@ -75,7 +75,7 @@ def test_a_node_that_connects_is_told_again() -> None:
     assert leader.plan() == []
 
 
-def test_what_a_node_holds_and_should_not_is_given_back_and_what_it_lacks_it_says_itself() -> None:
+def test_a_node_releases_stale_bundles_and_reports_missing_ones_itself() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.answer(leader.plan())
@@ -95,7 +95,7 @@ def test_what_a_node_holds_and_should_not_is_given_back_and_what_it_lacks_it_say
     assert sorted(kinds(leader.plan())) == [("ReturnBundles", N1), ("ReturnBundles", N2)]
 
 
-def test_what_was_prepared_and_is_not_reported_is_asked_for_in_the_same_attempt() -> None:
+def test_an_unreported_prepared_bundle_is_requested_in_the_same_attempt() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.plan()
@@ -106,7 +106,7 @@ def test_what_was_prepared_and_is_not_reported_is_asked_for_in_the_same_attempt(
     assert leader.plan() == []
 
 
-def test_what_is_being_prepared_may_not_be_there_yet() -> None:
+def test_a_bundle_that_is_being_prepared_may_be_unreported() -> None:
     leader = Leader(2)
     leader.create(G, 1)
     leader.plan()
@@ -115,7 +115,7 @@ def test_what_is_being_prepared_may_not_be_there_yet() -> None:
     assert leader.group().state is GroupState.PREPARING and leader.plan() == []
 
 
-def test_a_node_that_has_dropped_what_it_was_asked_is_asked_again_when_it_reports() -> None:
+def test_a_dropped_request_is_resent_when_the_node_reports() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.answer(leader.plan())
@@ -126,7 +126,7 @@ def test_a_node_that_has_dropped_what_it_was_asked_is_asked_again_when_it_report
     assert kinds(leader.plan()) == [("ReturnBundles", N1)]
 
 
-def test_nothing_is_placed_before_the_last_attempt_is_given_back() -> None:
+def test_nothing_is_placed_before_the_last_attempt_is_released() -> None:
     leader = Leader(2, 2)
     leader.create(G, 1, 1)
     leader.plan()
@@ -182,7 +182,7 @@ def test_actors_are_placed_in_committed_bundles() -> None:
     assert start.node_id == leader.group().bundles[0].node_id
 
 
-def test_what_no_nodes_could_hold_is_written_down_after_a_while_and_goes_on_waiting() -> None:
+def test_an_infeasible_group_is_recorded_after_a_while_and_keeps_waiting() -> None:
     leader = Leader(2)
     leader.create(G, 4)
     assert leader.plan() == [] and leader.group().missing == ""
@@ -196,7 +196,7 @@ def test_what_no_nodes_could_hold_is_written_down_after_a_while_and_goes_on_wait
     assert leader.group().missing == ""
 
 
-def test_what_fits_again_but_is_full_does_not_say_that_it_can_not_be() -> None:
+def test_a_group_that_is_feasible_again_is_not_reported_as_infeasible() -> None:
     leader = Leader(2)
     leader.create(G, 4)
     leader.plan()
@@ -227,7 +227,7 @@ def test_a_refused_placing_is_thought_over() -> None:
     assert kinds(leader.plan()) == [("PrepareBundles", other)]
 
 
-def test_what_is_proposed_stays_held_whatever_else_is_written_meanwhile() -> None:
+def test_proposed_resources_stay_held_during_other_writes() -> None:
     leader = Leader(2)
     leader.create(G, 2)
     (submit,) = leader.groups.plan(leader.state, leader.now_ms)
@@ -254,7 +254,7 @@ class Looks:
 
 
 @pytest.mark.parametrize("cpu", [1.0, 1_000.0])
-def test_few_of_many_different_groups_are_looked_at_in_one_plan(monkeypatch: pytest.MonkeyPatch, cpu: float) -> None:
+def test_one_plan_examines_few_of_many_different_groups(monkeypatch: pytest.MonkeyPatch, cpu: float) -> None:
     """Whether there is room for them or not, and however often something happens."""
     monkeypatch.setattr(group_manager, "SEARCH_COST_MAX", 10)
     looks = Looks(monkeypatch)
@@ -278,7 +278,7 @@ def test_few_of_many_different_groups_are_looked_at_in_one_plan(monkeypatch: pyt
     assert looks.groups[:20] == names  # in turn, though there was something new each time
 
 
-def test_a_large_group_holds_nobody_else_up() -> None:
+def test_a_large_group_does_not_block_others() -> None:
     leader = Leader(2, 2)
     leader.create(G, 2, 2, 2)
     leader.create(H, 1, 1)
@@ -289,7 +289,7 @@ def test_a_large_group_holds_nobody_else_up() -> None:
     assert actor.node_id and "no way was found" in leader.groups.pending_reason(G)
 
 
-def test_nothing_is_looked_at_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_search_runs_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = Looks(monkeypatch)
     leader = Leader(1)
     for number in range(50):
@@ -353,7 +353,7 @@ def test_an_actor_ends_with_its_group_and_does_not_wait_for_one_that_is_too_smal
     assert "the most that any of 1 live nodes has is 1" in said[ident("b")]
 
 
-def test_equal_groups_are_looked_at_once() -> None:
+def test_equal_groups_share_one_search() -> None:
     leader = Leader(1)
     for number in range(100):
         leader.create(ident(f"g{number}"), 2.0)

@@ -1,4 +1,4 @@
-"""Placement groups between a GCS and raylets over real sockets: what is asked, answered, reported, and looked up."""
+"""Placement group messages between a GCS and raylets, over real sockets: requests, replies, reports and lookups."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_name_leads_to_the_group_and_not_to_an_actor(world: World) -> None:
     assert [record and record.group_id for record in found] == [GROUP, None, None]
 
 
-def test_a_head_that_starts_again_asks_again_and_hears_what_is_held(world: World) -> None:
+def test_a_restarted_head_resends_requests_and_learns_the_held_bundles(world: World) -> None:
     client, events = started(world)
     assert world.run(client, c.BundlesPrepared(GROUP, 0, NODE)).ok
     events.clear()
@@ -84,7 +84,7 @@ def test_a_head_that_starts_again_asks_again_and_hears_what_is_held(world: World
     assert world.server.status()["pending_placement_groups"][GROUP.hex()].startswith("waits until nodes have reserved")
 
 
-def test_who_is_no_raylet_holds_nothing(world: World) -> None:
+def test_only_a_raylet_can_report_bundles(world: World) -> None:
     started(world)
     other = world.client(b"o" * 16)
     assert world.run(other, c.KvPut("ns", b"k", b"v")).ok

@@ -1,4 +1,4 @@
-"""Where bundles go: the four strategies, beside what is held, and why they find no room."""
+"""Bundle placement: the four strategies, existing holds, and the reasons why a group does not fit."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def test_a_few_bundles_are_placed_if_there_is_any_way(strategy: Strategy) -> Non
 
 @pytest.mark.parametrize("strategy", [Strategy.PACK, Strategy.SPREAD])
 @pytest.mark.parametrize("size", [1.0, 2.0, 3.0, 5.0])
-def test_equal_bundles_are_placed_if_there_is_room(strategy: Strategy, size: float) -> None:
+def test_equal_bundles_are_placed_if_they_fit(strategy: Strategy, size: float) -> None:
     nodes = cpus(*(float(1 + number % 9) for number in range(40)))
     most = sum(int(each["CPU"] // size) for each in nodes)
     assert chosen(cluster(*nodes), group(strategy, *cpus(*[size] * most))) is not None
@@ -210,14 +210,14 @@ def test_no_node_is_given_away_twice(strategy: Strategy) -> None:
     assert placed > 20
 
 
-def test_what_is_scarce_comes_first() -> None:
+def test_scarce_resources_are_placed_first() -> None:
     placement = cluster({"CPU": 8}, {"CPU": 8, "GPU": 1})
     for strategy in (Strategy.PACK, Strategy.SPREAD):
         wanted = group(strategy, {"CPU": 8}, {"CPU": 4, "GPU": 1}, {"CPU": 4})
         assert chosen(placement, wanted) == [0, 1, 1]
 
 
-def test_what_is_reported_free_is_preferred_and_what_is_busy_is_taken_if_it_must() -> None:
+def test_nodes_reported_free_are_preferred_over_busy_ones() -> None:
     placement = cluster(*cpus(2, 2))
     placement.report(node(0), {"CPU": 0})
     assert chosen(placement, group(Strategy.PACK, *cpus(1, 1))) == [1, 1]
@@ -225,7 +225,7 @@ def test_what_is_reported_free_is_preferred_and_what_is_busy_is_taken_if_it_must
     assert sorted(chosen(placement, group(Strategy.PACK, *cpus(1, 1, 1))) or ()) == [0, 1, 1]
 
 
-def test_the_same_picture_gives_the_same_choice() -> None:
+def test_the_same_view_gives_the_same_choice() -> None:
     nodes = [{"CPU": 4.0} for _ in range(20)]
     forward, backward = Placement(), Placement()
     for number in range(20):
@@ -236,7 +236,7 @@ def test_the_same_picture_gives_the_same_choice() -> None:
         assert choose_nodes(forward, wanted) == choose_nodes(backward, wanted)
 
 
-def test_what_could_never_be_held_is_said() -> None:
+def test_an_infeasible_group_is_explained() -> None:
     placement = cluster({"CPU": 4, "GPU": 1}, {"CPU": 4})
     assert missing(placement, group(Strategy.PACK, {"CPU": 1}, {"GPU": 2})) == (
         "bundle 1 needs 2 GPU on one node; the most that any of 2 live nodes has is 1 GPU"
@@ -255,7 +255,7 @@ def test_what_could_never_be_held_is_said() -> None:
     )
 
 
-def test_a_large_cluster_is_not_looked_through_for_each_bundle(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_cluster_is_not_scanned_for_each_bundle(monkeypatch: pytest.MonkeyPatch) -> None:
     """Looks at nodes are counted, not timed: 1,000 nodes and 100 equal bundles."""
     from ftray.gcs.state import group_placement
 
@@ -294,7 +294,7 @@ def test_an_actor_without_cpu_goes_to_a_node_that_has_some() -> None:
     assert heads.choose(to_units({"disk": 1}), b"") == node(0)
 
 
-def test_actors_go_where_a_bundle_offers_what_they_ask_for() -> None:
+def test_actors_go_to_the_bundle_that_offers_their_resources() -> None:
     placement = cluster(*cpus(4, 4))
     asked = to_units({"CPU_group_0_aa": 1.0})
     assert placement.choose(asked, b"") is None and placement.missing(asked)

@@ -1,4 +1,4 @@
-"""Placement groups in the GCS state: each transition, what is refused, and what ends them."""
+"""Placement groups in the GCS state: each transition, refused commands, and removal."""
 
 from __future__ import annotations
 
@@ -249,7 +249,7 @@ def test_a_node_that_is_started_again_has_lost_its_bundles(gcs: Groups) -> None:
 # --- the end ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_removed_group_is_given_back_and_its_name_is_free(gcs: Groups) -> None:
+def test_a_removed_group_is_released_and_its_name_is_free(gcs: Groups) -> None:
     gcs.make(name="train", namespace="ns")
     named = gcs.state.named_group("ns", "train")
     assert named is not None and named.group_id == G
@@ -317,7 +317,7 @@ def test_a_group_outlives_restarts_of_the_actor_that_made_it(gcs: Groups) -> Non
     assert group.cause is not None and "which made it, died" in group.cause.reason
 
 
-def test_a_group_outlives_what_made_it_while_its_job_runs(gcs: Groups) -> None:
+def test_a_group_outlives_its_creator_while_its_job_runs(gcs: Groups) -> None:
     """The worker of a task, which may be ended when it has nothing to do, its node, and an actor."""
     gcs.make(G, ident("worker"), node=N3)
     gcs.register(A, DRIVER)
@@ -351,7 +351,7 @@ def test_a_group_of_an_actor_belongs_to_its_job(gcs: Groups) -> None:
         ({"name": "x" * 2000}, "more than"),
     ],
 )
-def test_what_makes_no_sense_is_refused(gcs: Groups, more: dict[str, Any], text: str) -> None:
+def test_invalid_commands_are_refused(gcs: Groups, more: dict[str, Any], text: str) -> None:
     result = gcs.create(**more)
     assert result.code is Code.INVALID and text in result.message
 
@@ -389,7 +389,7 @@ def test_an_id_belongs_to_one_group(gcs: Groups) -> None:
 # --- the table --------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_missing_is_kept_until_it_is_placed(gcs: Groups) -> None:
+def test_missing_resources_are_recorded_until_the_group_is_placed(gcs: Groups) -> None:
     gcs.create()
     assert gcs.do(c.GroupInfeasible(G, 0, "4 GPU")).ok
     assert gcs.group().missing == "4 GPU"
@@ -413,7 +413,7 @@ def test_removed_groups_are_kept_up_to_a_limit(gcs: Groups, monkeypatch: pytest.
     assert list(gcs.state.store.placement_groups) == [G, ident("x2")]
 
 
-def test_what_is_kept_of_removed_groups_is_small(gcs: Groups) -> None:
+def test_the_records_of_removed_groups_are_small(gcs: Groups) -> None:
     gcs.create(G, bundles=groups.REMOVED_BUNDLES_MAX + 1)
     gcs.create(H, bundles=groups.REMOVED_BUNDLES_MAX)
     gcs.do(c.GroupPlacing(G, 0, dict.fromkeys(range(groups.REMOVED_BUNDLES_MAX + 1), N1)))

@@ -1,4 +1,4 @@
-"""What a node tells those who want to connect to a process that is not there."""
+"""A node's reply to a connection for a process that is not running."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ftray.wire.reactor import Link
 
 
 @pytest.mark.parametrize("awaits_successor", [False, True])
-def test_who_asks_for_a_process_whose_heir_is_coming_is_not_told_that_it_is_gone(
+def test_a_process_with_a_pending_successor_is_not_reported_as_gone(
     awaits_successor: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install_clock(monkeypatch)

@@ -1,4 +1,4 @@
-"""A client's way to the heads: who is asked, when the link changes, and what must not get lost or doubled meanwhile.
+"""A client's links to the heads: leader search, link changes, and requests that are neither lost nor duplicated.
 
 Heads here say what the test has them say, over real sockets.
 """
@@ -166,7 +166,7 @@ def test_a_head_that_never_leads_is_not_waited_for(play: Play) -> None:
     assert set(named.links) == set(named.closed) and set(first.links) == set(first.closed)
 
 
-def test_a_command_that_is_refused_under_way_goes_to_the_next_head_with_its_number(play: Play) -> None:
+def test_a_refused_command_goes_to_the_next_head_with_its_number(play: Play) -> None:
     first, second, _ = play.heads
     first.role, second.role = play.leads(0), play.leads(1)
     results: list[Result] = []
@@ -216,7 +216,7 @@ def test_a_watch_goes_over_to_another_head_without_a_gap_and_without_the_past(pl
     assert set(first.closed) == set(first.links)
 
 
-def test_what_was_deleted_between_two_heads_is_told(play: Play) -> None:
+def test_a_deletion_during_failover_is_delivered(play: Play) -> None:
     first, second, _ = play.heads
     first.role, second.role = play.leads(0), play.leads(1)
     events: list[tuple[bytes, bytes | None]] = []
@@ -292,7 +292,7 @@ def thaw(head: Scripted, role: m.Message) -> None:
     head.awake, head.role = True, role
 
 
-def test_who_was_silent_before_another_head_led_is_asked_at_once_when_it_leads(play: Play) -> None:
+def test_a_head_that_was_silent_is_tried_at_once_when_it_becomes_leader(play: Play) -> None:
     first, second, third = play.heads
     first.role, third.role = play.leads(0), play.follows(0)
     second.role = GcsHeads((second.endpoint, third.endpoint, first.endpoint))  # the third is the next to be asked
@@ -335,7 +335,7 @@ def test_a_large_answer_in_transit_is_not_silence(play: Play) -> None:
     assert len(first.links) == 1 and not second.links
 
 
-def test_a_client_without_a_link_hears_of_new_heads(play: Play) -> None:
+def test_a_client_without_a_link_learns_of_new_heads(play: Play) -> None:
     """All heads may be replaced while it has nothing to ask."""
     old, second, new = play.heads
     client = GcsClient(play.reactors[-1], [old.endpoint], b"idle")
@@ -367,7 +367,7 @@ def test_nothing_is_left_of_a_client_that_was_closed(play: Play) -> None:
     assert play.reactors[-1].links == {}
 
 
-def test_many_rounds_in_vain_become_rarer(play: Play) -> None:
+def test_failed_search_rounds_back_off(play: Play) -> None:
     for head in play.heads:
         head.reactor.close()
     del play.reactors[:3]

@@ -1,4 +1,4 @@
-"""What heads answer to `ftray heads`, over real sockets, and what the command makes of it."""
+"""The heads' replies to `ftray heads` over real sockets, and the command's output."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def ask(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> Any:
     return message.error or json.loads(payload)
 
 
-def test_a_head_tells_what_it_is_doing_before_there_is_a_cluster(world: HeadsWorld) -> None:
+def test_a_head_reports_its_status_before_the_cluster_forms(world: HeadsWorld) -> None:
     world.heads[0].start(world.endpoints)
     status = ask(world, world.heads[0], "heads")
     assert (status["role"], status["members"], status["heads"]) == ("forming", [], world.endpoints)
@@ -132,7 +132,7 @@ def test_heads_that_are_down_or_frozen_are_listed_as_away(
     assert answer["heads"][1]["lag"] is None
 
 
-def test_lag_is_how_much_of_what_is_committed_a_head_has_not_applied(
+def test_lag_counts_committed_entries_that_a_head_has_not_applied(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     late = status("follower", "b", last_index=9, commit_index=8, applied_index=7)
@@ -160,7 +160,7 @@ def test_another_disk_at_an_address_is_not_the_member(monkeypatch: pytest.Monkey
     assert rows[1]["role"] == "away" and "another replica" in rows[1]["why"]
 
 
-def test_a_head_that_waits_is_told_to_whom_it_may_be_added(
+def test_a_waiting_head_learns_the_leader_that_can_add_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     guests = [{"replica": "d" * 32, "endpoint": "tcp:d:1"}, {"replica": "e" * 32, "endpoint": "tcp:c:1"}]
@@ -201,9 +201,7 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
     ],
     ids=["alone", "one of several", "not added yet"],
 )
-def test_a_head_that_was_started_says_what_it_is(
-    more: dict[str, Any], said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_started_head_reports_its_role(more: dict[str, Any], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     answer = {
         "head": True, "new_cluster": False, "waits_as": "", "node_id": "ab" * 16, "pid": 7, "address": "a:1",
         "session_root": "/r", "token_file": "/r/t", "session_dir": "/r/s",
@@ -217,13 +215,13 @@ def test_the_leader_is_that_of_the_latest_term(monkeypatch: pytest.MonkeyPatch) 
     assert asked(answers, monkeypatch).leader() == "tcp:b:1"
 
 
-def test_nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_head_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(Failure, match="a:1: refused") as raised:
         asked({"a": ConnectionRefusedError(111, "refused")}, monkeypatch).statuses()
     assert raised.value.exit_code == NOT_FOUND
 
 
-def test_a_transfer_tells_who_leads_or_why_not(
+def test_a_transfer_reports_the_new_leader_or_the_failure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     heads = asked({"a": status("leader", "a"), "b": status("follower", "b"), "c": status("follower", "c")}, monkeypatch)

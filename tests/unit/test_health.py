@@ -94,7 +94,7 @@ def test_a_refusal_after_a_closed_connection_is_proof_also_for_a_protected_node(
     assert watch.run(100, DRIVER) == {DRIVER} and "process is gone" in watch.deaths[DRIVER]
 
 
-def test_a_refusal_is_no_proof_if_the_node_was_heard_since_the_probe_began(watch):
+def test_a_refusal_is_no_proof_after_a_heartbeat_during_the_probe(watch):
     (probe,) = watch.health.on_closed(A, watch.now_ms)
     watch.run(100)
     watch.health.on_probe(probe, Found.REFUSED)
@@ -153,7 +153,7 @@ def test_most_nodes_can_still_die_together(watch):
     assert watch.run(60_000, A, B, C) == {A, B, C}
 
 
-def test_a_refused_declaration_is_made_again(watch):
+def test_a_refused_declaration_is_retried(watch):
     watch.close(A, Found.REFUSED)
     (first,) = watch.health.plan(watch.now_ms)
     assert watch.health.plan(watch.now_ms) == []

@@ -1,4 +1,4 @@
-"""What heads do that have nothing to do: exact counts in virtual time, so that it can't creep up."""
+"""The cost of idle heads, counted exactly in virtual time so that it can't creep up."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_a_leader_that_falls_silent_is_noticed_as_soon_as_ever(cluster: Cluster)
     assert 150.0 <= cluster.world.sim.now_ms - froze_ms <= 500.0
 
 
-def test_a_leader_that_hears_nobody_steps_down(cluster: Cluster) -> None:
+def test_a_leader_without_replies_steps_down(cluster: Cluster) -> None:
     """Signs of life without a turn do not outlast the majority."""
     leader = cluster.until_led()
     cluster.rest(2)
@@ -107,7 +107,7 @@ def test_a_leader_that_hears_nobody_steps_down(cluster: Cluster) -> None:
     assert cluster.world._run(600.0, lambda: not leader.leads)
 
 
-def test_only_what_is_known_already_takes_the_short_way(cluster: Cluster) -> None:
+def test_only_redundant_messages_take_the_fast_path(cluster: Cluster) -> None:
     leader = cluster.until_led()
     cluster.rest(1)
     replica, engine = leader.replica, leader.engine
@@ -143,7 +143,7 @@ def test_only_what_is_known_already_takes_the_short_way(cluster: Cluster) -> Non
         assert replica._idle.answer(known, news) is None, news
 
 
-def test_nothing_overtakes_what_waits_for_a_turn_or_for_the_disk(cluster: Cluster) -> None:
+def test_the_fast_path_never_overtakes_pending_work_or_a_sync(cluster: Cluster) -> None:
     leader = cluster.until_led()
     cluster.rest(1)
     replica, engine = leader.replica, leader.engine

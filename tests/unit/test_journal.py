@@ -1,4 +1,4 @@
-"""The journal: what is synced comes back, what was cut short is cut off, what is damaged is refused."""
+"""The journal: synced records are replayed, torn writes are truncated, and damage is refused."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def path(tmp_path: Path) -> Path:
 # --- reading and writing ----------------------------------------------------------------------------------------------
 
 
-def test_what_is_synced_comes_back(path: Path) -> None:
+def test_synced_records_are_replayed(path: Path) -> None:
     first, second = [entry(1), entry(2, b""), Record(META, 3, 0, b"vote")], [entry(3, bytes(3 << 20))]
     write(path, first, second)
     assert read(path) == (first + second, "")
@@ -76,7 +76,7 @@ def test_what_is_synced_comes_back(path: Path) -> None:
     assert read(path)[0] == first + second + [entry(4)]
 
 
-def test_what_is_not_synced_is_not_there(path: Path) -> None:
+def test_unsynced_records_are_not_replayed(path: Path) -> None:
     journal = Journal.open(path, CLUSTER)
     assert list(journal.replay()) == []
     journal.sync()
@@ -132,7 +132,7 @@ def test_use_out_of_order_is_an_error(path: Path) -> None:
         Journal.open(path, b"short")
 
 
-def test_a_record_that_is_too_long_spoils_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_oversized_record_damages_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_format, "RECORD_BYTES_MAX", 10)
     journal = Journal.open(path, CLUSTER)
     list(journal.replay())

@@ -1,4 +1,4 @@
-"""Names that Python looks up late, or never, keep no function from being called elsewhere."""
+"""Names that Python resolves late, or never, do not prevent a function from running remotely."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def copy_of(value: Any) -> Any:
     return deserialize(serialize(value).to_bytes())
 
 
-def test_references_to_what_is_defined_later_travel_as_text() -> None:
+def test_forward_references_travel_as_text() -> None:
     ref = typing.ForwardRef("Later", module=__name__, is_class=True)
     back = copy_of(ref)
     assert back == ref
@@ -101,7 +101,7 @@ def test_a_function_travels_with_its_annotations_as_text(unreadable: FunctionTyp
     assert unreadable.__annotations__ == {"a": "Any", "b": "Any", "return": "Any"}, "the user's own was changed"
 
 
-def test_what_fails_for_another_reason_fails_as_before() -> None:
+def test_unrelated_errors_still_raise() -> None:
     held = sys._getframe()
     with pytest.raises(Exception, match="frame"):
         copy_of(lambda: held)
@@ -131,7 +131,7 @@ def test_names_that_only_type_checkers_know(program: Any) -> None:
     assert RuntimeEnv(worker_process_setup_hook=program.hook)
 
 
-def test_what_a_lazy_import_imports_takes_its_place() -> None:
+def test_a_lazy_import_is_replaced_by_its_target() -> None:
     rebuild, arguments = deferred_names._reduce_lazy_import(types.SimpleNamespace(resolve=lambda: math))
     assert rebuild(*arguments) is math
 

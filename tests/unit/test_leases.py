@@ -1,4 +1,4 @@
-"""The lease scheduler: demand, turns, lending of CPU, actors, infeasible demand, and what is asked back."""
+"""The lease scheduler: demand, fair order, CPU release, actors, infeasible demand, and reclaims."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_max_grants_bounds_a_dispatch() -> None:
     assert len(grants(scheduler, max_grants=3)) == 1
 
 
-def test_a_lease_that_ends_is_granted_anew_while_it_is_wanted() -> None:
+def test_an_ended_lease_is_granted_again_while_demand_remains() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 1, CPU)
     [first] = grants(scheduler)
@@ -83,7 +83,7 @@ def test_turns_go_round_clients_then_classes() -> None:
         assert [class_id for who, class_id in order if who == client] == [1, 2, 1, 2]
 
 
-def test_a_newcomer_queues_behind_those_who_wait() -> None:
+def test_a_newcomer_queues_behind_waiting_clients() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 1, CPU)
     [held] = grants(scheduler)
@@ -94,7 +94,7 @@ def test_a_newcomer_queues_behind_those_who_wait() -> None:
     assert [grant.client for grant in grants(scheduler)] == [b"b"]
 
 
-def test_a_client_with_nothing_comes_before_those_who_want_more() -> None:
+def test_a_client_without_leases_precedes_those_that_want_more() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
     scheduler.set_demand(b"driver", 1, 100, CPU)
     [parent, _] = grants(scheduler)
@@ -119,7 +119,7 @@ def test_a_client_that_lost_its_last_lease_comes_first_again() -> None:
     assert [grant.client for grant in grants(scheduler)] == [b"b"]
 
 
-def test_what_does_not_fit_does_not_hold_up_what_does() -> None:
+def test_a_request_that_does_not_fit_blocks_no_other() -> None:
     scheduler = LeaseScheduler({"CPU": 2, "GPU": 1})
     scheduler.set_demand(b"a", 1, 2, {"GPU": 1})
     scheduler.set_demand(b"b", 1, 2, CPU)
@@ -362,7 +362,7 @@ def test_shares_become_equal() -> None:
     assert all(reclaim.lease_id is None for reclaim in scheduler.reclaims(20_000))
 
 
-def test_a_class_makes_room_for_another_of_its_own_client() -> None:
+def test_a_class_yields_to_another_class_of_its_client() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
     scheduler.set_demand(b"a", 1, 100, CPU)
     [first, _] = grants(scheduler)
@@ -461,7 +461,7 @@ def test_no_reservation_against_actors() -> None:
         assert len(others) == 3
 
 
-def test_work_per_event_does_not_grow_with_those_who_wait() -> None:
+def test_work_per_event_does_not_grow_with_the_number_of_waiters() -> None:
     def visits(clients: int) -> int:
         scheduler = LeaseScheduler({"CPU": 1})
         for number in range(clients):

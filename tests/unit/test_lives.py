@@ -1,4 +1,4 @@
-"""Who is taken for dead, and what is told again on a new connection."""
+"""Failure detection for peer processes, and the messages resent on a new connection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_lost_connection_is_no_death() -> None:
     assert set(lives.take_effects()) == {TryAgain(A)} and not lives.dead
 
 
-def test_who_has_lost_a_connection_tries_again_though_another_one_opens_before_the_node_has_answered() -> None:
+def test_a_lost_connection_is_retried_even_if_another_opens_before_the_node_answers() -> None:
     lives = Lives()
     lives.lost(A, AT, "closed by the peer")
     lives.found(A)
@@ -39,7 +39,7 @@ def test_who_has_lost_a_connection_tries_again_though_another_one_opens_before_t
     assert lives.take_effects() == [AskNode(A, AT), TryAgain(A)]
 
 
-def test_the_node_of_an_heir_is_asked_in_place_of_one_that_has_ended() -> None:
+def test_the_successors_node_is_asked_in_place_of_one_that_has_ended() -> None:
     lives = Lives()
     lives.lost(A, AT, "closed by the peer")
     for _ in range(2):
@@ -47,7 +47,7 @@ def test_the_node_of_an_heir_is_asked_in_place_of_one_that_has_ended() -> None:
     assert lives.take_effects() == [AskNode(A, AT), AskNode(A, "unix:/heir")]
 
 
-def test_the_node_knows_who_is_dead() -> None:
+def test_the_nodes_report_of_a_death_is_final() -> None:
     lives = Lives()
     lives.lost(A, AT, "closed by the peer")
     lives.take_effects()
@@ -70,7 +70,7 @@ def test_of_a_process_elsewhere_the_control_service_knows() -> None:
     assert lives.take_effects() == [Died(A, AT, "its node died")]
 
 
-def test_who_is_known_nowhere_and_refuses_is_dead() -> None:
+def test_an_unknown_process_that_refuses_connections_is_dead() -> None:
     for first in (True, False):
         lives = Lives()
         lives.lost(A, AT, "refused", refused=first)
@@ -110,7 +110,7 @@ def test_pauses_grow() -> None:
     assert pauses == [5, 10, 20, 40, 80, 160, 200, 200]
 
 
-def test_what_an_answer_proves_to_have_arrived_is_not_told_again() -> None:
+def test_messages_that_a_reply_acknowledges_are_not_resent() -> None:
     outbox: Outbox[str] = Outbox()
     outbox.tell("a")
     outbox.asked()
@@ -126,7 +126,7 @@ def test_what_an_answer_proves_to_have_arrived_is_not_told_again() -> None:
     assert outbox.again() == ["d"]
 
 
-def test_it_is_time_for_a_question_when_much_was_told_without_one() -> None:
+def test_a_request_is_due_after_many_unacknowledged_messages() -> None:
     outbox: Outbox[int] = Outbox()
     due = [outbox.tell(number) for number in range(ASK_EVERY)]
     assert due == [False] * (ASK_EVERY - 1) + [True]

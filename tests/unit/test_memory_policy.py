@@ -1,4 +1,4 @@
-"""Whom the memory monitor ends, and what it says."""
+"""The memory monitor's choice of a process to kill, and its explanation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_without_a_retriable_one_the_last_of_the_others_goes() -> None:
     assert chosen is not None and chosen.what == "b"
 
 
-def test_nobody_can_go_when_nobody_is_there() -> None:
+def test_without_candidates_none_is_chosen() -> None:
     assert choose([]) is None
 
 
@@ -55,7 +55,7 @@ def test_the_explanation_names_the_figures_and_the_largest() -> None:
     assert text.index("8,192 MiB (other)") < text.index("3,328 MiB (train)")
 
 
-def test_the_limit_with_the_least_room_counts() -> None:
+def test_the_limit_with_the_least_headroom_counts() -> None:
     import os
 
     usage = MemoryGauge(1 << 20).read([os.getpid()])

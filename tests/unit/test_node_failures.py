@@ -87,7 +87,7 @@ def test_random_failures_rarely_blame_a_node():
     assert sum(bool(Run(lambda number, node_id: rng.random() < 0.3, 30).reported) for _ in range(50)) <= 1
 
 
-def test_an_error_from_another_task_says_nothing_about_the_node():
+def test_an_error_from_another_task_does_not_count_against_the_node():
     run = Run(lambda number, node_id: node_id == b"a", mro=("ftray.exceptions.TaskError",))
     assert not run.retries.nodes.watched
 

@@ -97,7 +97,7 @@ def test_one_client_can_not_drop_the_pins_of_another() -> None:
     table.check()
 
 
-def test_misuse_is_told_and_changes_nothing() -> None:
+def test_misuse_is_reported_and_changes_nothing() -> None:
     table = ObjectTable(10 * P)
     table.create(X, P, A, OWNER)
     for operation in (table.seal, table.abort):
@@ -125,7 +125,7 @@ def test_sizes_that_make_no_sense_are_refused(size: Any) -> None:
         ObjectTable(10 * P).create(X, size, A, OWNER)
 
 
-def test_objects_without_bytes_take_no_room() -> None:
+def test_empty_objects_take_no_space() -> None:
     table = ObjectTable(P)
     sealed(table, Y)
     assert table.create(X, 0, A, OWNER) == Created(0)
@@ -140,7 +140,7 @@ def test_objects_without_bytes_take_no_room() -> None:
     table.check()
 
 
-def test_a_full_store_says_why() -> None:
+def test_a_full_store_reports_the_cause() -> None:
     table = ObjectTable(4 * P)
     sealed(table, X, 3 * P)
     assert table.create(Y, 2 * P, A, OWNER) == Full(2 * P, P, P, 0, 4 * P)
@@ -163,7 +163,7 @@ def test_cached_copies_go_least_recently_used_first() -> None:
     table.check()
 
 
-def test_eviction_spares_what_is_pinned_primary_or_not_needed() -> None:
+def test_eviction_spares_pinned_and_primary_objects_and_takes_no_more_than_needed() -> None:
     table = ObjectTable(4 * P)
     sealed(table, X, primary=False)
     sealed(table, Y, primary=True)
@@ -232,7 +232,7 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.check()
 
 
-def test_what_one_run_has_made_is_freed_alone() -> None:
+def test_freeing_one_attempts_object_spares_the_others() -> None:
     table = ObjectTable(3 * P)
     sealed(table, X)
     table.free(X, OWNER, 1)
@@ -245,7 +245,7 @@ def test_what_one_run_has_made_is_freed_alone() -> None:
     table.check()
 
 
-def test_a_later_attempt_replaces_what_an_earlier_one_has_sealed() -> None:
+def test_a_later_attempt_replaces_the_sealed_object_of_an_earlier_one() -> None:
     table = ObjectTable(3 * P)
     sealed(table, X, 3 * P)
     # The room of the first is what the second needs.
@@ -267,7 +267,7 @@ def test_a_later_attempt_replaces_what_an_earlier_one_has_sealed() -> None:
     table.check()
 
 
-def test_what_has_no_room_is_written_to_a_file() -> None:
+def test_an_object_that_does_not_fit_is_written_to_a_file() -> None:
     table = ObjectTable(2 * P)
     assert isinstance(table.create(X, 3 * P, A, OWNER), Full)
     created = table.create_file(X, 3 * P, A, OWNER)
@@ -367,7 +367,7 @@ def test_a_dead_client_leaves_nothing_behind() -> None:
     assert table.pin(Z, B) is not None
 
 
-def test_what_a_dead_owner_left_can_be_listed_and_freed() -> None:
+def test_a_dead_owners_objects_can_be_listed_and_freed() -> None:
     table = ObjectTable(10 * P)
     sealed(table, X)
     sealed(table, Y)

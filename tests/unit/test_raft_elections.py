@@ -37,7 +37,7 @@ def test_term_and_vote_survive_a_restart() -> None:
     assert (after.term, after.vote, after[-1][1], after.commit) == (7, "b", 20, 20)
 
 
-def test_a_head_that_restarts_goes_on_in_its_term() -> None:
+def test_a_restarted_head_keeps_its_term() -> None:
     world = made()
     for host in world.hosts.values():
         host.engine.observe(50)
@@ -70,7 +70,7 @@ def test_only_the_terms_own_votes_count() -> None:
     assert host.engine.leads
 
 
-def test_an_acknowledgement_says_no_more_than_it_can() -> None:
+def test_an_acknowledgement_does_not_overstate_the_log() -> None:
     world = made()
     leader, follower = world.leader(), followers(world)[0]
     assert leader.replica is not None and leader.replica._leader_role is not None
@@ -81,7 +81,7 @@ def test_an_acknowledgement_says_no_more_than_it_can() -> None:
     assert b"no member" not in leader.replica._leader_role._rounds
 
 
-def test_whoever_answers_is_there() -> None:
+def test_any_reply_counts_as_contact() -> None:
     """A leader that sends a snapshot gets no acknowledgements of entries for a while, and stays leader."""
     world = made()
     leader, follower = world.leader(), followers(world)[0]
@@ -95,7 +95,7 @@ def test_whoever_answers_is_there() -> None:
     assert m.Ack(leader.engine.term, 12, 0, False, False) in said
 
 
-def test_a_head_that_is_no_member_is_not_heard() -> None:
+def test_messages_from_a_non_member_are_ignored() -> None:
     world = made()
     guest = Host(world, "new:1", tuple(world.hosts), Disk(world.new_id()), join=True)
     world.hosts["new:1"] = guest
@@ -119,7 +119,7 @@ def test_a_later_term_is_begun_without_vote_and_leader() -> None:
 # --- pre-votes --------------------------------------------------------------------------------------------------------
 
 
-def test_a_promise_is_given_to_who_could_lead_and_costs_nothing() -> None:
+def test_a_pre_vote_is_granted_to_an_eligible_head_and_changes_nothing() -> None:
     world = made()
     leader, (host, other) = world.leader(), followers(world)
     world.write(b"k")
@@ -224,7 +224,7 @@ def questions(world: World, ms: float) -> list[str]:
     return asks
 
 
-def test_nobody_asks_for_promises_while_there_is_a_leader() -> None:
+def test_no_pre_votes_are_requested_while_there_is_a_leader() -> None:
     assert questions(made(), 3000.0) == []
 
 

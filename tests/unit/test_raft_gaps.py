@@ -1,4 +1,4 @@
-"""Snapshots, members, and who asks.
+"""Snapshots, membership, and pending requests.
 
 Each of these tests was seen to fail without what it is about; see docs/raft.md.
 """
@@ -59,7 +59,7 @@ def test_a_snapshot_of_a_newer_version_stops_the_start(monkeypatch: pytest.Monke
     assert isinstance(host.error, JournalVersionError) and "newer" in str(host.error)
 
 
-def test_a_snapshot_of_the_leader_that_cannot_be_read_stops_the_head_and_says_why() -> None:
+def test_an_unreadable_snapshot_from_the_leader_stops_the_head_with_a_reason() -> None:
     """Its checksum is right: it is of another version, and the leader will send no other one."""
     world = made()
     world.write(b"a")
@@ -95,7 +95,7 @@ def test_an_entry_of_a_kind_that_is_not_known_stops_the_head() -> None:
     assert "of kind 7" in str(stopped[0].error)
 
 
-def test_a_snapshot_is_sent_part_by_part_and_begun_anew_with_a_new_link(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_is_sent_in_parts_and_restarts_on_a_new_link(monkeypatch: pytest.MonkeyPatch) -> None:
     short_logs(monkeypatch)
     world = made()
     late = behind(world)
@@ -146,7 +146,7 @@ def test_a_slow_receiver_is_sent_each_part_once(monkeypatch: pytest.MonkeyPatch)
     assert len(offsets) == len(set(offsets)) > 3
 
 
-def test_a_snapshot_under_way_is_shared_if_it_is_new_enough() -> None:
+def test_a_snapshot_in_transfer_is_shared_if_it_is_new_enough() -> None:
     sent: list[tuple[bytes, int, int]] = []
     snapshots = [MemorySnapshot(Record(SNAPSHOT, 1, index, bytes(600_000))) for index in (30, 10)]
     sender = Sender(snapshots.pop, lambda peer, one, offset: sent.append((peer, one.index, offset)))
@@ -286,7 +286,7 @@ def test_a_learner_counts_for_nothing() -> None:
     assert results == []
 
 
-def test_what_was_known_of_a_removed_head_is_forgotten() -> None:
+def test_the_state_of_a_removed_head_is_forgotten() -> None:
     world = made(heads=4)
     gone = followers(world)[0]
     leader = world.leader()
@@ -305,7 +305,7 @@ def test_what_was_known_of_a_removed_head_is_forgotten() -> None:
 # --- who asks ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_callback_that_fails_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failing_callback_affects_no_other(caplog: pytest.LogCaptureFixture) -> None:
     world = made(heads=1)
     host = world.leader()
     replica = host.replica
@@ -340,7 +340,7 @@ def test_an_entry_that_took_anothers_place_is_not_its_success() -> None:
     assert [result.code for result in results] == [Code.NOT_LEADER, Code.OK]
 
 
-def test_who_was_not_answered_when_the_replica_ends_hears_that_the_outcome_is_not_known() -> None:
+def test_pending_requests_get_an_unknown_outcome_when_the_replica_ends() -> None:
     box, results, reads = desk(), list[Result](), list[bool]()
     box.queue_result(results.append, Result(Code.OK, "", 7))
     box.wait(5, 2, results.append)

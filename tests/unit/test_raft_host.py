@@ -1,4 +1,4 @@
-"""Several heads over real sockets: forming, redirects, failover, fresh reads, watches, and what errors say."""
+"""Several heads over real sockets: formation, redirects, failover, fresh reads, watches, and errors."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def read(world: HeadsWorld, client: object, key: bytes) -> bytes | None:
     return found[0].value if isinstance(found[0], KvRecord) else None
 
 
-def test_heads_form_a_cluster_and_whoever_is_asked_leads_to_the_leader(world: HeadsWorld) -> None:
+def test_heads_form_a_cluster_and_each_redirects_to_the_leader(world: HeadsWorld) -> None:
     world.start()
     leader = world.leader()
     for head in world.heads:
@@ -76,7 +76,7 @@ def test_a_client_that_comes_before_there_is_a_leader_is_served_when_there_is_on
     assert results.of("result")[0].ok
 
 
-def test_the_leader_dies_and_everything_goes_on(world: HeadsWorld) -> None:
+def test_the_cluster_survives_the_leaders_death(world: HeadsWorld) -> None:
     world.start()
     leader = world.leader()
     writer, watcher = world.client(), world.client()
@@ -160,7 +160,7 @@ def test_a_command_whose_answer_is_lost_takes_effect_once(world: HeadsWorld, mon
     assert results.of("result")[0].code is Code.OK  # carried out again it would be `exists`
 
 
-def test_leadership_is_handed_over_and_clients_follow(world: HeadsWorld) -> None:
+def test_leadership_is_transferred_and_clients_follow(world: HeadsWorld) -> None:
     world.start()
     leader = world.leader()
     client = world.client()
@@ -220,7 +220,7 @@ def test_a_watch_resumes_at_a_head_that_got_its_state_as_a_snapshot(world: Heads
     assert late.host.server.watchers.snapshots == 1
 
 
-def test_all_heads_die_and_what_was_acknowledged_is_there(world: HeadsWorld) -> None:
+def test_acknowledged_writes_survive_the_death_of_all_heads(world: HeadsWorld) -> None:
     world.start()
     client = world.client()
     for number in range(10):
@@ -305,7 +305,7 @@ def test_one_head_of_several_may_be_the_only_one(world: HeadsWorld) -> None:
     assert read(world, client, b"k") == b"v"
 
 
-def test_what_heads_do_not_say_costs_the_link(world: HeadsWorld) -> None:
+def test_an_invalid_peer_message_closes_the_link(world: HeadsWorld) -> None:
     from ftray.wire.handshake import ROLE_HEAD
     from ftray.wire.head_messages import RaftPacket
 

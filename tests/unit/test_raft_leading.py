@@ -1,4 +1,4 @@
-"""What a leader does: takes commands and reads when it may, changes the table step by step, gives the lead away."""
+"""The leader role: commands, reads, stepwise membership changes, and leadership transfer."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_read_is_confirmed_by_a_majority_and_at_once() -> None:
 # --- commands ---------------------------------------------------------------------------------------------------------
 
 
-def test_who_waits_at_a_leader_that_falls_hears_that_the_outcome_is_not_known() -> None:
+def test_requests_at_a_deposed_leader_get_an_unknown_outcome() -> None:
     world = made()
     leader = world.leader()
     world.cut(leader.endpoint)
@@ -90,7 +90,7 @@ def test_who_waits_at_a_leader_that_falls_hears_that_the_outcome_is_not_known() 
     assert [result.code for result in results] == [Code.NOT_LEADER] and "outcome is unknown" in results[0].message
 
 
-def test_what_is_known_or_wrong_is_answered_without_an_entry() -> None:
+def test_duplicate_and_invalid_commands_are_answered_without_an_entry() -> None:
     world = made()
     leader = world.leader()
     replica = leader.replica
@@ -268,7 +268,7 @@ def test_a_head_that_cannot_lead_is_refused_with_the_reason() -> None:
     assert f"{slow.endpoint} is 1001 entries behind" in refused(slow.disk.replica_id)
 
 
-def test_a_follower_refuses_to_give_away_what_it_has_not() -> None:
+def test_a_follower_refuses_to_transfer_leadership() -> None:
     world = made()
     results: list[Result] = []
     host = followers(world)[0]
@@ -344,7 +344,7 @@ def test_when_none_is_named_a_frozen_head_is_passed_over() -> None:
         assert results[0].ok
 
 
-def test_who_asked_is_answered_when_nobody_takes_the_lead() -> None:
+def test_a_transfer_is_answered_when_no_head_takes_over() -> None:
     world = made()
     leader, target = world.leader(), followers(world)[0]
     results = transfer(world, target)
@@ -402,7 +402,7 @@ def test_each_command_that_is_added_has_an_edition() -> None:
     assert max(commands.EDITIONS.values(), default=1) == commands.EDITION
 
 
-def test_a_head_that_says_nothing_of_editions_has_the_first() -> None:
+def test_a_head_that_reports_no_edition_has_the_first() -> None:
     """And one that does not know them reads the rest of the greeting."""
     hello = m.Hello(m.PEER_VERSION, b"C" * 16, b"x" * 16, "x:1", 1, (), (), 0, True, False, 5, 6, 7)
     body = msgspec.msgpack.decode(m.encode(hello)[4:])

@@ -1,4 +1,4 @@
-"""What is changed of pysyncobj, and that a version in which it can't be is refused.
+"""Our overrides of pysyncobj, and the refusal of versions that do not allow them.
 
 Each of these tests was seen to fail without what it is about; see docs/raft.md.
 """

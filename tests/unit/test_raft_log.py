@@ -1,4 +1,4 @@
-"""The log, and what of it is on disk.
+"""The Raft log and its durability.
 
 Each of these tests was seen to fail without what it is about; see docs/raft.md.
 """
@@ -40,7 +40,7 @@ def test_a_head_with_a_full_disk_acknowledges_nothing() -> None:
     world.converge()
 
 
-def test_a_compaction_for_which_there_is_no_room_stops_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_compaction_on_a_full_disk_stops_no_head(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(1)
     world.compact_bytes = 2000
     world.start()
@@ -60,7 +60,7 @@ def test_a_compaction_for_which_there_is_no_room_stops_nobody(monkeypatch: pytes
     assert not world.stops
 
 
-def test_a_snapshot_for_which_there_is_no_room_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_that_the_disk_cannot_hold_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
     short_logs(monkeypatch)
     world = made()
     late = behind(world)
@@ -81,7 +81,7 @@ def test_a_snapshot_for_which_there_is_no_room_is_asked_for_again(monkeypatch: p
     assert world.has(late, b"k1") and not world.stops
 
 
-def test_a_snapshot_for_which_there_is_no_room_commits_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_that_the_disk_cannot_hold_commits_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is here may be what another leader did not get through; a restart would apply it."""
     log = raft_log(5)
     log.setRaftCommitIndex(2)
@@ -101,7 +101,7 @@ def test_a_snapshot_for_which_there_is_no_room_commits_nothing(monkeypatch: pyte
     assert log.commit == 9 and again(log).commit == 9 and again(log).has(9, 3)
 
 
-def test_a_snapshot_that_contradicts_what_is_committed_is_refused() -> None:
+def test_a_snapshot_that_contradicts_committed_entries_is_refused() -> None:
     log = raft_log(5)
     log.setRaftCommitIndex(4)
     with pytest.raises(DivergedError, match="entry 4 of term 3"):
@@ -137,7 +137,7 @@ def test_a_record_of_a_newer_version_is_refused() -> None:
         log.replay()
 
 
-def test_what_the_journal_says_is_committed_must_be_there() -> None:
+def test_the_journal_must_contain_its_committed_entries() -> None:
     log = raft_log(5)
     log.setCurrentTerm(1, None)
     log.setRaftCommitIndex(5)

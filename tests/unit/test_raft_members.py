@@ -1,4 +1,4 @@
-"""Who belongs to the cluster: forming it, losing a disk, adding, removing and replacing heads."""
+"""Membership: forming a cluster, losing a disk, and adding, removing and replacing heads."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def ask(world: World, what: str, replica_id: bytes, *args: object) -> list[Resul
 # --- forming ----------------------------------------------------------------------------------------------------------
 
 
-def test_nobody_takes_part_before_all_know_each_other() -> None:
+def test_no_head_participates_before_all_know_each_other() -> None:
     world = World(1, 3)
     hosts = list(world.hosts.values())
     hosts[0].start()
@@ -205,7 +205,7 @@ def test_a_removed_head_stops_itself() -> None:
     world.write(b"after")
 
 
-def test_a_head_that_was_removed_while_it_was_away_learns_it_and_disturbs_nobody() -> None:
+def test_a_head_removed_while_offline_learns_it_and_disturbs_no_other() -> None:
     world = made(4)
     victim = next(host for host in world.hosts.values() if not host.leads)
     victim.crash()
@@ -217,7 +217,7 @@ def test_a_head_that_was_removed_while_it_was_away_learns_it_and_disturbs_nobody
     assert world.leader() is leader and leader.engine.term == term
 
 
-def test_a_leader_that_is_to_be_removed_hands_over_first() -> None:
+def test_a_leader_transfers_leadership_before_its_removal() -> None:
     world = made()
     leader = world.leader()
     world.run(100)
@@ -272,7 +272,7 @@ def test_changes_under_faults(seed: int) -> None:
 # --- the table --------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_table_refuses() -> None:
+def test_invalid_membership_changes_are_refused() -> None:
     a, b = Member(b"a" * 16, "a:1"), Member(b"b" * 16, "b:1")
     table = (a, b)
     assert "a member already" in str(membership.add(table, a.replica_id, "c:1"))

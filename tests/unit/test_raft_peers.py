@@ -74,7 +74,7 @@ def hello(replica_id: bytes = b"b" * 16, **more: Any) -> Hello:
     return msgspec.structs.replace(known, **more)
 
 
-def test_who_is_let_in_and_why_others_are_not() -> None:
+def test_peers_are_admitted_or_refused_with_a_reason() -> None:
     peers, owner = met(hello())
     assert peers.link_to(b"b" * 16) == "link" and owner.refusals() == []
     for greeting, text in (
@@ -137,7 +137,7 @@ def test_tables_that_differ_before_the_cluster_is_formed_are_refused() -> None:
     assert not log.active
 
 
-def test_the_table_is_on_disk_before_anybody_is_told_of_it() -> None:
+def test_the_table_is_durable_before_it_is_announced() -> None:
     """Otherwise the head could come back without it, and write down another one."""
     log = RaftLog(MemoryJournal(Disk(b"a" * 16)))
     peers = Peers(Owner(), log, CLUSTER, "a:1", HEADS, 1, joining=False)

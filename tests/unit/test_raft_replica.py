@@ -1,4 +1,4 @@
-"""The replica of several: what the library leaves open, one by one, each with its mending taken away for a moment."""
+"""The replicated GCS: each gap in the library, with its fix in place and then disabled."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def test_a_single_head_shows_nothing_that_is_not_durable() -> None:
 # --- persist before send ----------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_told_before_it_is_durable() -> None:
+def test_nothing_is_sent_before_it_is_durable() -> None:
     """Every message and every answer leaves when the journal has nothing left to write."""
     world = made()
     told = 0
@@ -180,7 +180,7 @@ def test_nothing_is_told_before_it_is_durable() -> None:
 
 
 @pytest.mark.parametrize("durable", [False, True])
-def test_a_crash_within_the_sync_keeps_what_was_told(durable: bool) -> None:
+def test_a_crash_within_the_sync_keeps_acknowledged_writes(durable: bool) -> None:
     world = made()
     leader = world.leader()
     leader.disk.crash_in_sync = durable
@@ -214,7 +214,7 @@ def test_a_vote_survives_a_restart() -> None:
     assert votes == [m.Vote(term)]
 
 
-def test_a_full_disk_silences_a_leader_until_there_is_room() -> None:
+def test_a_full_disk_silences_a_leader_until_space_is_freed() -> None:
     world = made()
     leader = world.leader()
     leader.disk.full = True
@@ -291,7 +291,7 @@ def test_a_leader_that_dies_is_replaced_within_a_few_round_trips() -> None:
     assert slowest < 60.0  # virtual time, with links of up to 2 ms
 
 
-def test_a_head_that_was_cut_off_unseats_nobody() -> None:
+def test_a_partitioned_head_does_not_depose_the_leader() -> None:
     world = made()
     world.write(b"a")
     leader, follower = world.leader(), followers(world)[0]
@@ -304,7 +304,7 @@ def test_a_head_that_was_cut_off_unseats_nobody() -> None:
     assert world.leader() is leader and leader.engine.term == term
 
 
-def test_a_broken_link_to_the_leader_unseats_nobody() -> None:
+def test_a_broken_link_does_not_depose_the_leader() -> None:
     world = made()
     leader, follower = world.leader(), followers(world)[0]
     term = leader.engine.term
@@ -340,7 +340,7 @@ def test_silence_falls_back_to_the_election_timeout() -> None:
     assert reads == [False]
 
 
-def test_a_clean_stop_hands_over() -> None:
+def test_a_clean_stop_transfers_leadership() -> None:
     world = made()
     leader = world.write(b"a")
     world.run(100)
@@ -394,7 +394,7 @@ def test_a_fresh_read_needs_a_majority() -> None:
     assert reads == [True, False, False]
 
 
-def test_a_read_sees_what_was_acknowledged_elsewhere() -> None:
+def test_a_read_sees_writes_acknowledged_elsewhere() -> None:
     """A new leader confirms only when what its predecessors acknowledged is in its state."""
     for seed in range(20):
         check_reads_after_a_loss(made(seed))
@@ -461,7 +461,7 @@ def test_a_replica_that_has_diverged_stops() -> None:
     assert isinstance(follower.error, DivergedError) and follower.replica is None
 
 
-def test_commit_follows_only_what_agrees() -> None:
+def test_commit_advances_only_over_matching_entries() -> None:
     """A message may say that more is committed than it shows to agree; what else is here may be another leader's."""
     world = made()
     leader, follower = world.leader(), followers(world)[0]

@@ -1,4 +1,4 @@
-"""Snapshots on their way: read from the leader's journal, shared by all who need one, made anew if there is none."""
+"""Snapshot transfers: read from the leader's journal, shared by all lagging peers, and created if there is none."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "PART_BYTES", 100)
 
 
-def test_all_who_need_one_get_the_same_until_the_last_has_it() -> None:
+def test_lagging_peers_share_one_snapshot_until_the_last_has_it() -> None:
     made = Memory(50, bytes(range(250)))
     leader = Leader(made)
     receivers = {peer: Receiver() for peer in (b"a", b"b")}
@@ -92,7 +92,7 @@ def test_one_that_is_older_than_the_log_is_not_shared() -> None:
     assert [part.index for _, part in leader.sent] == [50, 90]
 
 
-def test_who_asks_before_there_is_one_asks_again() -> None:
+def test_a_request_before_there_is_a_snapshot_is_retried() -> None:
     leader = Leader(None)
     leader.sender.needed(b"a", 0.0, 1)
     assert not leader.sent and not leader.sender.busy
@@ -104,7 +104,7 @@ def test_who_asks_before_there_is_one_asks_again() -> None:
     assert len(leader.sent) == 2
 
 
-def test_one_that_nobody_takes_is_given_up() -> None:
+def test_a_snapshot_that_no_peer_accepts_is_dropped() -> None:
     made = Memory(50, b"x" * 250)
     leader = Leader(made)
     leader.sender.needed(b"a", 0.0, 1)
@@ -154,7 +154,7 @@ def late(world: World, monkeypatch: pytest.MonkeyPatch) -> Host:
     return host
 
 
-def test_the_state_is_not_encoded_for_each_who_lags(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_state_is_not_encoded_for_each_lagging_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     world = started()
     host = late(world, monkeypatch)
     leader = world.leader().replica
@@ -181,7 +181,7 @@ def test_a_leader_that_was_restarted_makes_one_first(monkeypatch: pytest.MonkeyP
     world.converge()
 
 
-def test_with_it_the_one_who_lags_makes_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lagging_peer_completes_a_majority_after_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing can be committed before it has caught up, so the snapshot is of an index that was saved already."""
     world = started()
     host = late(world, monkeypatch)
@@ -230,7 +230,7 @@ def test_a_compaction_while_one_is_sent_waits_until_the_journal_is_twice_as_long
 # --- compactions that fail --------------------------------------------------------------------------------------------
 
 
-def test_one_that_somebody_waits_for_is_tried_again_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_needed_snapshot_is_retried_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     tries: list[float] = []
 
     def full(journal: MemoryJournal, *arguments: object, **more: object) -> None:

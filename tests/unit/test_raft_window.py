@@ -1,4 +1,4 @@
-"""How much of the log is on its way to a peer: no more than it takes, whatever it lacks."""
+"""Flow control: the log bytes in flight to a peer are bounded, however far it lags."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ftray.gcs.state.tables import Result
 from ftray.wire.reactor import Reactor
 
 
-def test_no_more_is_under_way_than_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_in_flight_stay_within_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window_module, "WINDOW_BYTES", 100)
     window = Window()
     assert window.take(b"a", 1, 10, 60) and not window.take(b"a", 1, 20, 60)
@@ -35,7 +35,9 @@ def test_no_more_is_under_way_than_the_window(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("away", ["killed", "frozen", "there"])
-def test_large_values_do_not_cut_off_who_lacks_them(away: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_values_do_not_disconnect_a_lagging_peer(
+    away: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They are more than may wait on a link. Without the window the peer is cut off for reading too slowly, comes back,
     and is cut off again; and when it is a voter that is needed, nobody leads for long."""
     dropped: list[str] = []
@@ -73,7 +75,7 @@ def test_large_values_do_not_cut_off_who_lacks_them(away: str, tmp_path: Path, m
     world.close()
 
 
-def test_what_a_full_disk_has_dropped_is_not_under_way_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entries_dropped_by_a_full_disk_do_not_stay_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """The link stays, and no answer comes for what was not taken."""
     monkeypatch.setattr(window_module, "WINDOW_BYTES", 200)
     monkeypatch.setattr(library, "BATCH_BYTES", 100)
@@ -89,7 +91,7 @@ def test_what_a_full_disk_has_dropped_is_not_under_way_for_ever(monkeypatch: pyt
     world.converge()
 
 
-def test_with_a_new_link_and_when_something_is_lacking_nothing_is_under_way() -> None:
+def test_a_new_link_or_a_log_gap_resets_the_window() -> None:
     world = made()
     leader, peer = world.leader(), followers(world)[0].disk.replica_id
     engine, term = leader.engine, leader.engine.term
@@ -104,7 +106,7 @@ def test_with_a_new_link_and_when_something_is_lacking_nothing_is_under_way() ->
     fill()
 
 
-def test_more_is_sent_as_soon_as_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_is_sent_as_soon_as_the_window_opens(monkeypatch: pytest.MonkeyPatch) -> None:
     """Not with the next sign of life only: that would be 30 ms for each window."""
     world = made()
     world.write(b"a")

@@ -162,12 +162,12 @@ def test_borrower_holds_the_object(table: ReferenceTable) -> None:
     assert not table.borrower_added(A, OTHER)
 
 
-def test_who_does_not_own_an_object_has_no_borrowers(table: ReferenceTable) -> None:
+def test_only_the_owner_has_borrowers(table: ReferenceTable) -> None:
     borrow(table)
     assert not table.borrower_added(A, OTHER)
 
 
-def test_death_of_a_borrower_lets_go_of_all_it_held(table: ReferenceTable) -> None:
+def test_the_death_of_a_borrower_releases_its_objects(table: ReferenceTable) -> None:
     for object_id in (A, B, C):
         table.add_owned(object_id)
         table.borrower_added(object_id, OTHER)
@@ -191,7 +191,7 @@ def test_a_task_that_keeps_nothing_costs_no_message(table: ReferenceTable) -> No
     assert effects(table) == [Forgot(A, entry)]
 
 
-def test_what_a_task_keeps_is_registered_before_the_reply(table: ReferenceTable) -> None:
+def test_references_that_a_task_keeps_are_registered_before_the_reply(table: ReferenceTable) -> None:
     table.begin_task("task")
     for object_id in (A, B):
         table.note_task_ref("task", object_id, OWNER, AT_OWNER)
@@ -224,7 +224,7 @@ def test_objects_of_our_own_need_no_cover(table: ReferenceTable) -> None:
     assert effects(table) == []
 
 
-def test_what_is_registered_already_delays_nobody(table: ReferenceTable) -> None:
+def test_registered_references_delay_no_reply(table: ReferenceTable) -> None:
     borrow(table)
     table.begin_task("task")
     table.note_task_ref("task", A, OWNER, AT_OWNER)
@@ -281,7 +281,7 @@ def test_registered_reference_leaves_with_a_message(table: ReferenceTable) -> No
     assert effects(table) == [RemoveBorrower(OWNER, AT_OWNER, [A]), Forgot(A, entry)]
 
 
-def test_who_loses_interest_while_registering_leaves_after_the_answer(table: ReferenceTable) -> None:
+def test_a_reference_dropped_while_registering_is_removed_after_the_answer(table: ReferenceTable) -> None:
     table.add_borrowed(A, OWNER, AT_OWNER).local += 1
     table.register(A)
     table.remove_local(A)
@@ -292,7 +292,7 @@ def test_who_loses_interest_while_registering_leaves_after_the_answer(table: Ref
     assert effects(table) == [RemoveBorrower(OWNER, AT_OWNER, [A]), Forgot(A, entry)]
 
 
-def test_who_comes_back_while_registering_stays(table: ReferenceTable) -> None:
+def test_a_reference_regained_while_registering_stays(table: ReferenceTable) -> None:
     table.add_borrowed(A, OWNER, AT_OWNER).local += 1
     table.register(A)
     table.remove_local(A)
@@ -301,7 +301,7 @@ def test_who_comes_back_while_registering_stays(table: ReferenceTable) -> None:
     assert effects(table) == [AddBorrower(OWNER, AT_OWNER, [A])]
 
 
-def test_removal_and_new_registration_are_told_in_order(table: ReferenceTable) -> None:
+def test_removal_and_new_registration_are_sent_in_order(table: ReferenceTable) -> None:
     borrow(table)
     table.remove_local(A)
     table.add_borrowed(A, OWNER, AT_OWNER).local += 1
@@ -332,7 +332,7 @@ def test_without_a_registration_there_is_no_removal(table: ReferenceTable) -> No
 # Replies with references in them
 
 
-def test_a_reply_holds_what_is_in_it_until_it_is_acknowledged(table: ReferenceTable) -> None:
+def test_a_reply_holds_its_references_until_it_is_acknowledged(table: ReferenceTable) -> None:
     table.add_owned(A)
     table.hand_off("reply", [A, A], OTHER)
     table.remove_local(A)
@@ -418,7 +418,7 @@ def test_outer_object_is_held_until_the_inner_one_is_registered(table: Reference
     assert list(table.entries) == [A]
 
 
-def test_an_argument_of_a_running_task_covers_what_is_in_it_as_well(table: ReferenceTable) -> None:
+def test_an_argument_of_a_running_task_covers_its_inner_references(table: ReferenceTable) -> None:
     table.begin_task("task")
     table.note_task_ref("task", B, OWNER, AT_OWNER)
     table.note_from_outer(B, A, OTHER, "unix:/other").local += 1
@@ -428,7 +428,7 @@ def test_an_argument_of_a_running_task_covers_what_is_in_it_as_well(table: Refer
     assert list(table.entries) == [A]
 
 
-def test_a_cached_value_holds_what_is_in_it(table: ReferenceTable) -> None:
+def test_a_cached_value_holds_its_inner_references(table: ReferenceTable) -> None:
     borrow(table, B)
     table.receive_contained(B, [(A, OTHER, "unix:/other")], None)
     table.registered(OTHER, [A])
@@ -441,7 +441,7 @@ def test_a_cached_value_holds_what_is_in_it(table: ReferenceTable) -> None:
 # Losses
 
 
-def test_a_missing_object_is_lost_and_keeps_nobody_waiting(table: ReferenceTable) -> None:
+def test_a_missing_object_is_lost_and_blocks_no_reply(table: ReferenceTable) -> None:
     table.begin_task("task")
     entry = table.note_task_ref("task", A, OWNER, AT_OWNER)
     entry.local += 1
@@ -459,7 +459,7 @@ def test_a_task_learns_that_the_owner_of_its_argument_is_dead(table: ReferenceTa
     assert table.owner_died(OWNER) == [A]
 
 
-def test_death_of_an_owner_loses_its_objects_and_keeps_nobody_waiting(table: ReferenceTable) -> None:
+def test_the_death_of_an_owner_loses_its_objects_and_blocks_no_reply(table: ReferenceTable) -> None:
     borrow(table, A)
     table.add_owned(C)
     table.receive_contained(C, [(B, OWNER, AT_OWNER)], "reply")
@@ -501,7 +501,7 @@ def test_a_borrower_has_the_owner_pin(table: ReferenceTable) -> None:
     assert effects(table) == [PinAtOwner(OWNER, AT_OWNER, [A]), AddBorrower(OWNER, AT_OWNER, [A])]
 
 
-def test_snapshot_says_why_an_object_lives(table: ReferenceTable) -> None:
+def test_snapshot_lists_the_reasons_that_keep_an_object_alive(table: ReferenceTable) -> None:
     table.add_owned(A)
     table.add_local(A)
     table.borrower_added(A, OTHER)

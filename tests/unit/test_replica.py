@@ -157,7 +157,7 @@ def test_callbacks_may_propose_and_must_not_submit(tmp_path: Path, caplog: pytes
     replica.close()
 
 
-def test_what_is_queued_when_it_closes_is_answered(tmp_path: Path) -> None:
+def test_queued_commands_are_answered_on_close(tmp_path: Path) -> None:
     replica = opened(tmp_path)
     results: list[Result] = []
     replica.propose(Request(ME, 1, put("a")), results.append)
@@ -172,7 +172,7 @@ def test_what_is_queued_when_it_closes_is_answered(tmp_path: Path) -> None:
 # --- trouble with the disk --------------------------------------------------------------------------------------------
 
 
-def test_a_full_disk_refuses_and_the_replica_goes_on(
+def test_a_full_disk_refuses_commands_and_the_replica_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     replica = opened(tmp_path)

@@ -1,4 +1,4 @@
-"""Resources: parsing what users write, and a node's accounts."""
+"""Resources: parsing user input, and a node's accounting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from ftray.scheduling.resources import NodeResources, ResourceAccountingError, ResourceSet, parse_resources
 
 
-def test_parse_keeps_what_is_given_and_drops_zeros() -> None:
+def test_parse_keeps_given_amounts_and_drops_zeros() -> None:
     assert parse_resources() == {}
     assert parse_resources(2, 1, 1 << 30, {"disk": 0.5, "none": 0}) == {
         "CPU": 2.0,
@@ -84,7 +84,7 @@ def test_ten_tenths_are_one() -> None:
     assert node.available == node.total == {"CPU": 1.0}
 
 
-def test_allocate_refuses_what_does_not_fit_and_release_what_is_not_held() -> None:
+def test_over_allocation_and_over_release_are_refused() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 1, "GPU": 1}))
     with pytest.raises(ResourceAccountingError, match="2 CPU requested"):
         node.allocate(ResourceSet.of({"CPU": 2}))
@@ -109,7 +109,7 @@ def test_force_allocate_goes_below_zero_and_comes_back() -> None:
     assert node.fits(one)
 
 
-def test_missing_says_what_and_how_much() -> None:
+def test_missing_names_the_resource_and_the_amount() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 1, "memory": 4 << 30}))
     assert node.missing(ResourceSet.of({"CPU": 1})) == ""
     assert node.missing(ResourceSet.of({"CPU": 2})) == "2 CPU requested, the node has 1 in all"
@@ -124,7 +124,7 @@ def test_missing_says_what_and_how_much() -> None:
     assert not node.feasible(ResourceSet.of({"CPU": 1}), excluding={"CPU": 1})
 
 
-def test_total_changes_keep_what_is_held() -> None:
+def test_total_changes_keep_allocations() -> None:
     node = NodeResources(ResourceSet.of({"CPU": 4, "disk": 2}))
     held = ResourceSet.of({"CPU": 3, "disk": 1})
     node.allocate(held)

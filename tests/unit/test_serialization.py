@@ -1,4 +1,4 @@
-"""Values, arguments and functions: round trips, what goes out of band, references inside, and errors that say where."""
+"""Values, arguments and functions: round trips, out-of-band buffers, inner references, and errors with a path."""
 
 from __future__ import annotations
 
@@ -255,7 +255,7 @@ def test_references_inside_are_captured_once_in_order() -> None:
     assert loaded["c"]() == ("loaded", 1)
 
 
-def test_out_of_band_pickling_is_told_apart() -> None:
+def test_out_of_band_pickling_is_detected() -> None:
     Ref.noted.clear()
     pickle.dumps(Ref(1))
     assert Ref.noted == [False]
@@ -365,7 +365,7 @@ def test_top_level_references_become_dependencies_and_nested_ones_do_not() -> No
     assert isinstance(args[1], Ref)  # the caller's tuple and dict are left alone
 
 
-def test_what_small_arguments_share_is_one_object_whatever_is_large() -> None:
+def test_an_object_shared_by_small_arguments_stays_shared_beside_large_ones() -> None:
     shared = [1]
     first, second = Holder(x=shared), Holder(x=shared)
     model = Holder(rows=[str(i) for i in range(500)], x=shared)
@@ -488,7 +488,7 @@ class Endless:
         return Endless, (Endless(),)
 
 
-def test_too_deep_is_said_so() -> None:
+def test_excessive_nesting_is_reported() -> None:
     deep: list[Any] = []
     for _ in range(100_000):
         deep = [deep]
@@ -550,7 +550,7 @@ def test_functions_by_reference_or_by_value() -> None:
     assert digest == hashlib.blake2b(data, digest_size=16).digest()
 
 
-def test_a_name_of_another_main_program_is_told_so() -> None:
+def test_a_name_from_another_main_program_is_reported() -> None:
     with pytest.raises(SerializationError, match="'ONLY' .*: move that definition into a module"):
         deserialize(b"\x80\x05c__main__\nONLY\n.")
 

@@ -65,7 +65,7 @@ def add(journal: Journal, index: int, size: int = 50) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_loss_of_power_loses_only_what_was_not_synced(seed: int) -> None:
+def test_a_power_loss_loses_only_unsynced_writes(seed: int) -> None:
     disk = Disk(random.Random(seed))
     journal, _ = opened(disk)
     for index in (1, 2, 3):
@@ -217,7 +217,7 @@ def test_messages_of_one_connection_keep_their_order_and_those_of_several_do_not
     assert odd == sorted(odd, key=int)
 
 
-def test_what_a_cut_holds_arrives_late_and_in_order_or_the_connection_breaks() -> None:
+def test_messages_held_by_a_cut_arrive_late_and_in_order_or_the_connection_breaks() -> None:
     for broken in (False, True):
         sim, a, b, link = pair()
         a.network.cut([("a", "b")])
@@ -250,7 +250,7 @@ def test_a_killed_process_is_noticed_at_once_and_a_lost_machine_when_it_is_back(
     assert a.seen == ["connection reset"]
 
 
-def test_a_frozen_process_hears_everything_later() -> None:
+def test_a_frozen_process_receives_everything_later() -> None:
     sim, a, b, link = pair()
     b.freeze()
     a.say(link, b"1")
@@ -273,7 +273,7 @@ def test_a_process_that_dies_in_a_batch_has_sent_nothing_of_it() -> None:
     assert b.seen == [] and a.power_lost
 
 
-def test_the_disk_holds_up_its_process_and_what_it_says() -> None:
+def test_the_disk_delays_its_process_and_its_messages() -> None:
     sim, a, b, link = pair((1.0, 1.0))
 
     def slow() -> None:
@@ -300,7 +300,7 @@ def test_clocks_jump_and_drift() -> None:
 # --- runs -------------------------------------------------------------------------------------------------------------
 
 
-def test_schedules_have_all_kinds_and_leave_out_what_was_not_asked_for() -> None:
+def test_schedules_have_all_requested_kinds_and_no_others() -> None:
     drawn = {fault.kind for seed in range(60) for fault in schedule(random.Random(seed), tuple(KINDS), 3, 10, 6000.0)}
     assert drawn == {name for kind in KINDS.values() for name, _ in kind}
     assert schedule(random.Random(1), (), 3, 10, 6000.0) == []
@@ -319,7 +319,7 @@ def test_seeds_pass(heads: int) -> None:
     assert operations > 100
 
 
-def test_a_node_that_comes_back_takes_no_word_for_its_life_before_as_one_for_itself() -> None:
+def test_a_restarted_node_ignores_messages_for_its_previous_incarnation() -> None:
     world = World(0, Options(faults=(), seconds=0.5))
     assert world.run() == "" and not world.problems
     node = world.nodes[1]

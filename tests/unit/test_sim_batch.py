@@ -64,7 +64,7 @@ def no_workers() -> bool:
     return not any("ftray.sim.batch" in " ".join(each.cmdline()) for each in psutil.Process().children())
 
 
-def test_several_processes_find_what_one_does() -> None:
+def test_several_processes_find_the_same_as_one() -> None:
     one, several = Kept(), Kept()
     run_batch(range(5), HeadSearch(SHORT), one, keep_log=True)
     run_batch(range(5), HeadSearch(SHORT), several, jobs=2, keep_log=True)
@@ -83,7 +83,7 @@ def test_logs_of_runs_without_a_failure_are_kept_only_if_asked_for() -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_tells_of_a_failure_then_of_its_progress_and_at_last_what_is_left(
+def test_a_worker_reports_a_failure_then_its_progress_and_then_the_result(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(batch._Worker, "program", program("deletes_do_nothing"))
@@ -105,7 +105,7 @@ def test_a_seed_whose_process_dies_has_failed_and_the_others_run(monkeypatch: py
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_whoever_has_heard_enough_stops_the_workers(jobs: int) -> None:
+def test_a_listener_can_stop_the_workers(jobs: int) -> None:
     kept = Kept(2)
     run_batch(range(100_000), HeadSearch(SHORT), kept, jobs=jobs)
     assert len(kept.outcomes) == 2 and no_workers()
@@ -115,7 +115,7 @@ def test_whoever_has_heard_enough_stops_the_workers(jobs: int) -> None:
     assert no_workers()
 
 
-def test_ctrl_c_ends_a_batch_with_what_has_been_found() -> None:
+def test_ctrl_c_ends_a_batch_with_the_results_so_far() -> None:
     words = ["sim", "run", "--seeds", "0..99999", "--seconds", "1", "--jobs", "2", "--json"]
     process = subprocess.Popen(
         [sys.executable, "-m", "ftray.cli", *words], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
@@ -237,7 +237,7 @@ def invoke(*words: str) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
-def test_the_command_runs_seeds_and_says_how_it_went() -> None:
+def test_the_command_runs_seeds_and_prints_a_summary() -> None:
     code, output = invoke("--seeds", "0..1", "--seconds", "1", "--clients", "3", "--jobs", "1", "--json")
     answer = json.loads(output)
     assert (code, answer["ok"], answer["seeds"], answer["failed"]) == (0, True, 2, [])
@@ -253,7 +253,7 @@ def test_one_seed_is_shown_with_its_log_and_its_trace() -> None:
 
 
 @pytest.mark.slow
-def test_the_command_shows_what_failed_and_how_to_replay_it(tmp_path: Path) -> None:
+def test_the_command_shows_the_failure_and_how_to_replay_it(tmp_path: Path) -> None:
     with deletes_do_nothing():
         code, output = invoke("--seed", "1", "--seconds", "1.5", "--faults", "clock", "--out", str(tmp_path / "made"))
     assert code == 1
@@ -275,7 +275,7 @@ def test_a_schedule_that_cannot_be_written_is_shown(tmp_path: Path) -> None:
     assert '"version": 1' in output
 
 
-def test_an_interrupted_batch_says_what_ran(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_batch_reports_the_seeds_that_ran(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(seeds: range, search: HeadSearch, listener: Any, **more: Any) -> None:
         for seed in range(3):
             listener.begun(seed)

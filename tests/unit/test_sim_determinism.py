@@ -59,7 +59,7 @@ def test_another_seed_is_another_run() -> None:
 
 
 @pytest.mark.parametrize("heads", [3, 5])
-def test_the_command_prints_the_same_trace_whatever_the_hashes(heads: int) -> None:
+def test_the_command_prints_the_same_trace_under_any_hash_seed(heads: int) -> None:
     words = ["sim", "run", "--seed", "7", "--heads", str(heads), "--seconds", "2", "--json"]
     answers = [
         json.loads(

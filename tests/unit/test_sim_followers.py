@@ -1,4 +1,4 @@
-"""Without a leader, and on the way to one, any head serves watches and cached reads, and nobody is shown the past."""
+"""Any head serves watches and cached reads while there is no leader, and no client sees the state go back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that stand still, vanish or die, in virtual time: what the heads make of it, and how soon."""
+"""How, and how soon, the heads detect frozen, vanished and dead nodes, in virtual time."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ SEEDS = pytest.mark.parametrize("seed", range(4))
 
 
 @SEEDS
-def test_a_node_that_stands_still_is_silent_and_then_goes_on(seed: int) -> None:
+def test_a_frozen_node_is_silent_and_then_recovers(seed: int) -> None:
     def test(world: Nodes) -> None:
         node = world.nodes[1]
         node.freeze()
@@ -78,7 +78,7 @@ def test_a_node_that_stands_still_is_silent_and_then_goes_on(seed: int) -> None:
 
 
 @SEEDS
-def test_a_node_that_never_goes_on_is_dead_in_the_end(seed: int) -> None:
+def test_a_node_that_stays_frozen_is_declared_dead(seed: int) -> None:
     def test(world: Nodes) -> None:
         world.nodes[2].freeze()
         assert world.dead_after_ms(world.nodes[2], 11_000.0) > 9_000.0

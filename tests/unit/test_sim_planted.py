@@ -234,7 +234,7 @@ def test_a_stale_acknowledgement_is_found(monkeypatch: pytest.MonkeyPatch) -> No
     assert led > 3 and found
 
 
-def test_a_commit_of_what_was_not_compared_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_commit_of_unmatched_entries_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(4):
         options = Options(clients=0, faults=(), small=True)
         right = _StaleTail(seed, options)
@@ -256,7 +256,7 @@ def test_watchers_that_are_forgotten_when_a_snapshot_comes_are_found(monkeypatch
             assert _LateSnapshot(seed, options).run()
 
 
-def test_what_is_read_again_and_not_synced_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replay_without_a_sync_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     found = []
     for seed in range(8):
         options = Options(clients=0, faults=())

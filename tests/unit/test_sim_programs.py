@@ -123,7 +123,7 @@ def test_an_order_that_comes_from_a_set_is_noticed(tmp_path: Path, monkeypatch: 
     assert code == 1 and re.search(r"nondeterminism failure\ntwo runs differ: .*greeting", output)
 
 
-def test_without_greenlet_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_greenlet_it_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "greenlet", None)
     code, output = invoke("--faults", "crash")
     assert code == 2 and "needs greenlet" in output and "pip install '.[sim]'" in output

@@ -1,4 +1,4 @@
-"""A failing run is made smaller, and what is left can be run again."""
+"""A failing run is shrunk, and the result can be replayed."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def both(first: int, second: int) -> Rule:
     return lambda options, faults: "wrong" if {first, second} <= {each.number for each in faults} else ""
 
 
-def test_only_what_is_needed_is_left_at_its_simplest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_needed_faults_remain_in_their_simplest_form(monkeypatch: pytest.MonkeyPatch) -> None:
     made, told = shrinker(monkeypatch, both(2, 5))
     found = made.run()
     assert [(each.number, each.at_ms, each.target, each.other, each.flag) for each in found.faults] == [
@@ -99,7 +99,7 @@ def test_one_failure_is_not_shrunk_into_another(monkeypatch: pytest.MonkeyPatch)
     assert len(found.faults) == 4 and found.message == "head 1 is wrong"
 
 
-def test_failures_are_alike_whatever_their_numbers() -> None:
+def test_failures_are_alike_regardless_of_their_numbers() -> None:
     first = outcome_of(1, Options(), "tcp:head1:1 applies entry 12 of term 3, but b'key-1' was there")
     other = outcome_of(2, Options(), "tcp:head0:1 applies entry 7 of term 31, but b'k' was there\nand more")
     assert alike(first, other)
@@ -119,7 +119,7 @@ def test_runs_and_time_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "the search ended after 30 runs" in found.shrunk
 
 
-def test_whoever_interrupts_has_the_best_so_far(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_shrink_returns_the_best_so_far(monkeypatch: pytest.MonkeyPatch) -> None:
     for last in (6, 28):  # in both parts
         made, told = shrinker(monkeypatch, both(2, 5))
         real = shrinking.run_seed
@@ -137,7 +137,7 @@ def test_whoever_interrupts_has_the_best_so_far(monkeypatch: pytest.MonkeyPatch)
         assert both(2, 5)(made.best.options, made.best.faults)
 
 
-def test_without_hypothesis_faults_are_left_out_and_it_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_hypothesis_faults_are_only_removed_and_a_note_explains_it(monkeypatch: pytest.MonkeyPatch) -> None:
     made, _ = shrinker(monkeypatch, both(2, 5))
     monkeypatch.setitem(sys.modules, "hypothesis", None)
     found = made.run()

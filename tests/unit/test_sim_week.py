@@ -1,4 +1,4 @@
-"""A week of writes in small: nothing grows for ever, and what does is found."""
+"""A scaled-down week of writes: no metric grows without bound, and planted growth is found."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_source_arrives_with_the_function() -> None:
     assert "# there" in linecache.getline(CELL, 3)
 
 
-def test_what_this_process_has_defined_stays_as_it_is() -> None:
+def test_local_sources_are_not_overwritten() -> None:
     data = serialize(defined(TEXT)).to_bytes()
     defined(TEXT.replace("here", "newer"))
     deserialize(data)
@@ -62,7 +62,7 @@ def test_a_file_stays_where_it_is_and_so_does_a_huge_text() -> None:
     assert sources.source_of(unknown) is None
 
 
-def test_python_c_is_told_from_other_code_without_a_file() -> None:
+def test_python_c_is_distinguished_from_other_code_without_a_file() -> None:
     program = """
 import sys
 from ftray.serialization.sources import file_of, source_of

@@ -1,4 +1,4 @@
-"""The store under pressure, case by case: who is served when, what is written, who is asked, what is refused."""
+"""The store under pressure: service order, spilling, requests to release pins, and refusals."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def served(effects: Sequence[Any]) -> list[Any]:
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def test_room_is_made_by_writing_the_least_recently_used() -> None:
+def test_space_is_freed_by_spilling_the_least_recently_used() -> None:
     world = World(4)
     for name in "wxyz":
         world.put(name, 1)
@@ -119,7 +119,7 @@ def test_room_is_made_by_writing_the_least_recently_used() -> None:
     assert world.on_disk() == ["x", "y"]
 
 
-def test_what_is_pinned_or_unsealed_is_not_written() -> None:
+def test_pinned_and_unsealed_objects_are_not_spilled() -> None:
     world = World(4)
     world.put("p", 1, keep=True)
     world.put("q", 1)
@@ -207,7 +207,7 @@ def test_creations_are_served_in_turns() -> None:
     assert served(effects) == ["1", "4", "5", "2"]
 
 
-def test_what_has_no_room_beside_what_is_in_use_goes_to_a_file() -> None:
+def test_an_object_that_does_not_fit_beside_pinned_ones_goes_to_a_file() -> None:
     world = World(4)
     world.put("x", 2, keep=True)
     (ask,) = asks(world.create("l", 3, B))  # holders are asked first
@@ -233,7 +233,7 @@ def test_what_has_no_room_beside_what_is_in_use_goes_to_a_file() -> None:
     assert world.settle() == [Unlink((1,))]
 
 
-def test_what_is_larger_than_the_store_goes_to_a_file_at_once() -> None:
+def test_an_object_larger_than_the_store_goes_to_a_file_at_once() -> None:
     world = World(2)
     world.put("x", 1, keep=True)
     assert world.create("y", 3) == [RoomAnswer(("y", 2), CreatedFile(1))]
@@ -272,7 +272,7 @@ def test_a_writer_that_dies_or_gives_up_leaves_no_file() -> None:
     assert world.store.table.stats().objects == world.store.table.stats().spill_file_bytes == 0
 
 
-def test_what_fits_goes_before_what_is_stuck_and_the_stuck_one_is_refused_in_its_time() -> None:
+def test_a_creation_that_fits_overtakes_a_stuck_one_which_is_refused_on_timeout() -> None:
     world = World(4, most=2)
     world.put("x", 2, keep=True)
     world.create("large", 3, A)
@@ -290,7 +290,7 @@ def test_what_fits_goes_before_what_is_stuck_and_the_stuck_one_is_refused_in_its
     assert not world.store.waiting
 
 
-def test_nobody_is_refused_while_writes_make_progress() -> None:
+def test_no_creation_is_refused_while_writes_make_progress() -> None:
     world = World(2)
     world.put("x", 2)
     effects = world.create("y", 2)
@@ -308,7 +308,7 @@ def test_a_queue_is_refused_together_not_one_wait_after_another() -> None:
     assert len(outcomes(world.seen)) == 1 + 5
 
 
-def test_what_can_never_fit_or_is_there_is_answered_at_once() -> None:
+def test_oversized_and_existing_objects_are_answered_at_once() -> None:
     world = World(2, most=1)
     world.put("x", 2, keep=True)
     world.create("y", 2)
@@ -402,7 +402,7 @@ def test_no_more_is_read_at_once_than_the_lane_takes() -> None:
     assert len(world.jobs(world.settle())) == 1
 
 
-def test_a_damaged_file_is_a_lost_object_until_it_is_made_again() -> None:
+def test_a_damaged_file_is_a_lost_object_until_it_is_reconstructed() -> None:
     world = spilled_world(2, "x")
     (job,) = world.jobs(world.pin("x"))
     world.store.read_failed(job.number, "torn")
@@ -506,7 +506,7 @@ def asks(effects: Sequence[Any]) -> list[AskHolders]:
     return [effect for effect in effects if isinstance(effect, AskHolders)]
 
 
-def test_holders_are_asked_before_anybody_is_sent_to_a_file() -> None:
+def test_holders_are_asked_before_a_creation_goes_to_a_file() -> None:
     world = spilled_world(2, "x")
     world.put("y", 2, keep=True)
     effects = world.pin("x", B)
@@ -550,7 +550,7 @@ def test_a_holder_that_dies_has_answered() -> None:
     assert world.jobs(world.settle())
 
 
-def test_beyond_the_threshold_holders_are_asked_though_nobody_waits() -> None:
+def test_beyond_the_threshold_holders_are_asked_even_without_waiters() -> None:
     world = World(4, threshold=2)
     world.put("x", 3, keep=True)
     (ask,) = asks(world.seen)

@@ -148,13 +148,13 @@ def test_to_many_nodes_in_little_more_than_the_time_of_one(nodes: int) -> None:
 
 @settings(max_examples=20)
 @given(st.lists(st.floats(0, 2 * ALONE_MS), min_size=1, max_size=16))
-def test_who_asks_later_waits_no_longer(asked_ms: list[float]) -> None:
+def test_a_later_requester_waits_no_longer(asked_ms: list[float]) -> None:
     assert Network(asked_ms).run() <= max(asked_ms) + 1.2 * ALONE_MS
 
 
 @settings(max_examples=20)
 @given(st.integers(0, 15), st.floats(0, 1.2 * ALONE_MS))
-def test_a_death_costs_what_had_not_arrived(number: int, died_ms: float) -> None:
+def test_a_death_costs_only_the_missing_bytes(number: int, died_ms: float) -> None:
     """That is what was on its way from the dead node and to it; the others wait for a new source, and no longer."""
     network = Network([0.0] * 16)
     network.at(died_ms, lambda: network.kill(b"node%d" % number))

@@ -1,4 +1,4 @@
-"""Ownership transfer: who needs a successor, and what it inherits."""
+"""Ownership transfer: when a successor is needed, and the state that it receives."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ def need(**holders: tuple[bytes, ...]) -> Need:
     return is_needed(b"a", {name.encode(): held for name, held in holders.items()}, FATES.__getitem__)
 
 
-def test_an_heir_is_needed_while_a_holder_lives() -> None:
+def test_a_successor_is_needed_while_a_holder_lives() -> None:
     assert need(a=()) is need(a=(b"gone",)) is Need.NONE
     assert need(a=(b"gone", b"ends")) is Need.OPEN
     assert need(a=(b"ends", b"lives")) is Need.SURE
 
 
-def test_a_holder_that_has_ended_counts_as_those_who_hold_something_of_it() -> None:
+def test_an_exited_holder_counts_as_its_own_holders() -> None:
     assert need(a=(b"b",), b=(b"gone",)) is Need.NONE
     assert need(a=(b"b",), b=(b"ends",)) is Need.OPEN
     assert need(a=(b"b",), b=(b"c", b"ends"), c=(b"lives",)) is Need.SURE
 
 
-def test_those_who_hold_only_each_other_are_needed_by_nobody() -> None:
+def test_owners_that_hold_only_each_others_objects_need_no_successor() -> None:
     assert need(a=(b"b",), b=(b"a", b"c"), c=(b"a", b"gone")) is Need.NONE
 
 
