@@ -224,10 +224,10 @@ class GcsClient:
             return
         watch.keys.discard(key)
         for table in watch.tables:
-            watches, told = self._keyed.get((table, key), ([], False))
+            watches, synced = self._keyed.get((table, key), ([], False))
             watches = [each for each in watches if each is not watch]
             if watches:
-                self._keyed[table, key] = (watches, told)
+                self._keyed[table, key] = (watches, synced)
             elif self._keyed.pop((table, key), None) is not None and self._links.open:
                 self._link_send(GcsUnwatch(((table.value, key),), self.seen))
 
@@ -423,11 +423,11 @@ class GcsClient:
         return bool(self._commands or self._reads)
 
     def _resubscribe(self, link: Link) -> None:
-        for told in (True, False):
-            tables = tuple(table.value for table, (_, each) in self._whole.items() if each is told)
-            keys = tuple((table.value, key) for (table, key), (_, each) in self._keyed.items() if each is told)
+        for synced in (True, False):
+            tables = tuple(table.value for table, (_, each) in self._whole.items() if each is synced)
+            keys = tuple((table.value, key) for (table, key), (_, each) in self._keyed.items() if each is synced)
             if tables or keys:
-                link.send(GcsWatch(tables, self.revision if told else -1, keys, self.seen))
+                link.send(GcsWatch(tables, self.revision if synced else -1, keys, self.seen))
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
@@ -501,8 +501,8 @@ class GcsClient:
             table, key = change.table, change.key
             entry = self._keyed.get((table, key))
             if entry is not None:
-                watches, told = entry
-                if not told and message.snapshot:
+                watches, synced = entry
+                if not synced and message.snapshot:
                     self._keyed[table, key] = (watches, True)
                 for watch in watches:
                     self._call(watch.on_change, change)

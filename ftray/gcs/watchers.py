@@ -90,8 +90,8 @@ class WatchHub:
             self._catch_up(state, watcher)
             return
         wanted, whole = set(keys), set(tables)
-        told = [change for change in missed if change.table in whole or (change.table, change.key) in wanted]
-        self._send(watcher, [encode_change(change) for change in told], state.revision)
+        outgoing = [change for change in missed if change.table in whole or (change.table, change.key) in wanted]
+        self._send(watcher, [encode_change(change) for change in outgoing], state.revision)
 
     def notify_absent(self, state: GcsState, watcher: Watcher) -> None:
         """Reports absent keys. The state must be confirmed to include every acknowledged write."""
@@ -213,17 +213,17 @@ class WatchHub:
     def _send_missed(self, watcher: Watcher, missed: Sequence[Change], revision: int) -> bool:
         """Sends the newest change of each record, up to the backlog limit. False if more is left."""
         newest = {(change.table, change.key): change for change in missed if watcher.wants(change)}
-        told: list[bytes] = []
+        outgoing: list[bytes] = []
         size_bytes = 0
         reached = watcher.sent_revision
         for change in sorted(newest.values(), key=lambda change: change.revision):
             if size_bytes > self.backlog_bytes_max and change.revision > reached:
-                self._send(watcher, told, reached)
+                self._send(watcher, outgoing, reached)
                 return False
-            told.append(encode_change(change))
-            size_bytes += len(told[-1])
+            outgoing.append(encode_change(change))
+            size_bytes += len(outgoing[-1])
             reached = change.revision
-        self._send(watcher, told, revision)
+        self._send(watcher, outgoing, revision)
         return True
 
     def _send_snapshot(self, state: GcsState, watcher: Watcher) -> None:

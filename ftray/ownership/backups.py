@@ -33,7 +33,7 @@ FAILURES_MAX = 3
 
 
 class CancelAttempt(NamedTuple):
-    """Effect: tell the worker to stop a stale attempt."""
+    """Effect: ask the worker to stop a stale attempt."""
 
     lease: Lease
     attempt: TaskRecord

@@ -8,7 +8,7 @@ A concurrency group is a *lane* with its own queue and limit, so a blocked group
 are in the main lane, `queue`.
 
 When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or fail. Unsent calls wait for the next
-incarnation. Retried calls go before them, in their original order. Once the actor is known not to be alive, nothing is
+incarnation. Retried calls precede them, in their original order. Once the actor is known not to be alive, nothing is
 pushed, even if its channel is still open: replies from the old process would be useless.
 
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
@@ -130,7 +130,7 @@ class ActorCalls:
         self._queue_of(task).appendleft(task)
 
     def put_back(self, task: TaskRecord) -> None:
-        """Requeues a taken call that must wait for its arguments again; later calls wait behind it."""
+        """Requeues a taken call that must wait for its arguments once more; later calls wait behind it."""
         if task.deps_left and (self.out_of_order or task.rerun):
             self.waiting[task.task_id] = task
         else:
@@ -200,27 +200,27 @@ class ActorCalls:
 
     # --- connections and restarts ------------------------------------------------------------------------------------
 
-    def connected(self, link: Any, again: bool = False) -> None:
-        """Sets the link to the current incarnation; `again` after a broken one, which may mean that it died."""
+    def connected(self, link: Any, reconnected: bool = False) -> None:
+        """Sets the link to the current incarnation; `reconnected` after a broken one, so it may be dead."""
         self.link = link
         self.live = True
         self.connecting = False
-        if not again:
+        if not reconnected:
             self.ran = ""
 
     def lost(self) -> list[TaskRecord]:
-        """The link closed. Calls that have a retry left are queued again, in order; the others are returned to fail."""
+        """The link closed. Calls that have a retry left are requeued in order; the others are returned to fail."""
         self.link = None
         self.live = False
         self.connecting = False
         failed: list[TaskRecord] = []
-        again: list[TaskRecord] = []
+        retried: list[TaskRecord] = []
         if self.inflight:
             self.ran = next(iter(self.inflight.values())).method
         for task in self.inflight.values():
-            (again if task.spend_retry() else failed).append(task)
+            (retried if task.spend_retry() else failed).append(task)
         self._nothing_in_flight()
-        for task in reversed(again):
+        for task in reversed(retried):
             self._queue_of(task).appendleft(task)
         return failed
 

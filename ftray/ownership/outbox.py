@@ -3,7 +3,7 @@
 Role: pure. A connection delivers in order, so the reply to a request acknowledges every message sent before it. Later
 messages are resent, in order, on a new connection. That is safe because all of them are idempotent:
 
-- removing a borrower: it registers again only with a request, and another process keeps the object until that is
+- removing a borrower: it re-registers only with a request, and another process keeps the object until that is
   answered (`references.py`);
 - held returns, pinned objects, recalled or cancelled tasks: their ids are never reused, or the effect is permanent;
 - counts of items read: the largest wins.
@@ -51,9 +51,9 @@ class Outbox(Generic[M]):
             for _ in range(arrived):
                 self._buffered.popleft()
 
-    def restore(self, told: deque[M]) -> None:
+    def restore(self, buffered: deque[M]) -> None:
         """Takes over the buffer of the process that this one succeeds."""
-        self._buffered = told
+        self._buffered = buffered
 
     def again(self) -> list[M]:
         """The messages to send first on a new connection. The caller must resend unanswered requests."""

@@ -58,7 +58,7 @@ TAKE, SKIP, DISCARD, GAP = Verdict.TAKE, Verdict.SKIP, Verdict.DISCARD, Verdict.
 
 
 class Window:
-    """The worker's end, for one attempt. `told` may be called by any thread, the rest by the one that runs the
+    """The worker's end, for one attempt. `reported` may be called by any thread, the rest by the one that runs the
     generator: each field has one writer."""
 
     __slots__ = ("_bytes", "_free_max", "_read", "_sizes", "_reported", "bytes_max", "closed", "items_max", "sent")
@@ -93,12 +93,12 @@ class Window:
 
     def has_room(self) -> bool:
         """Whether the generator may be resumed."""
-        told = self._reported
-        if told != self._read:
-            for _ in range(min(told, self.sent) - self._read):
+        reported = self._reported
+        if reported != self._read:
+            for _ in range(min(reported, self.sent) - self._read):
                 self._bytes -= self._sizes.popleft()
-            self._read = told
-        return self.sent - told < self.items_max and self._bytes < self.bytes_max
+            self._read = reported
+        return self.sent - reported < self.items_max and self._bytes < self.bytes_max
 
 
 class Stream:

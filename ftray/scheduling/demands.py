@@ -37,8 +37,8 @@ class Level(NamedTuple):
 
 class _Demand:
     __slots__ = (
-        "excluded", "failed_on", "held", "unsatisfiable", "last", "prefer", "request", "said", "starved_ms",
-        "sent_levels", "turns", "unfit", "want", "where",
+        "excluded", "failed_on", "held", "unsatisfiable", "last", "prefer", "request", "sent_counts", "starved_ms",
+        "informed_nodes", "turns", "unfit", "want", "where",
     )  # fmt: skip
 
     def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
@@ -57,8 +57,8 @@ class _Demand:
         """No known node was feasible."""
         self.held: dict[bytes, int] = {}
         """Leases on other nodes."""
-        self.said: dict[bytes, int] = {}
-        self.sent_levels: set[bytes] = set()
+        self.sent_counts: dict[bytes, int] = {}
+        self.informed_nodes: set[bytes] = set()
         """The nodes that know this class."""
         self.last = False
         """Delete it when it has no leases left on other nodes."""
@@ -230,10 +230,10 @@ class Demands:
             for lease_id in [lease_id for lease_id, (_, at) in self.leases.items() if at == node_id]:
                 self.ended(lease_id)
         for key, demand in self._demands.items():
-            if demand.said.pop(node_id, None) is not None:
+            if demand.sent_counts.pop(node_id, None) is not None:
                 self._unmet[key] = None
             if dead:
-                demand.sent_levels.discard(node_id)
+                demand.informed_nodes.discard(node_id)
             if dead and demand.where is not None and demand.where.node == node_id:
                 demand.unsatisfiable = False  # report again: the last reason may have been only "unknown node"
 
@@ -241,11 +241,11 @@ class Demands:
         """The levels to send at once on a new link, so that the node keeps the leases that it granted."""
         levels = []
         for key, demand in self._demands.items():
-            if demand.said.pop(node_id, None) is not None:  # set while there was no link
+            if demand.sent_counts.pop(node_id, None) is not None:  # set while there was no link
                 self._unmet[key] = None
             count = demand.held.get(node_id, 0)
             if count:
-                demand.said[node_id] = count
+                demand.sent_counts[node_id] = count
                 levels.append(Level(key, node_id, count))
         return levels
 
@@ -268,7 +268,7 @@ class Demands:
             demand = self._demands[key]
             if demand.last and not demand.held:
                 self._forget(key)
-                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.sent_levels})]
+                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.informed_nodes})]
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
@@ -297,9 +297,9 @@ class Demands:
                 demand.unsatisfiable = False
                 self.awaiting.pop(key, None)
                 self.possible.append(key)
-            said = demand.said
-            levels += [Level(key, node_id, 0) for node_id in said if node_id not in asked]
-            levels += [Level(key, node_id, count) for node_id, count in asked.items() if said.get(node_id) != count]
-            demand.said = asked
-            demand.sent_levels.update(asked)
+            sent = demand.sent_counts
+            levels += [Level(key, node_id, 0) for node_id in sent if node_id not in asked]
+            levels += [Level(key, node_id, count) for node_id, count in asked.items() if sent.get(node_id) != count]
+            demand.sent_counts = asked
+            demand.informed_nodes.update(asked)
         return levels

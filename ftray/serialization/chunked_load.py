@@ -24,8 +24,8 @@ _OPCODES: dict[type, bytes] = {bytes: b"\x80\x05\x8e", bytearray: b"\x80\x05\x96
 class _ChunkReader:
     """A read-once file over several buffers. No read crosses the end of a buffer."""
 
-    def __init__(self, *pieces: Any) -> None:
-        self._rest = [memoryview(piece) for piece in reversed(pieces)]
+    def __init__(self, *parts: Any) -> None:
+        self._rest = [memoryview(part) for part in reversed(parts)]
         self._at = 0
 
     def read(self, size: int, /) -> Any:
@@ -40,9 +40,9 @@ class _ChunkReader:
 
     def readinto(self, target: Any, /) -> int:
         for start in range(0, len(target), PIECE_BYTES):
-            piece = self.read(min(PIECE_BYTES, len(target) - start))
-            target[start : start + len(piece)] = piece
-            if not piece:
+            part = self.read(min(PIECE_BYTES, len(target) - start))
+            target[start : start + len(part)] = part
+            if not part:
                 return start
         return len(target)
 

@@ -174,10 +174,10 @@ class TableClient(_Recording):
         self.gcs.command(command, lambda result: self._on_result(what, result))
 
     def _read(self, key: bytes, done: Callable[[Value], None]) -> None:
-        def told(record: Record | None) -> None:
+        def on_result(record: Record | None) -> None:
             done(record.value.decode() if isinstance(record, KvRecord) else None)
 
-        self.gcs.read(Table.KV, kv_key("table", key), told, on_error=self._refused)
+        self.gcs.read(Table.KV, kv_key("table", key), on_result, on_error=self._refused)
 
     def _on_result(self, what: str, result: Result) -> None:
         if result.ok:
@@ -200,9 +200,9 @@ class TableClient(_Recording):
                 return
             key = left.pop()
             self._invoke("get", key.decode())
-            self._read(key, told)
+            self._read(key, on_result)
 
-        def told(value: Value) -> None:
+        def on_result(value: Value) -> None:
             self.recorder.complete(self._ticket, self.sim.now_ms, value)
             self._ticket = 0
             following()
@@ -229,7 +229,7 @@ class CounterClient(Client):
         histories.increments.append(increment)
         key = f"{self.who}-{self._number}".encode()
 
-        def told(result: Result) -> None:
+        def on_result(result: Result) -> None:
             if result.ok:
                 increment[1] = sim.now_ms
                 histories.acknowledged.append(key)
@@ -239,7 +239,7 @@ class CounterClient(Client):
                 self.unexpected(f"increment {key.decode()}", result)
             self._pause()
 
-        self.gcs.command(c.KvPut("count", key, b"1", False), told)
+        self.gcs.command(c.KvPut("count", key, b"1", False), on_result)
 
 
 class NamesClient(_Recording):
@@ -296,7 +296,7 @@ class WatchClient(Client):
 
     def began(self) -> None:
         self.view: dict[tuple[Table, bytes], Record] = {}
-        self.told: dict[tuple[Table, bytes], int] = {}
+        self.revisions: dict[tuple[Table, bytes], int] = {}
         self.gcs.watch([Table.KV, Table.ACTORS], None, self._on_change)
 
     def _on_change(self, change: Change) -> None:
@@ -304,13 +304,13 @@ class WatchClient(Client):
         self.sim.count(b"watch %d" % change.revision)
         if not self.gcs.connected:
             self.histories.tellings_following += 1
-        before = self.told.get(item, -1)
+        before = self.revisions.get(item, -1)
         if change.revision < before and self.view.get(item) != change.record:
             self.histories.problems.append(
                 f"{self.who}: the watch reported {change.table.value} {change.key!r} at revision {change.revision}, "
                 f"after reporting it at {before}"
             )
-        self.told[item] = max(before, change.revision)
+        self.revisions[item] = max(before, change.revision)
         if change.record is None:
             self.view.pop(item, None)
         else:

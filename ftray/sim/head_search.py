@@ -30,7 +30,7 @@ class HeadSearch:
         return Outcome(self.options, faults, self.schedule_file, seed=seed, kind=CRASH, message=message)
 
     def shrinker(self, failed: Outcome, on_progress: Callable[[str], object]) -> Shrinker:
-        return Shrinker(failed, told=on_progress)
+        return Shrinker(failed, on_progress=on_progress)
 
     def files(self, failed: Outcome, out: Path) -> tuple[Outcome, dict[Path, bytes]]:
         """A schedule needs a file only if shrinking has changed its faults."""

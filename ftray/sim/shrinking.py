@@ -54,12 +54,12 @@ class Shrinker:
         self,
         failed: Outcome,
         hooks_kind: type[Hooks] = Hooks,
-        told: Callable[[str], object] = lambda text: None,
+        on_progress: Callable[[str], object] = lambda text: None,
         *,
         runs_max: int | None = None,
         cpu_s_max: float = CPU_S_MAX,
     ) -> None:
-        """`told` is called with a line of progress after each run. `runs_max` is RUNS_MAX unless it is given."""
+        """`on_progress` is called with a line of progress after each run. `runs_max` is RUNS_MAX unless it is given."""
         self.best = failed
         self.runs = 0
         self.cpu_s = 0.0
@@ -67,7 +67,7 @@ class Shrinker:
         """What could not be done, and why."""
         self._failed = failed
         self._hooks_kind = hooks_kind
-        self._on_progress = told
+        self._on_progress = on_progress
         self._runs_max = RUNS_MAX if runs_max is None else runs_max
         self._cpu_s_max = cpu_s_max
         self._known: dict[tuple[object, ...], Outcome | None] = {}

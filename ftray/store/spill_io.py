@@ -40,7 +40,7 @@ class SpillStoppedError(Exception):
     """The node is stopping."""
 
 
-def write_file(path: str, pieces: Sequence[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
+def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
     """Writes the pieces to a new file and returns the checksum. Creates the directory if needed.
 
     Raises OSError, or SpillStoppedError when `is_stopped` returns true; the file is then removed.
@@ -52,7 +52,7 @@ def write_file(path: str, pieces: Sequence[bytes | memoryview], is_stopped: Call
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         fd = system.open_fd(path, flags, 0o600)
     try:
-        checksum = _write(fd, [memoryview(piece).cast("B") for piece in pieces], is_stopped)
+        checksum = _write(fd, [memoryview(part).cast("B") for part in parts], is_stopped)
     except BaseException:
         unlink_file(path)
         raise
@@ -67,15 +67,15 @@ def _reserve(fd: int, size_bytes: int) -> None:
             raise
 
 
-def _write(fd: int, pieces: list[memoryview], is_stopped: Callable[[], bool]) -> int:
+def _write(fd: int, parts: list[memoryview], is_stopped: Callable[[], bool]) -> int:
     checksum = 0
     try:
-        _reserve(fd, sum(piece.nbytes for piece in pieces))
-        for piece in pieces:
-            for start in range(0, piece.nbytes, CHUNK_BYTES):
+        _reserve(fd, sum(part.nbytes for part in parts))
+        for part in parts:
+            for start in range(0, part.nbytes, CHUNK_BYTES):
                 if is_stopped():
                     raise SpillStoppedError
-                chunk = piece[start : start + CHUNK_BYTES]
+                chunk = part[start : start + CHUNK_BYTES]
                 checksum = crc32(chunk, checksum)
                 while chunk:
                     chunk = chunk[system.write(fd, chunk) :]

@@ -270,14 +270,14 @@ class SpillingStore:
         if request == self._ask_number:
             self._answered(client)
 
-    def drop_client(self, client: bytes, heir: bool = False) -> None:
+    def drop_client(self, client: bytes, has_successor: bool = False) -> None:
         """Drops a dead process's pins, requests and unsealed objects and, without a successor, those it owned."""
         given_up = [creation.object_id for creation in self._creations.drop(client)]
         for request in self._pending.pop(client, ()):
             request.dead = True
         dropped = self.table.drop_client(client)
         self._answered(client)
-        owned = self.table.owned_by(client) if not heir else []
+        owned = self.table.owned_by(client) if not has_successor else []
         for object_id in owned:
             self.table.free(object_id)
         for object_id in (*dropped.aborted, *owned, *given_up):

@@ -131,7 +131,7 @@ def test_at_most_once_unless_retries_are_allowed() -> None:
     failed = calls.lost()
     assert [task.task_id for task in failed] == [b"0", b"2"]
     assert calls.ran == "m0"
-    calls.connected(object(), again=True)  # its node has not seen the death yet
+    calls.connected(object(), reconnected=True)  # its node has not seen the death yet
     calls.unsent()
     assert calls.ran == "m0"
     calls.update(RESTARTING, 1, b"", b"", "", None)

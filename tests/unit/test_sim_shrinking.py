@@ -50,7 +50,7 @@ def shrinker(monkeypatch: pytest.MonkeyPatch, rule: Rule, **limits: Any) -> tupl
     failed = run(SEED, Options())
     assert failed.kind and len(failed.faults) > 8
     told: list[str] = []
-    return Shrinker(failed, told=told.append, **limits), told
+    return Shrinker(failed, on_progress=told.append, **limits), told
 
 
 def both(first: int, second: int) -> Rule:

@@ -299,15 +299,15 @@ class RaftReplica:
 
     def beat(self) -> bool:
         """On an idle leader: sends heartbeats. False if `flush` is due instead."""
-        told = (
+        was_sent = (
             self._is_idle
             and self._idle is not None
             and not self._snapshot_writer.busy
             and self._idle.beat(self.on_send)
         )
-        if told:
+        if was_sent:
             self._release()
-        return told
+        return was_sent
 
     def link_closed(self, link: Link, reason: str) -> None:
         """The link is closed."""

@@ -244,10 +244,10 @@ class Placement:
         node = self._nodes[node_id]
         if node.silent or node.leaving:
             return dict.fromkeys(names, 0)
-        used, said = node.used, node.reported if reported else None
-        if said is None:
+        used, last_report = node.used, node.reported if reported else None
+        if last_report is None:
             return {name: node.own.get(name, 0) - used.get(name, 0) for name in names}
-        return {name: min(node.own.get(name, 0) - used.get(name, 0), said.get(name, 0)) for name in names}
+        return {name: min(node.own.get(name, 0) - used.get(name, 0), last_report.get(name, 0)) for name in names}
 
     def total(self, node_id: bytes) -> dict[str, int]:
         """A live node's own resources in units, without bundles' offers. Read-only."""

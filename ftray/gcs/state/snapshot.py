@@ -105,9 +105,9 @@ class StateSnapshot:
         if not rest:
             parts: list[bytes] = []
             size = 0
-            for piece in islice(self._chunks, READ_CHUNKS):
-                parts.append(piece)
-                size += len(piece)
+            for part in islice(self._chunks, READ_CHUNKS):
+                parts.append(part)
+                size += len(part)
                 if size >= limit_bytes:
                     break
             rest = memoryview(b"".join(parts))
