@@ -18,9 +18,9 @@ from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.node import Node
 from ftray.raylet.objects.pull_manager import Pulls
 from ftray.raylet.objects.transfers import Fetched, Sent
+from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
 
@@ -180,11 +180,11 @@ def copies_are_not_freed_with_their_object():
 
 @defect("never released", 2200, "cut", calls=6, nodes=2)
 def fenced_node_keeps_its_workers_and_actors():
-    @wrap(Node, "_begin_anew")
-    def begin_anew(original, node, reason):
-        clients = node.raylet.clients
+    @wrap(Raylet, "on_fenced")
+    def on_fenced(original, raylet, reason):
+        clients = raylet.clients
         kept, clients.by_id = clients.by_id, {}
-        original(node, reason)
+        original(raylet, reason)
         clients.by_id = kept
 
 

@@ -5,7 +5,7 @@ Role: shell, a part of `node.py`. Creates the replica and the listeners for GCS 
 Rules: without `gcs_dir`, the journal ends with the session. A replicated head reports its quorum status, which appears
 in its clients' errors.
 
-Rejected: the Raft replica for every cluster (its library takes 60 ms to import, and all of `init` takes 190).
+Rejected: the Raft replica for every cluster (its library takes 60 ms to import).
 """
 
 from __future__ import annotations
@@ -35,6 +35,11 @@ RESIGN_TIMEOUT_MS = 500.0
 """How long a stopping head may take to transfer leadership."""
 
 
+def is_sole_head(spec: NodeSpec) -> bool:
+    """Whether the node hosts its cluster's only head, without Raft."""
+    return spec.head and spec.head_endpoint is None
+
+
 class _FormerHead:
     """Handles client links to a removed head whose node still runs."""
 
@@ -53,8 +58,8 @@ class _FormerHead:
 
 
 class Hosting:
-    """A head's replica and listeners. `parts` collects cleanup callbacks; `on_failed` gets the error if the head stops
-    by itself.
+    """A head's replica and listeners. `cleanups` collects cleanup callbacks; `on_failed` gets the error if the head
+    stops by itself.
 
     `listen(port, accept)` opens the node's TCP port and returns the advertised endpoint. Connections that are not for
     the head go to `others`: one port serves all.
@@ -66,7 +71,7 @@ class Hosting:
         reactor: Reactor,
         session_dir: str,
         files: Files,
-        parts: list[Callable[[], None]],
+        cleanups: list[Callable[[], None]],
         on_failed: Callable[[Exception], None],
         listen: Callable[[int, Callable[[Link], Handler | None]], str],
         others: Callable[[Link], Handler | None],
@@ -78,21 +83,23 @@ class Hosting:
         self._others = others
         self.listens = ""
         """The endpoint for other machines; empty if there is none."""
+        self.removed = False
+        """The cluster has removed this head; its node still runs."""
         self._former: _FormerHead | None = None
         self.endpoints: list[str] = []
         """GCS endpoints for local clients, this head first."""
         fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
         directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
         if spec.head_endpoint is None:
-            self._host_alone(spec, reactor, session_dir, directory, fsync, parts)
+            self._host_alone(spec, reactor, session_dir, directory, fsync, cleanups)
         else:
-            self._host_with_others(spec, spec.head_endpoint, reactor, directory, fsync, parts, on_failed)
+            self._host_with_others(spec, spec.head_endpoint, reactor, directory, fsync, cleanups, on_failed)
             if spec.advertise:  # Behind NAT a machine may be unable to reach its own public address.
                 self.endpoints.append(reactor.listen(f"unix:{session_dir}/sockets/gcs.sock", self._accept))
 
     def _host_alone(
         self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, fsync: bool,
-        parts: list[Callable[[], None]],
+        cleanups: list[Callable[[], None]],
     ) -> None:  # fmt: skip
         from ftray.gcs.replica import SingleReplica
         from ftray.gcs.server import GcsServer
@@ -108,9 +115,9 @@ class Hosting:
             directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms,
             files=self._files,
         )  # fmt: skip
-        parts.append(replica.close)
+        cleanups.append(replica.close)
         server = GcsServer(reactor, replica, reactor.config)
-        parts.append(server.close)
+        cleanups.append(server.close)
         self.endpoints.append(reactor.listen(endpoint, server.accept))
         if spec.port is not None:
             self.listens = self._listen(spec.port, lambda link: server.accept(link) or self._others(link))
@@ -118,7 +125,7 @@ class Hosting:
 
     def _host_with_others(
         self, spec: NodeSpec, endpoint: str, reactor: Reactor, directory: str, fsync: bool,
-        parts: list[Callable[[], None]], on_failed: Callable[[Exception], None],
+        cleanups: list[Callable[[], None]], on_failed: Callable[[Exception], None],
     ) -> None:  # fmt: skip
         from ftray.gcs.raft_host import RaftHost
 
@@ -126,7 +133,7 @@ class Hosting:
             reactor, directory, endpoint, spec.heads, join=spec.join, fsync=fsync, on_failed=on_failed,
             files=self._files,
         )  # fmt: skip
-        parts.append(host.close)
+        cleanups.append(host.close)
         self.replica = host.replica
         host.other_tools = self._others
         _, (_, port) = parse_endpoint(endpoint)
@@ -138,6 +145,20 @@ class Hosting:
         """Applies the cluster's settings."""
         if self.host is not None:
             self.host.server.config = config
+
+    def voting_heads(self) -> tuple[str, ...]:
+        """The endpoints of all voting heads, if this is one of several."""
+        if self.host is None or self.removed:
+            return ()
+        return tuple(each.endpoint for each in self.host.replica.members if each.voter)
+
+    def is_needed(self) -> bool:
+        """Whether the GCS would lose its quorum without this head."""
+        if self.host is None or self.removed:
+            return not self.removed
+        connected = self.host.replica.status()["connected"]
+        voters = [each for each in self.host.replica.members if each.voter]
+        return 2 * sum(each.replica_id.hex() in connected for each in voters) <= len(voters)
 
     def _accept(self, link: Link) -> Handler | None:
         if self._former is not None and link.role == ROLE_GCS:

@@ -12,7 +12,6 @@ from ftray import system
 from ftray.chaos.programs import Shape
 from ftray.exceptions import FtrayError
 from ftray.gcs.files import Files
-from ftray.raylet.main import run_node
 from ftray.raylet.node import Node
 from ftray.session.spec import NodeSpec
 from ftray.sim.cluster.scenario import Layout
@@ -101,11 +100,11 @@ class Host:
         except (FtrayError, OSError) as error:
             on_failed(error)
         else:
-            code = run_node(node, on_ready, on_failed)
+            code = node.run(on_ready, on_failed)
         if self.process is process and self.node is None:
             sim.later(RESTART_MS, lambda: self.start() if self.process is process and machine.powered else None)
         elif not self.expects_exit:
-            self.on_unexpected_exit(f"the node on {machine.name} stopped by itself: {node.stopping}")
+            self.on_unexpected_exit(f"the node on {machine.name} stopped by itself: {node.exit.reason}")
         system.exit_now(code)
 
     def workers(self) -> list[Process]:

@@ -1,0 +1,113 @@
+"""A node's reactions to its standing in the cluster: fencing, changes of the heads, and the removal of its own head.
+
+Role: shell, under the reactor's lock.
+
+Rule: a fenced node rejoins as a new incarnation, unless it is draining or is the cluster's only head.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from ftray.gcs.client import GcsClient
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.cluster.membership import Membership
+from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.shutdown import ExitState
+from ftray.session.spec import NodeSpec
+from ftray.wire.endpoints import split_address
+from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
+from ftray.wire.reactor import Reactor
+from ftray.wire.resolver import NAMES
+
+log = logging.getLogger("ftray.raylet")
+
+
+class GcsSubscriber(Protocol):
+    """The events that concern the node's workers, leases and objects."""
+
+    def on_gcs_message(self, message: Message, payload: bytes | bytearray) -> None: ...
+
+    def on_gcs_connected(self) -> None: ...
+
+    def on_fenced(self, reason: str) -> None: ...
+
+
+class GcsEvents:
+    """The callbacks of the GCS client, the membership and the hosted head. `announce` rewrites `node.json`."""
+
+    def __init__(
+        self, reactor: Reactor, spec: NodeSpec, info: NodeInfo, status: NodeStatus, exit_state: ExitState,
+        gcs: GcsClient, hosting: Hosting | None, membership: Membership, clients: Clients, subscriber: GcsSubscriber,
+        announce: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._reactor, self._spec, self._info, self._status, self._exit = reactor, spec, info, status, exit_state
+        self._gcs, self._hosting, self._membership = gcs, hosting, membership
+        self._clients, self._subscriber, self._announce = clients, subscriber, announce
+
+    def on_message(self, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, NodeFenced):
+            self.on_fenced(message.reason)
+        else:
+            self._subscriber.on_gcs_message(message, payload)
+
+    def on_connected(self, connected: bool) -> None:
+        self._membership.connected(connected)
+        if connected and self._membership.registered and not self._exit.reason:
+            self._subscriber.on_gcs_connected()
+
+    def on_refused(self, reason: str) -> None:
+        self._exit.failure = reason
+
+    def on_fenced(self, reason: str) -> None:
+        """Other nodes have taken over this one's work, for example while it was frozen."""
+        if self._exit.reason:  # not a failure: this is the reply to a heartbeat sent after leaving
+            return
+        if self._status.draining:
+            self._exit.stop(f"fenced while it was drained: {reason}")
+        elif self._membership.registered and not is_sole_head(self._spec):
+            log.warning("this node is fenced: %s; it rejoins as a new incarnation", reason)
+            self._subscriber.on_fenced(reason)
+            self._membership.begin_anew()
+        else:
+            self._exit.failure, self._exit.code = f"this node is fenced: {reason}", 1
+            self._exit.stop(self._exit.failure)
+
+    def on_heads(self, endpoints: Sequence[str]) -> None:
+        for endpoint in endpoints:  # Resolved ahead: the name server may fail together with the head that is in use.
+            with contextlib.suppress(ValueError):  # A unix socket.
+                NAMES.resolve(split_address(endpoint)[0])
+        known, self._info.gcs_endpoints = self._info.gcs_endpoints, tuple(endpoints)  # for later clients
+        if self._membership.registered and set(known) != set(endpoints):
+            self._announce_again()
+            self._clients.broadcast(GcsEndpoints(tuple(endpoints)))
+
+    def on_head_failed(self, error: Exception) -> None:
+        """This node's head has left the GCS, by removal or failure."""
+        from ftray.gcs.raft.errors import ReplicaRemovedError
+
+        if isinstance(error, ReplicaRemovedError) and self._membership.registered and self._hosting is not None:
+            log.warning("%s; the node keeps running", error)
+            self._info.head, self._hosting.removed = False, True
+            self._announce_again()
+            self._reactor.call_later(0, self._retire_head)
+            return
+        self._exit.failure, self._exit.code = str(error), 1
+        if self._membership.registered:
+            self._exit.stop(f"its head has stopped: {error}")
+
+    def _retire_head(self) -> None:
+        gcs = self._gcs
+        gcs.own_endpoint = ""  # a future head at this address must be probed like any other
+        if self._hosting is not None:
+            self._hosting.retire(lambda: (gcs.served_by if gcs.connected else "", self._info.gcs_endpoints))
+
+    def _announce_again(self) -> None:
+        try:
+            self._announce()
+        except OSError as error:
+            log.error("node.json is out of date, because it could not be written: %s", error)

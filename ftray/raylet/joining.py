@@ -1,0 +1,166 @@
+"""Joins a node to its cluster: adopts the cluster's settings, opens the TCP port, registers, and waits for its peers.
+
+Role: shell, the first step of the node's main task.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.config import config_from, settings_of_cluster
+from ftray.exceptions import AuthenticationError, ProtocolVersionError
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Table, kv_key
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.services import Services
+from ftray.raylet.cluster.admission import Admission, reachability_warning
+from ftray.raylet.cluster.membership import Membership
+from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.shutdown import ExitState
+from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
+from ftray.session.spec import NodeSpec, SpecError
+from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
+from ftray.wire.reactor import Handler, Link, Reactor
+
+JOIN_TIMEOUT_MS = 10_000.0
+"""For each answer of the GCS while the node joins."""
+HEADS_TIMEOUT_MS = 50_000.0
+"""The same for one of several heads: the others may be started by hand."""
+KNOWN_MS = 500.0
+"""How long a newly joined node waits for its peers to know it, before it reports ready."""
+REACHED_MS = 5_000.0
+"""How long it then waits for a first connection in each direction before it warns."""
+CLUSTER_NAMESPACE = "ftray.cluster"
+
+Accept = Callable[[Link], Handler | None]
+
+
+def bind_address(spec: NodeSpec) -> str:
+    """The numeric address of `--host`, if it is given. Raises SpecError."""
+    return listen_address(spec.host) if spec.host else ""
+
+
+def listen_tcp(
+    reactor: Reactor, spec: NodeSpec, bind: str, port: int, accept: Accept,
+    peers: dict[str, tuple[str, ...]] | None = None,
+) -> str:  # fmt: skip
+    """Opens the node's TCP port; returns the endpoint to advertise, if given the one towards `peers`. Raises
+    OSError."""
+    host, ipv6 = spec.host or LOOPBACK, bind != "0.0.0.0"
+    if peers is not None:
+        host = towards(peers, ipv6)
+    elif host.strip("[]") in ANYWHERE:
+        host = outwards(ipv6)
+    _, port = split_address(reactor.listen(tcp_endpoint(bind or host, port), accept))
+    host, public_port = split_advertised(spec.advertise) if spec.advertise else (host, None)
+    return tcp_endpoint(host, public_port or port)
+
+
+class Joiner:
+    """One node's attempt to join. `accept` handles the connections to its TCP port at `bind`."""
+
+    def __init__(
+        self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, exit_state: ExitState,
+        gcs: GcsClient, hosting: Hosting | None, membership: Membership, peers: PeerNodes, bind: str, accept: Accept,
+    ) -> None:  # fmt: skip
+        self._reactor, self._services, self._spec, self._info, self._exit = reactor, services, spec, info, exit_state
+        self._gcs, self._hosting, self._membership, self._peers = gcs, hosting, membership, peers
+        self._bind, self._accept = bind, accept
+
+    async def join(self, on_registering: Callable[[], None]) -> str:
+        """Returns a warning for the user who starts the node, or ''. Raises FtrayError, OSError."""
+        spec, info, gcs, services = self._spec, self._info, self._gcs, self._services
+        alone = is_sole_head(spec)
+        if spec.head:
+            value = msgspec.msgpack.encode((info.cluster_id, msgspec.structs.asdict(self._reactor.config)))
+            with services.locked():  # With several heads, the first one's settings win.
+                gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, alone), lambda result: None)
+        if not alone:
+            record = await self._ask_gcs(partial(gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
+            self._adopt_cluster(record)
+        if info.address and (not alone or spec.gcs_dir):
+            await self._admit(await self._ask_gcs(partial(gcs.read_all, Table.NODES)))
+        with services.locked():
+            self._membership.register()
+            on_registering()
+        await self._wait_for_gcs(lambda: self._membership.registered)
+        peers = self._peers
+        if not info.address or await services.wait_until(lambda: peers.is_known, KNOWN_MS):
+            return ""
+        await services.wait_until(lambda: peers.is_known or (peers.alive and not self._reachability()), REACHED_MS)
+        return self._reachability()
+
+    async def _ask_gcs(self, read: Callable[[Callable[[Any], None]], object]) -> Any:
+        answers: list[Any] = []
+        with self._services.locked():
+            read(answers.append)
+        await self._wait_for_gcs(lambda: answers)
+        return answers[0]
+
+    async def _wait_for_gcs(self, done: Callable[[], object]) -> None:
+        spec = self._spec
+        limit_ms = spec.join_timeout_ms or (JOIN_TIMEOUT_MS if spec.head_endpoint is None else HEADS_TIMEOUT_MS)
+
+        def is_over() -> object:
+            return done() or self._exit.failure or self._refusal() or _launcher_is_gone()
+
+        if not await self._services.wait_until(is_over, limit_ms) and self._gcs.responsive:
+            await self._services.wait_until(is_over, limit_ms)  # A leader answers, and is only slow.
+        if _launcher_is_gone():
+            raise SpecError("the program that was starting this node is gone")
+        if self._exit.failure:
+            raise SpecError(self._exit.failure)
+        if not done():
+            raise self._refusal() or self._gcs.unavailable()
+
+    def _refusal(self) -> Exception | None:
+        """The error, if every head has refused this node for a reason that retries do not change."""
+        errors = [self._gcs.errors.get(endpoint) for endpoint in self._gcs.endpoints]
+        final = all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in errors)
+        return errors[0] if errors and final else None
+
+    def _adopt_cluster(self, record: Record | None) -> None:
+        """Adopts the cluster's id and settings, so that all nodes agree."""
+        if not isinstance(record, KvRecord):
+            raise SpecError("the head does not say which cluster it is: is it another version of ftray?")
+        cluster_id, settings = msgspec.msgpack.decode(record.value, type=tuple[bytes, dict[str, Any]])
+        config = config_from({}, {**settings_of_cluster(settings), **self._spec.config})
+        with self._services.locked():
+            self._info.cluster_id = self._reactor.cluster_id = cluster_id
+            self._reactor.config = config
+            if self._hosting is not None:
+                self._hosting.adopt_config(config)
+
+    async def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
+        info, spec = self._info, self._spec
+        heads = [] if is_sole_head(spec) else [each for each in self._gcs.endpoints if each != info.address]
+        alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
+        admission = Admission(self._reactor, self._services, heads, [each for each in alive if each != info.address])
+        await admission.check_python(spec.head)
+        if not spec.head:
+            peers = await admission.peers() if self._bind in ANYWHERE else None
+            info.address = listen_tcp(self._reactor, spec, self._bind, spec.port or 0, self._accept, peers)
+        if not (spec.advertise and split_advertised(spec.advertise)[1]):  # A tunnel may end at a loopback port.
+            await admission.check_address(info.address, spec.head)
+
+    def _reachability(self) -> str:
+        others = self._peers.alive.values()
+        reached, reaches = bool(self._peers.inbound), any(each.link is not None for each in others)
+        if self._spec.head and not (reached or reaches):
+            return ""  # After a restart, all nodes on record may be gone.
+        return reachability_warning(self._info.address, [each.address for each in others], reached, reaches)
+
+
+def _launcher_is_gone() -> bool:
+    """Whether the reader of the ready line has closed its pipe."""
+    output = system.poll()
+    output.register(1, 0)
+    return any(event & select.POLLERR for _, event in output.poll(0))

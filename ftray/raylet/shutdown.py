@@ -1,0 +1,146 @@
+"""Decides when a node stops, and takes it out of its cluster.
+
+Role: shell. Signals and the lifeline are tasks that record a reason in `ExitState`. The node's main task waits for
+that, then runs `Shutdown.run` while the reactor is still driven.
+
+Rules: SIGINT stops the node at once. SIGTERM first drains what drivers on other nodes need; a second one stops it at
+once, unless it is a duplicate: a supervisor may signal both this process and a parent that forwards the signal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import signal
+from collections.abc import AsyncIterator, Callable
+
+import trio
+
+from ftray import system
+from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.tables import Result
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.base.services import Services
+from ftray.raylet.cluster.client_server import ClientServer
+from ftray.raylet.cluster.membership import Membership
+from ftray.raylet.drain.draining import NodeDrain
+from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.workers.fork_server import Terminating
+from ftray.raylet.workers.processes import Processes
+from ftray.session.spec import NodeSpec
+from ftray.wire.reactor import Reactor
+from ftray.wire.termination import SIGTERM_SPREAD_S
+
+log = logging.getLogger("ftray.raylet")
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+LEAVE_TIMEOUT_MS = 100.0
+GRACE_MS = 300
+"""How long workers may take to exit by themselves when the node stops."""
+TASKS_SHARE = 0.5
+"""The fraction of a stopping node's drain time that running tasks may use."""
+
+
+class ExitState:
+    """Why and how the node process ends."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.code = 0
+        self.reason = ""
+        """Why the node stops; empty while it runs."""
+        self.failure = ""
+        """Why it cannot be a member of its cluster."""
+
+    def stop(self, reason: str) -> None:
+        """Asks the main task to stop the node. Idempotent."""
+        if not self.reason:
+            self.reason = reason
+            self._membership.stop()
+            log.info("stopping: %s", reason)
+
+
+class Shutdown:
+    """The last phase of a node's life, and the tasks that start it."""
+
+    def __init__(
+        self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, status: NodeStatus,
+        exit_state: ExitState, hosting: Hosting | None, membership: Membership, processes: Processes,
+        client_server: ClientServer, draining: NodeDrain,
+    ) -> None:  # fmt: skip
+        self._reactor, self._services, self._spec, self._info, self._status = reactor, services, spec, info, status
+        self._exit, self._hosting, self._membership = exit_state, hosting, membership
+        self._processes, self._client_server, self._draining = processes, client_server, draining
+
+    async def wait_for_request(self, on_ready: Callable[[], None]) -> None:
+        """Calls `on_ready` once signals are handled, and returns when the node is to stop."""
+        for signum in STOP_SIGNALS:  # The receiver restores these handlers, and passes them late duplicates.
+            system.set_signal_handler(signum, lambda signum, frame: None)
+        with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
+            on_ready()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._handle_signals, signals, nursery)
+                if self._spec.lifeline:
+                    nursery.start_soon(self._watch_lifeline)
+                await self._services.wait_until(lambda: self._exit.reason)
+                nursery.cancel_scope.cancel()
+        system.set_signal_handler(signal.SIGINT, signal.SIG_DFL)
+
+    async def _handle_signals(self, signals: AsyncIterator[int], nursery: trio.Nursery) -> None:
+        terminated_at = None
+        async for signum in signals:
+            reason = f"{signal.Signals(signum).name} arrived"
+            if signum == signal.SIGTERM and terminated_at is None:
+                terminated_at = trio.current_time()
+                nursery.start_soon(self._drain, reason)
+            elif signum == signal.SIGINT or trio.current_time() - (terminated_at or 0.0) > SIGTERM_SPREAD_S:
+                self._stop(reason)
+
+    async def _watch_lifeline(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                await self._services.wait_readable(0)
+                if not system.read(0, 4096):
+                    break
+        self._stop("the program that had begun the session is gone")
+
+    async def _drain(self, reason: str) -> None:
+        """A finished drain stops the node before the time limit does."""
+        limit_ms = float(self._reactor.config.stop_drain_ms)
+        with self._services.locked():
+            self._processes.forker.send(Terminating())
+            needed_as_head = self._hosting is not None and self._hosting.is_needed()
+            drains = limit_ms and self._membership.registered and not needed_as_head and self._draining.is_needed()
+            if drains:
+                log.info("leaving: %s", reason)
+                self._draining.begin(
+                    reason, limit_ms * TASKS_SHARE, limit_ms, lambda error: self._exit.stop(reason) if error else None,
+                    programs=False,
+                )  # fmt: skip
+        if drains:
+            await trio.sleep(limit_ms / 1000.0)
+        self._stop(reason)
+
+    def _stop(self, reason: str) -> None:
+        with self._services.locked():
+            self._exit.stop(reason)
+
+    async def run(self) -> None:
+        """Notifies clients and the cluster that the node stops."""
+        services = self._services
+        with services.locked():
+            self._client_server.notify_drivers(self._exit.reason)
+        if not self._spec.lifeline and not self._exit.code:
+            with services.locked():
+                self._client_server.end_workers("the node stops")
+            await services.wait_until(lambda: not self._processes.by_id, GRACE_MS)
+        self._status.stopping = True
+        if self._hosting is not None and not self._exit.code:
+            await self._hosting.resign(services)
+        if not is_sole_head(self._spec) and self._membership.registered and not self._exit.code:
+            # The cluster would otherwise detect the exit later.
+            cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
+            results: list[Result] = []
+            with services.locked():
+                self._membership.leave(cause, results.append)
+            await services.wait_until(lambda: results, LEAVE_TIMEOUT_MS)
