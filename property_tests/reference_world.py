@@ -480,7 +480,7 @@ class World:
                     self.check()
         return busy
 
-    def let_go(self, keeper: int | None, spared: Container[bytes], slow: tuple[int, int] | None) -> None:
+    def drop_references(self, keeper: int | None, spared: Container[bytes], slow: tuple[int, int] | None) -> None:
         """User code ends everywhere and drops all references, but for the spared ones in the process `keeper`."""
         busy = True
         while busy:
@@ -506,14 +506,14 @@ class World:
                 pool = process.pool()
                 try:
                     world: World = pickle.loads(image)
-                    world.let_go(at, {ref} if ref in pool else pool, (at, owner))
+                    world.drop_references(at, {ref} if ref in pool else pool, (at, owner))
                 except Violation:
                     self.broken = True
                     raise
 
     def drain(self) -> None:
         """Drop everything, deliver everything; then nothing may be left."""
-        self.let_go(None, (), None)
+        self.drop_references(None, (), None)
         for at, process in enumerate(self.processes):
             if process.alive:
                 table = process.table

@@ -48,8 +48,8 @@ class World:
         self.reads: deque[int] = deque()
         self.running = True
 
-    def tell(self, hungry: bool) -> None:
-        while (read := self.stream.say(hungry)) is not None:
+    def send_report(self, reader_waits: bool) -> None:
+        while (read := self.stream.say(reader_waits)) is not None:
             self.reads.append(read)
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -71,7 +71,7 @@ class World:
         else:
             self.first.append((attempt, size))
             assert verdict is (DISCARD if self.stream.left else TAKE)
-        self.tell(False)
+        self.send_report(False)
 
     def do_read(self) -> None:
         if self.reads:
@@ -85,7 +85,7 @@ class World:
         if index >= 0:
             assert index == len(self.taken), "read out of order, or twice"
             self.taken.append(index)
-            self.tell(False)
+            self.send_report(False)
         else:
             assert len(self.taken) == len(self.first) + self.stream.failed, "an item that has arrived is not given"
 
@@ -93,7 +93,7 @@ class World:
         """The reader takes all there is and waits for more."""
         while not self.stream.left and self.stream.read < self.stream.arrived:
             self.do_take()
-        self.tell(True)
+        self.send_report(True)
 
     def do_die(self) -> None:
         if not self.stream.over:
@@ -101,18 +101,18 @@ class World:
 
     def do_lift(self) -> None:
         self.stream.lift()
-        self.tell(False)
+        self.send_report(False)
 
     def do_leave(self) -> None:
         if not self.stream.left:
             unread = self.stream.leave()
             assert list(unread) == list(range(len(self.taken), len(self.first) + self.stream.failed))
-            self.tell(False)
+            self.send_report(False)
 
     def do_drop(self) -> None:
         if self.stream.left:
             self.stream.drop()
-            self.tell(False)
+            self.send_report(False)
 
     def do_end(self) -> None:
         if self.running and not self.stream.over:
