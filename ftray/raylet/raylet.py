@@ -87,8 +87,8 @@ class Raylet:
         processes = Processes(reactor, services, info, template, template_spec, clients, logs, self._actor_owner)
         self.processes = processes
 
-        peers = self.peers = PeerNodes(reactor, node_id, status, self._greeting, transfers.take_progress)
-        loads = self.loads = LoadReports(reactor, status, peers, self._own_load)
+        peers = self.peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress)
+        loads = self.loads = LoadReports(reactor, services, status, peers, self._own_load)
         jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
         self.quarantine = Quarantine(reactor, node_id, peers)
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store)
@@ -117,7 +117,7 @@ class Raylet:
             reactor, status, clients, processes, setups, leases, actors, groups, successors, demand.view
         )
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, successors)
-        self.draining = NodeDrain(reactor, status, control, clients, demand, (self.eviction, self.migration))
+        self.draining = NodeDrain(reactor, services, status, control, clients, demand, (self.eviction, self.migration))
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, successors)
         self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand)
@@ -229,12 +229,13 @@ class Raylet:
     def _query_server(self, control: NodeControl) -> QueryServer:
         reactor, gcs, clients, queries = self.reactor, self.gcs, self.clients, self.worker_queries
         store, leases, actors, demand, supervisor = self.store, self.leases, self.actors, self.demand, self.supervisor
+        services, node_id = self.services, self.info.node_id
         local = LocalStatus(
             self.info, gcs, clients, self.processes, store, self.pulls, leases, actors, self.groups, demand, supervisor
         )
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
         state = StateQueries(gcs, clients, self.peers, self.loads, leases, actors, demand, queries, reclaimer, local)
-        processes = ProcessQueries(reactor, gcs.node_id, clients, store, actors, supervisor, self.memory, queries)
+        processes = ProcessQueries(reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries)
         return QueryServer(
             {
                 "status": state.on_status,

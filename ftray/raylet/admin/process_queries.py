@@ -11,11 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import trio
+
 from ftray import system
 from ftray.raylet.admin.stacks import dump_stack
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
@@ -30,10 +33,11 @@ class ProcessQueries:
     """The handlers raise ValueError for an unknown `pid`."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, store: StoreService, actors: Actors,
-        supervisor: WorkerSupervisor, memory: MemoryMonitor, queries: WorkerQueries,
+        self, reactor: Reactor, services: Services, node_id: bytes, clients: Clients, store: StoreService,
+        actors: Actors, supervisor: WorkerSupervisor, memory: MemoryMonitor, queries: WorkerQueries,
     ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._clients, self._store = reactor, node_id, clients, store
+        self._reactor, self._services, self._node_id = reactor, services, node_id
+        self._clients, self._store = clients, store
         self._actors, self._supervisor, self._memory, self._queries = actors, supervisor, memory, queries
 
     def on_memory(self, query: Query) -> None:
@@ -46,7 +50,8 @@ class ProcessQueries:
         self._gather(query, [client for client in self._selected(query) if not client.driver], "events", self._history)
 
     def on_stack(self, query: Query) -> None:
-        self._queries.ask(self._selected(query), "stack", {}, STACK_REPLY_MS, partial(self._dump_stacks, query))
+        finish = partial(self._services.start, self._dump_stacks, query)
+        self._queries.ask(self._selected(query), "stack", {}, STACK_REPLY_MS, finish)
 
     def _selected(self, query: Query) -> list[Client]:
         pid = query.arguments.get("pid")
@@ -100,23 +105,19 @@ class ProcessQueries:
             "node_pid": system.getpid(),
         }
 
-    def _dump_stacks(self, query: Query, replies: list[Reply]) -> None:
+    async def _dump_stacks(self, query: Query, replies: list[Reply]) -> None:
         """Falls back to a signal for workers that did not reply."""
-        stuck = [each for each in replies if each.timed_out and not each.driver]
         dumps: dict[str, str] = {}
 
-        def finish() -> None:
+        async def dump(reply: Reply) -> None:
+            dumps[reply.worker_id.hex()] = await dump_stack(reply.pid)
+
+        async with trio.open_nursery() as nursery:
+            for reply in replies:
+                if reply.timed_out and not reply.driver:
+                    nursery.start_soon(dump, reply)
+        with self._services.locked():
             answer = self._processes(replies)
             for row in answer["processes"]:
                 row["dump"] = dumps.get(row["worker_id"], "")
             query.reply(answer)
-
-        def on_dump(worker_id: bytes, text: str) -> None:
-            dumps[worker_id.hex()] = text
-            if len(dumps) == len(stuck):
-                finish()
-
-        if not stuck:
-            finish()
-        for each in stuck:
-            dump_stack(self._reactor, each.pid, partial(on_dump, each.worker_id))

@@ -1,6 +1,6 @@
 """Gets the stacks of a worker whose interpreter is blocked in C code, by a signal.
 
-Role: shell, under the reactor's lock. The worker's signal handler writes its threads' stacks to a memory file, without
+Role: shell, in a service task. The worker's signal handler writes its threads' stacks to a memory file, without
 the interpreter (`worker/diagnostics/introspection.py`). The node finds that file by name among the worker's
 descriptors.
 
@@ -11,9 +11,8 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable
 
-from ftray.wire.reactor import Reactor
+import trio
 
 STACK_SIGNAL = signal.SIGRTMIN + 9
 STACK_FILE = "ftray-stack"
@@ -35,47 +34,33 @@ def _open_file(pid: int) -> int:
     return -1
 
 
-def dump_stack(reactor: Reactor, pid: int, done: Callable[[str], None]) -> None:
-    """Makes the worker dump its stacks; `done` gets the text, or an explanation in parentheses."""
+async def dump_stack(pid: int) -> str:
+    """Makes the worker dump its stacks. Returns the text, or an explanation in parentheses."""
     try:
         fd = _open_file(pid)
     except (FileNotFoundError, ProcessLookupError):
         fd = -1
     except OSError as error:
-        done(
+        return (
             f"(it does not answer, and the file that it would write its stack to cannot be opened: {error}. A process "
             "with other rights, or a security profile of this system, keeps the node from looking into /proc)"
         )
-        return
     if fd < 0:
-        done("(it has no stack file: it is starting, or gone)")
-        return
-    start = os.fstat(fd).st_size
-    polls = 0
-    last = start
-
-    def finish(text: str) -> None:
-        os.close(fd)
-        done(text)
-
-    def poll() -> None:
-        nonlocal polls, last
-        polls += 1
-        size = os.fstat(fd).st_size
-        if size > start and size == last:  # no growth since the last poll: the dump is complete
-            finish(os.pread(fd, min(size - start, _FRESH_BYTES), start).decode("utf-8", "replace"))
-        elif polls >= POLLS_MAX:
-            finish(f"(no answer to the signal either: {_state(pid)})")
-        else:
-            last = size
-            reactor.call_later(POLL_MS, poll)
-
+        return "(it has no stack file: it is starting, or gone)"
     try:
+        start = last = os.fstat(fd).st_size
         os.kill(pid, STACK_SIGNAL)
+        for _ in range(POLLS_MAX):
+            await trio.sleep(POLL_MS / 1000.0)
+            size = os.fstat(fd).st_size
+            if start < size == last:  # no growth since the last poll: the dump is complete
+                return os.pread(fd, min(size - start, _FRESH_BYTES), start).decode("utf-8", "replace")
+            last = size
+        return f"(no answer to the signal either: {_state(pid)})"
     except OSError as error:
-        finish(f"(it cannot be signalled: {error.strerror})")
-        return
-    reactor.call_later(POLL_MS, poll)
+        return f"(it cannot be signalled: {error.strerror})"
+    finally:
+        os.close(fd)
 
 
 def _state(pid: int) -> str:

@@ -35,7 +35,7 @@ class Reply(NamedTuple):
 class _Query:
     __slots__ = ("done", "replies", "timer", "waiting")
 
-    def __init__(self, done: Callable[[list[Reply]], None]) -> None:
+    def __init__(self, done: Callable[[list[Reply]], object]) -> None:
         self.done = done
         self.waiting: dict[bytes, Client] = {}
         self.replies: list[Reply] = []
@@ -56,7 +56,7 @@ class WorkerQueries:
 
     def ask(
         self, clients: Iterable[Client], what: str, arguments: dict[str, Any], timeout_ms: float,
-        done: Callable[[list[Reply]], None],
+        done: Callable[[list[Reply]], object],
     ) -> None:  # fmt: skip
         """Queries the clients and calls `done` once with their replies, unordered."""
         query = _Query(done)

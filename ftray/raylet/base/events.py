@@ -1,17 +1,20 @@
-"""Lets a component notify those built on top of it. `raylet.py` subscribes them, and so fixes their order."""
+"""The ways in which components trigger work: by events, after a delay, and periodically."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Generic, ParamSpec
 
+import trio
+
+from ftray.raylet.base.services import Services
 from ftray.wire.reactor import Reactor
 
 P = ParamSpec("P")
 
 
 class Event(Generic[P]):
-    """Calls its subscribers synchronously, in the order of subscription."""
+    """Calls its subscribers synchronously, in the order in which `raylet.py` has subscribed them."""
 
     def __init__(self) -> None:
         self._subscribers: list[Callable[P, object]] = []
@@ -40,3 +43,25 @@ class Debounced:
     def _run(self) -> None:
         self._due = False
         self._action()
+
+
+class Periodic:
+    """Runs `action` in a service task after each period, for as long as `needed()`: an idle node must not wake up."""
+
+    def __init__(self, services: Services, action: Callable[[], None], needed: Callable[[], object]) -> None:
+        self._services, self._action, self._needed = services, action, needed
+        self._running = False
+
+    def start(self, period_ms: float) -> None:
+        """Idempotent."""
+        if not self._running:
+            self._running = True
+            self._services.start(self._run, period_ms)
+
+    async def _run(self, period_ms: float) -> None:
+        while self._running:
+            await trio.sleep(period_ms / 1000.0)
+            with self._services.recording_errors(), self._services.locked():
+                self._running = bool(self._needed())
+                if self._running:
+                    self._action()

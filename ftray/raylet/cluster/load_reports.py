@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.raylet.base.events import Debounced, Event
+from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.wire.node_messages import AskLoad, NodeLoad
@@ -25,14 +26,15 @@ class LoadReports:
     """`measure(asked)` returns this node's load."""
 
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, peers: PeerNodes, measure: Callable[[bool], NodeLoad]
-    ) -> None:
-        self._reactor, self._status, self._links, self._measure = reactor, status, peers.inbound, measure
+        self, reactor: Reactor, services: Services, status: NodeStatus, peers: PeerNodes,
+        measure: Callable[[bool], NodeLoad],
+    ) -> None:  # fmt: skip
+        self._reactor, self._links, self._measure = reactor, peers.inbound, measure
         self.on_received: Event[[bytes, NodeLoad]] = Event()
         self.queries = PeerQueries(reactor, peers, always_answered=True)
         self._send_later = Debounced(reactor, self.send)
         self._sent: NodeLoad | None = None
-        self._beating = False
+        self._heartbeats = Periodic(services, lambda: self.send(True), lambda: self._links and not status.stopping)
 
     def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
         """Calls `done` when all peers have processed earlier messages and reported their load, or at the timeout."""
@@ -49,9 +51,7 @@ class LoadReports:
 
     def on_hello(self, link: Link, leases: object) -> None:
         link.send(self._measure(False))
-        if not self._beating:
-            self._beating = True
-            self._reactor.call_later(self._period_ms(), self._beat)
+        self._heartbeats.start(min(PERIOD_MS, self._reactor.config.node_late_ms / 3))
 
     def on_load_changed(self) -> None:
         if self._links:
@@ -66,12 +66,3 @@ class LoadReports:
             self._sent = load
             for link in self._links.values():
                 link.send(load)
-
-    def _period_ms(self) -> float:
-        return min(PERIOD_MS, self._reactor.config.node_late_ms / 3)
-
-    def _beat(self) -> None:
-        self._beating = bool(self._links) and not self._status.stopping
-        if self._beating:
-            self.send(heartbeat=True)
-            self._reactor.call_later(self._period_ms(), self._beat)

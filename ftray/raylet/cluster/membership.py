@@ -9,7 +9,7 @@ Rules
   one soon after its free resources change.
 - A fenced node rejoins as its next incarnation.
 
-Rejected: a trio task (the import would take a third of a session's start; see `wire/loop.py`).
+Rejected: a service task for the heartbeats (the GCS's simulator runs this class on a bare reactor).
 """
 
 from __future__ import annotations

@@ -26,9 +26,10 @@ from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
 from ftray.ownership.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.events import Event
+from ftray.raylet.base.events import Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.router import Router
+from ftray.raylet.base.services import Services
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import Message, encode
 from ftray.wire.node_messages import ClientSays, ClientTold, Numbered
@@ -83,8 +84,8 @@ class PeerNodes:
     """
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, status: NodeStatus, greeting: Callable[[bytes], Iterable[Message]],
-        take_senders: Callable[[], Container[str]],
+        self, reactor: Reactor, services: Services, node_id: bytes, status: NodeStatus,
+        greeting: Callable[[bytes], Iterable[Message]], take_senders: Callable[[], Container[str]],
     ) -> None:  # fmt: skip
         self._reactor, self._node_id, self._status = reactor, node_id, status
         self._greeting, self._take_senders = greeting, take_senders
@@ -113,8 +114,8 @@ class PeerNodes:
         """Messages for unknown nodes. A new node may fetch objects before this one learns that it has joined."""
         self._listed = False
         """The GCS has sent this node's record, and so all others."""
-        self._checking = False
         self._sequence = 0
+        self._checks = Periodic(services, self._check, lambda: self.alive and not status.stopping)
 
     def start(self, gcs: GcsClient) -> None:
         """Starts working as a member of a cluster that other nodes can join, with that cluster's settings."""
@@ -191,9 +192,9 @@ class PeerNodes:
         for _ in range(len(self._early)):
             self.send(*self._early.popleft())  # which queues those for other unknown nodes again
         self.suspicion.on_heartbeat(node_id, self._reactor.now_ms())
-        if not self._checking:
+        if len(self.alive) == 1:
             self.on_suspects_changed.emit()
-            self._check()
+            self._checks.start(self.suspicion.period_ms)
 
     def _remove(self, node_id: bytes, cause: str, routine: bool) -> None:
         self.suspicion.forget(node_id)
@@ -212,10 +213,6 @@ class PeerNodes:
 
     def _check(self) -> None:
         suspicion = self.suspicion
-        self._checking = bool(self.alive) and not self._status.stopping
-        if not self._checking:
-            return
-        self._reactor.call_later(suspicion.period_ms, self._check)
         now_ms, senders = self._reactor.now_ms(), self._take_senders()
         for peer in self.alive.values():
             if peer.address in senders and peer.node_id not in suspicion.suspects:

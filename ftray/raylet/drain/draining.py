@@ -18,12 +18,14 @@ from functools import partial
 from typing import Any, Protocol
 
 import msgspec
+import trio
 
 from ftray.gcs.state.tables import Result
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.scheduling import draining as d
@@ -74,10 +76,10 @@ class NodeControl(Protocol):
 
 class NodeDrain:
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, control: NodeControl, clients: Clients, demand: ClusterDemand,
-        parts: Sequence[Drainable],
+        self, reactor: Reactor, services: Services, status: NodeStatus, control: NodeControl, clients: Clients,
+        demand: ClusterDemand, parts: Sequence[Drainable],
     ) -> None:  # fmt: skip
-        self._reactor, self._status, self._control = reactor, status, control
+        self._reactor, self._services, self._status, self._control = reactor, services, status, control
         self._clients, self._demand, self._parts = clients, demand, parts
         self.on_started: Event[[]] = Event()
         self.progress = DrainProgress()
@@ -113,7 +115,7 @@ class NodeDrain:
                 self._status.draining = True
                 self.progress.reason = reason
                 self.on_started.emit()
-                self._poll(self._planner)
+                self._services.start(self._run, self._planner, self._poll(self._planner))
                 done("")
             else:
                 self.begin(reason, tasks_ms, limit_ms, done, programs)
@@ -135,9 +137,16 @@ class NodeDrain:
             here = part.remaining(here, ending_jobs)
         return here
 
-    def _poll(self, planner: d.Drain) -> None:
-        if self._status.stopping or planner.finished:
-            return
+    async def _run(self, planner: d.Drain, pause_ms: float) -> None:
+        while not planner.finished:
+            await trio.sleep(pause_ms / 1000.0)
+            if self._status.stopping:
+                return
+            with self._services.locked():
+                pause_ms = self._poll(planner)
+
+    def _poll(self, planner: d.Drain) -> float:
+        """Returns the time until the next poll, in ms."""
         progress, here = self.progress, self._contents(self._waits_for_drivers)
         before = progress.left, progress.staying
         effects = planner.plan(here, self._demand.view.staying(), self._reactor.now_ms())
@@ -149,7 +158,7 @@ class NodeDrain:
         progress.left = here.left()
         if (progress.left, progress.staying) != before:
             self._reply_to_watchers()
-        self._reactor.call_later(POLL_MS + len(here.objects) * POLL_US_EACH / 1000.0, partial(self._poll, planner))
+        return POLL_MS + len(here.objects) * POLL_US_EACH / 1000.0
 
     def _finish(self, lost: dict[str, int]) -> None:
         self.progress.lost = lost
