@@ -1,4 +1,4 @@
-"""Workers' output: lines, names, rotation, forwarding, and last words."""
+"""Workers' output: lines, names, rotation, forwarding, and the stderr tail."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_lines_are_whole_and_named() -> None:
         (b"\xff\xc3\xa4", "\ufffd\u00e4"),
     ],
 )
-def test_what_is_shown_of_a_line(line: bytes, seen: str) -> None:
+def test_a_line_is_shown_as_on_a_terminal(line: bytes, seen: str) -> None:
     assert shown(line) == seen
 
 
@@ -62,7 +62,7 @@ def test_a_long_line_is_cut() -> None:
     assert splitter.finish() == []
 
 
-def test_a_marker_that_arrives_in_pieces_in_a_long_line() -> None:
+def test_a_marker_split_across_reads_in_a_long_line() -> None:
     splitter = LineSplitter()
     half = len(MARKER) // 2
     lines = splitter.feed(b"x" * (LINE_BYTES_MAX + 1) + MARKER[:half])
@@ -209,7 +209,7 @@ def test_finish_does_not_wait_for_a_child_that_holds_the_pipe(hub: LogHub, react
     os.close(pipes.err)
 
 
-def test_a_turn_reads_a_bounded_amount_of_each_stream(hub: LogHub, reactor: Reactor, tmp_path: Path) -> None:
+def test_an_iteration_reads_a_bounded_amount_of_each_stream(hub: LogHub, reactor: Reactor, tmp_path: Path) -> None:
     pipes = Pipes(hub, reactor)
     os.set_blocking(pipes.out, False)
     line = b"z" * 99 + b"\n"

@@ -1,4 +1,4 @@
-"""What a node does with bundles when the GCS refuses its commands, is away, or takes them back while in use."""
+"""A node's bundles when the GCS refuses its commands, is unavailable, or removes bundles that are in use."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Node:
             answer(OK)
 
 
-def test_what_the_gcs_refuses_is_given_back() -> None:
+def test_bundles_that_the_gcs_refuses_are_released() -> None:
     for commits in (False, True):
         node = Node()
         node.prepare()
@@ -79,7 +79,7 @@ def test_what_the_gcs_refuses_is_given_back() -> None:
         assert node.groups.bundles.rows() == []
 
 
-def test_what_could_not_be_made_durable_is_sent_again() -> None:
+def test_a_command_that_was_not_made_durable_is_retried() -> None:
     node = Node()
     node.prepare()
     node.answers[-1](Result(Code.UNAVAILABLE, "the disk is full", 0))
@@ -90,7 +90,7 @@ def test_what_could_not_be_made_durable_is_sent_again() -> None:
     assert node.scheduler.available["CPU"] == 1.0
 
 
-def test_what_waits_for_too_long_is_refused() -> None:
+def test_a_reservation_that_waits_too_long_is_refused() -> None:
     node = Node()
     node.scheduler.set_demand(b"owner", 1, 2, {"CPU": 1.0})
     node.settle()

@@ -7,9 +7,15 @@ from typing import Any
 
 import pytest
 
-from ftray.raylet.base.clients import Clients, Job
+from ftray.raylet.base.clients import Client, Clients, Job
+from ftray.raylet.base.node_info import NodeStatus
+from ftray.raylet.base.traces import Traces
 from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.workers.pool import State, WorkerPool
+from ftray.scheduling.leases import LeaseScheduler
+from ftray.session.gpus import NO_GPUS
+from ftray.wire import messages as m
 
 JOB, WORKER = b"job_", b"w" * 16
 
@@ -36,3 +42,33 @@ def test_a_worker_that_was_busy_when_its_job_ended_ends_when_it_is_free(over: bo
     leases.release_worker(WORKER)
     assert killed == ([WORKER] if over else [])
     assert pool.workers[WORKER].state is (State.LEAVING if over else State.IDLE)
+
+
+def test_a_lease_in_setup_survives_a_reconnect_of_its_owners_node() -> None:
+    """The node does not list it, since it has not been granted yet."""
+    sent: list[m.Message] = []
+    link: Any = SimpleNamespace(send=sent.append)
+    clients, pool, scheduler = Clients(), WorkerPool(1, 0, 10_000), LeaseScheduler({"CPU": 1.0})
+    owner = clients.remote[b"owner"] = Client(link, m.RegisterClient(b"owner", 0, "", driver=True), b"node")
+    worker = clients.by_id[WORKER] = Client(link, m.RegisterClient(WORKER, 1, "", driver=False))
+    owner.job_id = JOB
+    environment = SimpleNamespace(key="e", meaning="{}", timeout_ms=float("inf"))
+    rest: Any = SimpleNamespace(
+        now_ms=float, call_later=lambda delay_ms, work: None, by_id={}, bringing={}, gpus=NO_GPUS, node_id=b"here",
+        hold=lambda text: environment, hold_again=lambda environment: None,
+    )  # fmt: skip
+    setups = WorkerSetups(rest, clients, rest, pool, rest, rest)
+    leases = Leases(rest, rest, NodeStatus(), clients, Traces(b""), rest, pool, scheduler, rest, setups)
+    pool.started(WORKER, 0)
+    pool.registered(WORKER, 0)
+    leases.demand(owner, m.LeaseDemand(1, 1, {"CPU": 1.0}, environment="{}"))
+    (grant,) = scheduler.dispatch(0, 1)
+    leases.on_granted(grant)
+    ((lease_id, found),) = pool.match()
+    leases.on_worker_found(lease_id, found, worker)
+    leases.on_hello(link, {b"owner": ()})
+    assert found.state is State.BUSY
+    setups.on_ready(worker, m.EnvironmentReady(""))
+    assert [each.lease_id for each in sent if isinstance(each, m.LeaseGranted)] == [lease_id]
+    leases.on_hello(link, {b"owner": ()})  # now the grant was lost
+    assert found.state is State.IDLE and not leases.given

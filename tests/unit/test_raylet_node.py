@@ -118,7 +118,7 @@ def test_tasks_run_in_leased_workers(connect: Connect) -> None:
     assert again.lease_id not in {grant.lease_id for grant in grants}
 
 
-def test_a_dead_worker_is_replaced_without_a_word(connect: Connect) -> None:
+def test_a_dead_worker_is_replaced_silently(connect: Connect) -> None:
     driver = connect()
     (grant,) = driver.lease(1)
     driver.push(grant, b"die")
@@ -135,7 +135,7 @@ def test_a_dead_worker_is_replaced_without_a_word(connect: Connect) -> None:
     assert cause["node_id"] == driver.node.ready["node_id"]
 
 
-def test_nobody_knows_the_cause_of_a_death_that_was_none(connect: Connect) -> None:
+def test_an_unknown_worker_has_no_death_cause(connect: Connect) -> None:
     assert connect().cause(os.urandom(16)) is None
 
 
@@ -151,7 +151,7 @@ def test_a_blocked_worker_lends_its_cpu(connect: Connect) -> None:
         driver.run(grant, b"unblock")
 
 
-def test_what_can_never_be_is_said(connect: Connect, tool: Tool) -> None:
+def test_infeasible_demand_is_reported(connect: Connect, tool: Tool) -> None:
     driver = connect()
     driver.say(m.LeaseDemand(7, 1, {"CPU": 64.0}, "huge"))
     message = driver.take(m.LeaseInfeasible)[0]
@@ -163,7 +163,7 @@ def test_what_can_never_be_is_said(connect: Connect, tool: Tool) -> None:
     assert driver.take(m.LeaseInfeasible)[0].class_id == 8
 
 
-def test_idle_leases_are_asked_back_when_others_wait(connect: Connect) -> None:
+def test_idle_leases_are_reclaimed_when_others_wait(connect: Connect) -> None:
     first, second = connect(), connect()
     grants = first.lease(2)
     second.say(m.LeaseDemand(1, 1, {"CPU": 1.0}, "late"))
@@ -174,7 +174,7 @@ def test_idle_leases_are_asked_back_when_others_wait(connect: Connect) -> None:
     assert second.run(grant, b"job")[:4] == second.registered.job_id  # in a worker of its own
 
 
-def test_an_owner_may_have_its_worker_killed_and_nobody_else(connect: Connect) -> None:
+def test_only_the_lease_holder_may_kill_a_worker(connect: Connect) -> None:
     driver, other = connect(), connect()
     (grant,) = driver.lease(1)
     other.say(m.KillWorker(grant.worker_id, "out of spite"))
@@ -201,7 +201,7 @@ def test_a_child_that_keeps_the_sockets_does_not_hide_a_death(connect: Connect) 
 # --- the ends of owners -----------------------------------------------------------------------------------------------
 
 
-def test_a_driver_that_goes_takes_its_workers_with_it(node: NodeProcess, connect: Connect, tool: Tool) -> None:
+def test_a_disconnected_drivers_workers_are_ended(node: NodeProcess, connect: Connect, tool: Tool) -> None:
     driver = connect()
     grants = driver.lease(2)
     (nested,) = (grants[0],)
@@ -224,7 +224,7 @@ def test_a_driver_that_goes_takes_its_workers_with_it(node: NodeProcess, connect
     assert not any(worker["job_id"] for worker in status["workers"])
 
 
-def test_a_driver_that_says_goodbye(connect: Connect, tool: Tool) -> None:
+def test_a_driver_that_unregisters(connect: Connect, tool: Tool) -> None:
     driver = connect()
     driver.say(m.Unregister("done"))
     driver.close()
@@ -244,7 +244,7 @@ def test_a_driver_that_says_goodbye(connect: Connect, tool: Tool) -> None:
         (99, m.WorkerBlocked()),
     ],
 )
-def test_who_says_what_its_role_may_not_say_is_cut_off(
+def test_a_message_not_allowed_for_the_role_closes_the_link(
     node: NodeProcess, connect: Connect, role: int, message: m.Message
 ) -> None:
     peer = Peer(node)
@@ -304,7 +304,7 @@ def test_objects_are_created_sealed_pinned_and_freed(connect: Connect, tool: Too
     assert driver.take(m.ObjectsPinned)[0].places == ((-1, 0),)
 
 
-def test_who_waits_for_an_object_of_a_dead_writer_hears_that_it_is_missing(connect: Connect, tool: Tool) -> None:
+def test_a_reader_of_a_dead_writers_object_gets_missing(connect: Connect, tool: Tool) -> None:
     writer, reader = connect(), connect()
     one, two = os.urandom(20), os.urandom(20)
     for request, object_id in enumerate((one, two)):
@@ -319,9 +319,7 @@ def test_who_waits_for_an_object_of_a_dead_writer_hears_that_it_is_missing(conne
     assert reader.take(m.ObjectsPinned)[0] == m.ObjectsPinned(1, ((-1, 0),))
 
 
-def test_what_has_no_room_goes_to_a_file_and_where_the_disk_has_none_its_creator_waits(
-    connect: Connect, tool: Tool
-) -> None:
+def test_a_full_store_falls_back_to_a_file_and_a_full_disk_blocks_the_creator(connect: Connect, tool: Tool) -> None:
     driver = connect()
     whole = 16 << 20
     one, two = os.urandom(20), os.urandom(20)
@@ -354,7 +352,7 @@ def test_what_has_no_room_goes_to_a_file_and_where_the_disk_has_none_its_creator
     assert "no space" in answer.error
 
 
-def test_what_a_dead_driver_owned_is_freed(connect: Connect, tool: Tool) -> None:
+def test_a_dead_drivers_objects_are_freed(connect: Connect, tool: Tool) -> None:
     driver = connect()
     driver.say(m.CreateObject(1, os.urandom(20), 1000, driver.worker_id))
     driver.take(m.ObjectCreated)
@@ -367,7 +365,7 @@ def test_what_a_dead_driver_owned_is_freed(connect: Connect, tool: Tool) -> None
 # --- output -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_workers_print_reaches_the_driver_and_the_files(node: NodeProcess, connect: Connect, tool: Tool) -> None:
+def test_worker_output_reaches_the_driver_and_the_files(node: NodeProcess, connect: Connect, tool: Tool) -> None:
     driver, quiet = connect(), connect(log_to_driver=False)
     (grant,) = driver.lease(1)
     (other,) = quiet.lease(1)
@@ -386,7 +384,7 @@ def test_what_workers_print_reaches_the_driver_and_the_files(node: NodeProcess, 
     assert "log file" in tool.take(m.ToolReply)[0].error
 
 
-def test_a_worker_is_heard_though_it_was_faster_than_the_news_of_its_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_may_register_before_its_fork_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEST_TEMPLATE_STOPS", "1")
     with closing(NodeProcess(num_cpus=1)) as node, closing(Driver(node)) as driver:
         try:

@@ -1,4 +1,4 @@
-"""Which worker serves whom, and how many there are. Pure; times are made up."""
+"""The worker pool's assignments and size, with made-up times."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def ready(made: WorkerPool, *names: bytes, now_ms: float = 0.0) -> None:
         assert made.registered(name, now_ms)
 
 
-def test_it_starts_as_many_as_cpus_and_some() -> None:
+def test_the_pool_starts_a_worker_per_cpu_plus_extras() -> None:
     made = pool()
     assert made.forks(0) == 3
     for name in (b"a", b"b", b"c"):
@@ -31,7 +31,7 @@ def test_many_cpus_do_not_start_all_at_once() -> None:
     assert pool(cpus=128).forks(0) == 32
 
 
-def test_a_worker_serves_one_job_for_good() -> None:
+def test_a_worker_stays_bound_to_its_job() -> None:
     made = pool()
     ready(made, b"a", b"b")
     first = made.acquire(b"J")
@@ -44,7 +44,7 @@ def test_a_worker_serves_one_job_for_good() -> None:
     assert again is first
 
 
-def test_a_worker_serves_one_environment_for_good() -> None:
+def test_a_worker_stays_bound_to_its_environment() -> None:
     made = pool()
     ready(made, b"a", b"b", b"c")
     first = made.acquire(b"J", environment="E")
@@ -100,7 +100,7 @@ def test_actors_do_not_use_up_the_warm_workers() -> None:
     assert made.forks(0) == 1
 
 
-def test_a_blocked_worker_is_made_up_for() -> None:
+def test_a_blocked_worker_gets_a_replacement() -> None:
     made = pool()
     ready(made, b"a", b"b", b"c")
     one = made.acquire(b"J")
@@ -140,7 +140,7 @@ def test_waiting_requests_fork_workers() -> None:
     assert made.forks(0) == 3
 
 
-def test_idle_workers_that_are_too_many_are_asked_to_leave() -> None:
+def test_surplus_idle_workers_are_asked_to_exit() -> None:
     made = pool()
     names = [b"%d" % number for number in range(6)]
     ready(made, *names)
@@ -161,7 +161,7 @@ def test_idle_workers_that_are_too_many_are_asked_to_leave() -> None:
     assert made.workers[asked[1]].state is State.IDLE
 
 
-def test_fresh_workers_are_not_asked_to_leave() -> None:
+def test_fresh_workers_are_not_asked_to_exit() -> None:
     made = pool(cpus=0, extra=1)
     ready(made, b"a", b"b")
     assert made.expire(IDLE_KILL_MS) == [b"a"]
@@ -193,14 +193,14 @@ def test_workers_that_do_not_start_slow_the_pool_down() -> None:
     assert made.forks(now_ms) == 2
 
 
-def test_workers_that_take_too_long_are_named() -> None:
+def test_workers_over_the_start_timeout_are_reported() -> None:
     made = pool()
     made.started(b"a", 0)
     made.started(b"b", 50)
     assert made.late(100, 60.0) == [b"a"]
 
 
-def test_nonsense_is_harmless() -> None:
+def test_invalid_calls_are_ignored() -> None:
     made = pool()
     assert not made.registered(b"x", 0)
     assert not made.gone(b"x", 0)
@@ -235,7 +235,7 @@ def used(made: WorkerPool, *names: bytes) -> None:
         made.release(name, 1)
 
 
-def test_nobody_works_for_itself() -> None:
+def test_excluded_workers_are_not_assigned() -> None:
     made = pool(cpus=1, extra=0)
     used(made, b"a")
     made.request("x", b"J", excluded=(b"a",))
@@ -246,7 +246,7 @@ def test_nobody_works_for_itself() -> None:
     assert [(token, worker.worker_id) for token, worker in made.match()] == [("x", b"b")]
 
 
-def test_owners_work_again_only_when_there_are_many() -> None:
+def test_owners_are_reused_only_at_the_cap() -> None:
     made = pool(cpus=1, extra=0)
     names = [b"%d" % number for number in range(OWNERS_MIN)]
     for name in names:
@@ -270,7 +270,7 @@ def test_owners_work_again_only_when_there_are_many() -> None:
     assert made.expire(1e9) == []  # none of them is asked to leave
 
 
-def test_owners_work_again_when_no_others_can_be_had() -> None:
+def test_owners_are_reused_when_workers_fail_to_start() -> None:
     made = pool(cpus=1, extra=0)
     used(made, b"a")
     made.owns(b"a", True)
@@ -280,7 +280,7 @@ def test_owners_work_again_when_no_others_can_be_had() -> None:
     assert made.acquire(b"J") is made.workers[b"a"]
 
 
-def test_a_worker_that_only_keeps_serves_nobody() -> None:
+def test_a_keeping_worker_gets_no_lease() -> None:
     made = pool(cpus=1, extra=0)
     ready(made, b"a")
     assert made.acquire(b"J") is not None
@@ -292,7 +292,7 @@ def test_a_worker_that_only_keeps_serves_nobody() -> None:
     assert not made.gone(b"a", 3)
 
 
-def test_workers_that_stay_for_what_perhaps_nobody_holds_do_not_pile_up() -> None:
+def test_workers_that_stay_for_unknown_holders_are_capped() -> None:
     made = pool(cpus=1, extra=0)
     asked = []
     for number in range(SPARE_KEEPERS_MAX + 2):

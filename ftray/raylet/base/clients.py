@@ -30,10 +30,7 @@ class Job:
     def __init__(
         self, job_id: bytes, driver_id: bytes, namespace: str, sys_path: tuple[str, ...] = (), cwd: str = ""
     ) -> None:
-        self.job_id = job_id
-        self.driver_id = driver_id
-        self.namespace = namespace
-        self.sys_path = sys_path
+        self.job_id, self.driver_id, self.namespace, self.sys_path = job_id, driver_id, namespace, sys_path
         self.cwd = cwd
         self.ended = False
 
@@ -55,12 +52,8 @@ class Client:
         self.link: Any = link
         self.node_id = node_id
         """The node of a remote client; empty for a local one."""
-        self.worker_id = hello.worker_id
-        self.pid = hello.pid
-        self.endpoint = hello.endpoint
-        self.driver = hello.driver
-        self.entrypoint = hello.entrypoint
-        self.log_to_driver = hello.log_to_driver
+        self.worker_id, self.pid, self.endpoint = hello.worker_id, hello.pid, hello.endpoint
+        self.driver, self.entrypoint, self.log_to_driver = hello.driver, hello.entrypoint, hello.log_to_driver
         self.wants_peer_states = hello.wants_peer_states
         self.job_id = b""
         self.exit_reason: str | None = None

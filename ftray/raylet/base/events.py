@@ -59,9 +59,10 @@ class Periodic:
             self._services.start(self._run, period_ms)
 
     async def _run(self, period_ms: float) -> None:
-        while self._running:
+        while True:
             await trio.sleep(period_ms / 1000.0)
+            if not self._needed():
+                self._running = False
+                return
             with self._services.recording_errors(), self._services.locked():
-                self._running = bool(self._needed())
-                if self._running:
-                    self._action()
+                self._action()

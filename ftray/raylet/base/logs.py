@@ -127,9 +127,7 @@ class RotatedFile:
     __slots__ = ("_bytes", "_bytes_max", "_fd", "_files_max", "failed", "path")
 
     def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
-        self.path = path
-        self._bytes_max = bytes_max
-        self._files_max = files_max
+        self.path, self._bytes_max, self._files_max = path, bytes_max, files_max
         self._fd = -1
         self._bytes = 0
         self.failed = 0
@@ -174,9 +172,7 @@ class Stream:
     __slots__ = ("fd", "file", "number", "opened", "splitter", "timer")
 
     def __init__(self, number: int, fd: int, file: RotatedFile) -> None:
-        self.number = number
-        self.fd = fd
-        self.file = file
+        self.number, self.fd, self.file = number, fd, file
         self.splitter = LineSplitter()
         self.opened = ""
         """The forwarded text of the unterminated line."""
@@ -211,9 +207,7 @@ class LogHub:
     """All pipes of a node. Everything runs under the reactor's lock."""
 
     def __init__(self, reactor: Reactor, directory: str, config: Config) -> None:
-        self.directory = directory
-        self._reactor = reactor
-        self._config = config
+        self.directory, self._reactor, self._config = directory, reactor, config
         self._outlets: dict[bytes, _Outlet] = {}
         self.warning: list[str] = []
         """A lasting problem of the node, for drivers that connect later."""

@@ -1,23 +1,27 @@
 """The checks of a node that joins a cluster: its Python version and its advertised address.
 
-Role: shell. Runs in the task that joins the cluster.
+Role: shell. Runs in the task that joins the cluster. Functions travel as bytecode, which crashes an interpreter of
+another version. Every listener states its version in the handshake, so the check asks members that are running now.
 
 Rule: a node is refused only for what cannot work. A node that nobody reaches gets a warning, since a firewall may be
 deliberate or temporary.
+
+Rejected: storing the version in the GCS (it would outlive a restart of the whole cluster on a new Python).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import trio
 
 from ftray.raylet.base.services import Services
-from ftray.raylet.cluster.python_check import PythonCheck
 from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
-from ftray.wire.reactor import Reactor
+from ftray.wire.handshake import ROLE_TOOL, python_mismatch
+from ftray.wire.messages import Message
+from ftray.wire.reactor import Link, Reactor
 from ftray.wire.resolver import NAMES
 
 HEADS_ANSWER_MS = 5_000.0
@@ -26,12 +30,47 @@ NODES_ANSWER_MS = 2_000.0
 MEMBERS_ASKED = 16
 
 
+class PythonCheck:
+    """Asks some members. One that agrees is enough, because one that differs may itself be about to be refused."""
+
+    def __init__(self, reactor: Reactor, kind: str, endpoints: Iterable[str]) -> None:
+        self.error = ""
+        """Why this node must not join, by the answers so far."""
+        self._kind = kind
+        self._links: dict[Link, str] = {}
+        for endpoint in endpoints:
+            try:
+                self._links[reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)] = endpoint
+            except (OSError, ValueError):
+                continue
+
+    @property
+    def done(self) -> bool:
+        return all(link.closed for link in self._links)
+
+    def close(self) -> None:
+        for link in self._links:
+            link.close("the Python version has been checked")
+
+    def _on_open(self, link: Link) -> None:
+        member = f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
+        self.error = python_mismatch("this node", member, link.python_minor)
+        link.close("the Python version has been checked")
+        if not self.error:
+            self.close()
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        """Only the handshake matters."""
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        """A member that does not answer is ignored."""
+
+
 class Admission:
     """`heads` and `nodes` are the endpoints of the other members."""
 
     def __init__(self, reactor: Reactor, services: Services, heads: Sequence[str], nodes: Sequence[str]) -> None:
-        self._reactor = reactor
-        self._services = services
+        self._reactor, self._services = reactor, services
         self._heads = list(heads)
         self._nodes = [each for each in dict.fromkeys(nodes) if each not in heads][:MEMBERS_ASKED]
 

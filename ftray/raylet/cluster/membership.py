@@ -51,10 +51,7 @@ class Membership:
         self.on_refused: Callable[[str], None] = lambda reason: None
         self.on_fenced: Callable[[str], None] = lambda reason: None
         self.is_avoided: Callable[[], bool] = lambda: False
-        self._reactor = reactor
-        self._gcs = gcs
-        self._about = about
-        self._available = available
+        self._reactor, self._gcs, self._about, self._available = reactor, gcs, about, available
         self._beat_share = beat_share
         self._registering = self._lost = self._stopping = False
         self._accepted = -1

@@ -123,7 +123,6 @@ class Successors:
         return True
 
     def _record_death(self, worker_id: bytes) -> None:
-        """Records that a local or remote process is dead and has no successor."""
         self._gone[worker_id] = None
         if len(self._gone) > GONE_MAX:
             del self._gone[next(iter(self._gone))]
@@ -142,13 +141,8 @@ class Successors:
 
     def _begin(self, worker_id: bytes) -> None:
         state = self._pending.get(worker_id)
-        if (
-            state is None
-            or self._status.ending_workers
-            or self._status.stopping
-            or worker_id in self._local
-            or worker_id in self._delegated
-        ):
+        started = worker_id in self._local or worker_id in self._delegated
+        if state is None or started or self._status.ending_workers or self._status.stopping:
             return
         if state.optional:
             ended = {x: each.holders for x, each in self._pending.items() if each.optional and x not in self._local}

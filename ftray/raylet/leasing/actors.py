@@ -67,15 +67,9 @@ class HostedActor:
     )  # fmt: skip
 
     def __init__(self, message: StartActor, creation: bytes) -> None:
-        self.actor_id = message.actor_id
-        self.incarnation = message.incarnation
-        self.job_id = message.job_id
-        self.class_name = message.class_name
-        self.owner = message.owner
-        self.restartable = message.restartable
-        self.resources = message.resources
-        self.where = message.where
-        self.creation = creation
+        self.actor_id, self.incarnation, self.job_id = message.actor_id, message.incarnation, message.job_id
+        self.class_name, self.owner, self.restartable = message.class_name, message.owner, message.restartable
+        self.resources, self.where, self.creation = message.resources, message.where, creation
         self.token = (message.actor_id, message.incarnation)
         self.stage = Stage.QUEUED
         self.lease_id = 0

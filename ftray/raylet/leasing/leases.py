@@ -24,20 +24,7 @@ from ftray.raylet.runtime_envs.environments import Environment
 from ftray.raylet.workers.pool import State, Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import DemandError, Grant, LeaseScheduler
-from ftray.wire.messages import (
-    ExitWorker,
-    KillWorker,
-    LeaseDemand,
-    LeaseEnvironmentFailed,
-    LeaseGranted,
-    LeaseInfeasible,
-    LeaseReclaim,
-    OwnerGone,
-    WorkerAssigned,
-    WorkerFree,
-    WorkerKeeps,
-    WorkerOwns,
-)
+from ftray.wire import messages as m
 from ftray.wire.node_messages import LeasesOver
 from ftray.wire.reactor import Link, Reactor
 
@@ -77,7 +64,7 @@ class Leases:
 
     # --- from clients ------------------------------------------------------------------------------------------------
 
-    def demand(self, client: Client, message: LeaseDemand) -> None:
+    def demand(self, client: Client, message: m.LeaseDemand) -> None:
         """Sets a client's demand for one class."""
         class_id = message.class_id
         if not client.job_id:
@@ -97,16 +84,15 @@ class Leases:
             client.spread.add(class_id)
         elif client.spread:
             client.spread.discard(class_id)
-        if (message.environment or client in self._setups.classes) and not self._setups.admit(
-            client, message, self.demand
-        ):
+        has_environment = message.environment or client in self._setups.classes
+        if has_environment and not self._setups.admit(client, message, self.demand):
             return
-        want = 0 if self._status.draining and not self._works_here(client.worker_id) else message.want
+        want = 0 if self._status.draining and client.worker_id not in self.pool.workers else message.want
         try:
             self.scheduler.set_demand(client.worker_id, class_id, want, message.resources, client.job_id)
         except DemandError as error:
             log.warning("client %s: %s", short(client.worker_id), error)
-            client.link.send(LeaseInfeasible(class_id, str(error)))
+            client.link.send(m.LeaseInfeasible(class_id, str(error)))
             return
         if not message.want:
             self.infeasible.pop((client.worker_id, class_id), None)
@@ -129,14 +115,14 @@ class Leases:
     def serve_own_workers_only(self) -> None:
         """Drops all demand except that of local workers, for a drain."""
         for row in self.scheduler.demands():
-            if row.token is None and not self._works_here(row.client):
+            if row.token is None and row.client not in self.pool.workers:
                 self.scheduler.set_demand(row.client, row.class_id, 0)
 
     def reclaim_all(self) -> None:
         """Asks the owners to return each lease when its running task has ended."""
         for lease in list(self.given.values()):
             if lease.worker_id:
-                self._clients.send(lease.client_id, LeaseReclaim(lease.lease_id))
+                self._clients.send(lease.client_id, m.LeaseReclaim(lease.lease_id))
             else:
                 self._end(lease)
 
@@ -152,8 +138,10 @@ class Leases:
     def on_hello(self, link: Link, held: dict[bytes, tuple[int, ...]]) -> None:
         """Ends the leases that a connecting node's clients no longer hold, and reports those that have ended here."""
         for lease in list(self.given.values()):
-            if lease.client_id in held and lease.client_id in self._clients.remote:
-                if lease.worker_id and lease.lease_id not in held[lease.client_id]:
+            worker = self._clients.by_id.get(lease.worker_id)
+            granted = worker is not None and not self._setups.is_under_way(worker)  # else its owner cannot know it yet
+            if granted and lease.client_id in held and lease.client_id in self._clients.remote:
+                if lease.lease_id not in held[lease.client_id]:
                     self._end(lease)
         if ended := tuple(x for ids in held.values() for x in ids if x not in self.given):
             link.send(LeasesOver(ended))
@@ -163,11 +151,7 @@ class Leases:
         worker = self.pool.workers.get(lease.worker_id) if lease is not None else None
         return worker is not None and worker.blocked
 
-    def _works_here(self, client_id: bytes) -> bool:
-        return client_id in self.pool.workers
-
     def end_returned(self, client: Client, lease_ids: tuple[int, ...]) -> None:
-        """Ends leases that a client has returned."""
         for lease_id in lease_ids:
             lease = self.given.get(lease_id)
             if lease is None:
@@ -191,7 +175,7 @@ class Leases:
             if worker is None or self._setups.is_under_way(worker):
                 self.revoke(lease, OWNER_GONE)
             else:
-                worker.link.send(OwnerGone(client.worker_id))
+                worker.link.send(m.OwnerGone(client.worker_id))
                 self._gone_owners.setdefault(lease.worker_id, set()).add(client.worker_id)
                 self._reactor.call_later(FREE_WAIT_MS, partial(self._on_free_timeout, lease))
         for key in [key for key in self.infeasible if key[0] == client.worker_id]:
@@ -199,7 +183,7 @@ class Leases:
         self._setups.on_client_gone(client)
         self.dispatch_soon()
 
-    def on_worker_free(self, client: Client, message: WorkerFree) -> None:
+    def on_worker_free(self, client: Client, message: m.WorkerFree) -> None:
         """A worker has stopped running a dead owner's tasks."""
         lease = self.given.get(client.lease_id)
         if lease is not None and self._clients.owner(lease.client_id) is None:
@@ -228,19 +212,20 @@ class Leases:
         self.pool.block(client.worker_id, blocked)
         self.dispatch_soon()
 
-    def on_worker_owns(self, client: Client, message: WorkerOwns) -> None:
-        """A worker reports whether it owns something that others need."""
+    def on_worker_owns(self, client: Client, message: m.WorkerOwns) -> None:
         self.pool.owns(client.worker_id, message.owns)
         self.dispatch_soon()
 
-    def on_worker_keeps(self, client: Client, message: WorkerKeeps) -> None:
+    def on_worker_keeps(self, client: Client, message: m.WorkerKeeps) -> None:
         """Ends the lease of a worker that stays only as an owner."""
         if client.lease_id in self.given:
             self._detach(self.given[client.lease_id], client)
         client.running = KEEPING
-        surplus = self.pool.keep(client.worker_id, self._now(), message.spare)
+        surplus = self.pool.keep(client.worker_id, self._reactor.now_ms(), message.spare)
         if surplus is not None:
-            self._clients.send(surplus, ExitWorker("too many workers stay alive for objects whose holders are unknown"))
+            self._clients.send(
+                surplus, m.ExitWorker("too many workers stay alive for objects whose holders are unknown")
+            )
         self.dispatch_soon()
 
     def holder_of(self, worker: Client) -> bytes:
@@ -275,7 +260,7 @@ class Leases:
 
     def on_worker_gone(self, worker_id: bytes, client: Client | None) -> bool:
         """Frees a dead worker's lease at once. True if repeated start failures should now be reported."""
-        failing = self.pool.gone(worker_id, self._now())
+        failing = self.pool.gone(worker_id, self._reactor.now_ms())
         self._gone_owners.pop(worker_id, None)
         if client is not None and client.lease_id:
             lease = self.given.pop(client.lease_id, None)
@@ -288,7 +273,7 @@ class Leases:
         self.dispatch_soon()
         return failing
 
-    def on_kill_worker(self, client: Client, message: KillWorker) -> None:
+    def on_kill_worker(self, client: Client, message: m.KillWorker) -> None:
         worker = self._clients.by_id.get(message.worker_id)
         if worker is None:
             return
@@ -298,19 +283,12 @@ class Leases:
         self._processes.kill(message.worker_id, message.reason or "its owner requested the kill")
 
     def assign(
-        self,
-        worker: Worker,
-        client: Client,
-        lease_id: int,
-        num_cpus: float,
-        environment: Environment | None,
+        self, worker: Worker, client: Client, lease_id: int, num_cpus: float, environment: Environment | None,
         gpus: tuple[int, ...],
-    ) -> bool:
+    ) -> bool:  # fmt: skip
         """Binds the worker to a lease, and to its job on first use. True if the caller must now wait for it to apply an
         environment (`setups.begin`)."""
-        client.lease_id = lease_id
-        client.since_ms = self._now()
-        client.running = ""
+        client.lease_id, client.since_ms, client.running = lease_id, self._reactor.now_ms(), ""
         if client.job_id == worker.job_id:
             return False
         client.job_id = worker.job_id
@@ -319,7 +297,7 @@ class Leases:
         if process is not None and process.logs is not None:
             process.logs.job_id = worker.job_id
         meaning = environment.meaning if environment is not None else ""
-        assigned = WorkerAssigned(worker.job_id, environment=meaning, num_cpus=num_cpus)
+        assigned = m.WorkerAssigned(worker.job_id, environment=meaning, num_cpus=num_cpus)
         if job is not None:
             assigned.sys_path, assigned.cwd, assigned.namespace = job.sys_path, job.cwd, job.namespace
         if self._info.gpus.ids:
@@ -330,7 +308,7 @@ class Leases:
 
     def release_worker(self, worker_id: bytes) -> None:
         """Returns a worker to the pool, or ends it if its job finished while it was busy."""
-        self.pool.release(worker_id, self._now())
+        self.pool.release(worker_id, self._reactor.now_ms())
         worker = self.pool.workers.get(worker_id)
         job = self._clients.jobs.get(worker.job_id) if worker is not None else None
         if job is not None and job.ended:
@@ -346,9 +324,6 @@ class Leases:
         self.dispatch_soon()
 
     # --- granting ----------------------------------------------------------------------------------------------------
-
-    def _now(self) -> float:
-        return self._reactor.now_ms()
 
     def on_granted(self, grant: Grant) -> None:
         """The scheduler has allocated a lease's resources: requests a worker for it."""
@@ -379,7 +354,9 @@ class Leases:
             self._traces.note(lease.job_id, "lease_granted", lease=lease.lease_id, to=to, worker=client.pid)
         node_id, spread = self._info.node_id, lease.class_id in owner.spread
         owner.link.send(
-            LeaseGranted(lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, spread)
+            m.LeaseGranted(
+                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, spread
+            )
         )
 
     def _on_setup_done(self, lease: TaskLease, client: Client, error: str) -> None:
@@ -388,7 +365,7 @@ class Leases:
         if error:
             self.withdraw(lease.client_id, lease.class_id)
             if owner is not None:
-                self._setups.on_failed.emit(owner, LeaseEnvironmentFailed(lease.class_id, error))
+                self._setups.fail(owner, lease.class_id, error)
         elif owner is not None and self.given.get(lease.lease_id) is lease:
             self._grant(lease, client, owner)
 
@@ -437,6 +414,6 @@ class Leases:
     def tidy(self, now_ms: float) -> None:
         """Periodically asks long-idle workers to exit, and kills those that fail to register."""
         for worker_id in self.pool.expire(now_ms):
-            self._clients.send(worker_id, ExitWorker(IDLE_EXIT))
+            self._clients.send(worker_id, m.ExitWorker(IDLE_EXIT))
         for worker_id in self.pool.late(now_ms, START_TIMEOUT_MS):
             self._processes.kill(worker_id, f"it did not register within {START_TIMEOUT_MS / 1000:.0f} s")

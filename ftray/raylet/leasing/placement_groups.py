@@ -43,7 +43,6 @@ class PlacementGroups:
         """Until the node rejoins, requests are for its previous incarnation."""
 
     def on_request(self, message: GroupMessage) -> None:
-        """Handles a GCS request."""
         if self._fenced:
             return
         bundles = self.bundles

@@ -95,7 +95,7 @@ class WorkerSetups:
             try:
                 environment = self._environments.hold(demand.environment)
             except ValueError as error:
-                self._fail(client, demand.class_id, str(error))
+                self.fail(client, demand.class_id, str(error))
                 return False
             known = self.classes.setdefault(client, {})[demand.class_id] = ClassEnvironment(environment)
         before = known.held
@@ -117,12 +117,12 @@ class WorkerSetups:
             return
         if error:
             held.want = 0  # kept, since its resources are sent only once
-            self._fail(client, held.class_id, error)
+            self.fail(client, held.class_id, error)
             return
         known.held = None
         resume(client, held)
 
-    def _fail(self, client: Client, class_id: int, error: str) -> None:
+    def fail(self, client: Client, class_id: int, error: str) -> None:
         log.warning("client %s: the environment of class %d: %s", short(client.worker_id), class_id, error)
         self.on_failed.emit(client, LeaseEnvironmentFailed(class_id, error))
 
@@ -146,7 +146,6 @@ class WorkerSetups:
             setup.timer = self._reactor.call_later(environment.timeout_ms, lambda: self._on_timeout(setup))
 
     def on_ready(self, worker: Client, message: EnvironmentReady) -> None:
-        """Handles the worker's setup result."""
         setup = self._setups.get(worker.worker_id)
         if setup is None:
             raise ProtocolError(f"worker {short(worker.worker_id)} reports a setup that was not requested")

@@ -32,6 +32,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Collection, Hashable
+from typing import NamedTuple
 
 FAILURES_MAX = 5
 """This many consecutive deaths before registration are an error."""
@@ -76,19 +77,14 @@ class Worker:
         """It owns something that others need."""
 
 
-class Request:
+class Request(NamedTuple):
     """A request for a worker of a job and environment, other than those in `excluded`."""
 
-    __slots__ = ("dedicated", "environment", "excluded", "job_id", "token")
-
-    def __init__(
-        self, token: Hashable, job_id: bytes, dedicated: bool, environment: str, excluded: Collection[bytes]
-    ) -> None:
-        self.token = token
-        self.job_id = job_id
-        self.dedicated = dedicated
-        self.environment = environment
-        self.excluded = excluded
+    token: Hashable
+    job_id: bytes
+    dedicated: bool
+    environment: str
+    excluded: Collection[bytes]
 
 
 class WorkerPool:
@@ -106,8 +102,7 @@ class WorkerPool:
         self.failures = 0
         """Workers in a row that died before they registered."""
         self._keep = int(cpus) + extra
-        self._extra = extra
-        self._idle_kill_ms = idle_kill_ms
+        self._extra, self._idle_kill_ms = extra, idle_kill_ms
         self._starting_max = min(STARTING_MAX, max(4, 2 * int(cpus)))
         self._requests: dict[Hashable, Request] = {}
         self._fresh: dict[bytes, Worker] = {}
@@ -178,13 +173,9 @@ class WorkerPool:
         return worker
 
     def request(
-        self,
-        token: Hashable,
-        job_id: bytes,
-        dedicated: bool = False,
-        environment: str = "",
+        self, token: Hashable, job_id: bytes, dedicated: bool = False, environment: str = "",
         excluded: Collection[bytes] = (),
-    ) -> None:
+    ) -> None:  # fmt: skip
         """Queues a request for a worker not in `excluded`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
             self._requests[token] = Request(token, job_id, dedicated, environment, excluded)

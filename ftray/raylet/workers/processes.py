@@ -44,8 +44,7 @@ class Process:
         self.worker_id = worker_id
         self.pid = 0
         """0 until it is known to be forked."""
-        self.out_r = out_r
-        self.err_r = err_r
+        self.out_r, self.err_r = out_r, err_r
         self.logs: WorkerLogs | None = None
         self.status: int | None = None
         """The exit code, or the negated signal number."""

@@ -1,0 +1,69 @@
+"""The raylet's means of connecting its components: routers, events, and delayed and periodic work."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from ftray.config import Config
+from ftray.exceptions import ProtocolError
+from ftray.raylet.base.events import Debounced, Periodic
+from ftray.raylet.base.router import Router
+from ftray.raylet.base.services import Services
+from ftray.raylet.cluster.peer_queries import PeerQueries
+from ftray.wire.node_messages import AskLoad, Numbered
+from ftray.wire.reactor import Reactor
+
+
+def test_a_router_has_one_handler_for_a_type_and_refuses_other_types():
+    router, calls = Router("a client"), []
+    router.register_with_payload(Numbered, lambda *call: calls.append(call))
+    router.dispatch("sender", Numbered(1, b""), bytearray(b"payload"))
+    assert calls == [("sender", Numbered(1, b""), b"payload")]
+    with pytest.raises(ProtocolError, match="does not accept AskLoad from a client"):
+        router.dispatch("sender", AskLoad())
+    with pytest.raises(AssertionError, match="already has a handler"):
+        router.register(Numbered, print)
+
+
+def test_debounced_work_runs_once_and_may_schedule_itself():
+    timers = []
+    work = Debounced(SimpleNamespace(call_later=lambda ms, call: timers.append(call)), lambda: work.schedule())
+    work.schedule()
+    work.schedule()
+    timers.pop()()
+    assert len(timers) == 1
+
+
+def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
+    reactor, runs = Reactor(Config(), b"t" * 32, b"c" * 16), []
+    services = Services(reactor)
+    work = Periodic(services, lambda: runs.append(trio.current_time()), lambda: not 2.5 < trio.current_time() < 5)
+
+    async def main():
+        async with services.running():
+            for _ in range(2):
+                work.start(1_000)
+                work.start(1_000)
+                await trio.sleep(4.5)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    reactor.close()
+    assert runs == [1, 2, 5.5, 6.5, 7.5, 8.5]
+
+
+@pytest.mark.parametrize("always_answered", [False, True])
+def test_a_late_reply_of_a_peer_counts_for_the_next_query_only_if_replies_may_be_missing(always_answered):
+    timers, done, peer = [], [], SimpleNamespace(node_id=b"n", link="open")
+    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append(call))
+    queries = PeerQueries(reactor, SimpleNamespace(alive={b"n": peer}), always_answered)
+    queries.start(lambda peer: None, lambda: done.append("first"), 100)
+    timers.pop()()
+    queries.start(lambda peer: None, lambda: done.append("second"), 100)
+    queries.on_reply(peer)
+    assert done == (["first"] if always_answered else ["first", "second"])
+    queries.on_disconnected(peer)
+    assert done == ["first", "second"]
