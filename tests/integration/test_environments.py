@@ -277,7 +277,7 @@ def raises() -> None:
         (sys.exit, "worker_process_setup_hook: .*SystemExit"),
         ("no_such_module.hook", "No module named 'no_such_module'"),
         ("os.no_such_function", "has no attribute 'no_such_function'"),
-        ("os.sep", "os.sep is '/', which can't be called"),
+        ("os.sep", "os.sep is '/', which is not callable"),
         (lambda: os._exit(7), "3 workers in a row ended while they applied it; the last one exited with code 7"),
     ],
 )

@@ -11,6 +11,7 @@ import pytest
 from integration.harness import check_drained
 
 import ftray
+from ftray.worker.core import get_core
 
 SESSION = {"num_cpus": 2}
 pytestmark = pytest.mark.usefixtures("session")
@@ -87,7 +88,7 @@ def test_values_are_of_the_last_run(where: str, sizes: list[list[int]], tmp_path
     # What an earlier run writes late is of no interest to anybody.
     from ftray.serialization.codec import serialize
 
-    core = refs[0]._core
+    core = get_core()
     if sizes[-1][0] == LARGE:
         core.objects.write(refs[0].binary(), serialize(value(7, 7, LARGE)), core.runtime.worker_id, False, 0)
         assert np.array_equal(ftray.get(refs[0]), expected[0])

@@ -1,5 +1,5 @@
-"""A task is interrupted where it is, and nothing else ever is; Ctrl-C in a driver is what it is without a session: with
-real signals, in this process's main thread."""
+"""Task interruption hits only the cancelled task, and a session does not change what Ctrl-C does in a driver. Uses real
+signals in this process's main thread."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_a_handler_is_deferred_in_a_module_that_only_shares_a_last_name_with_a_c
         assert interrupts._inside_runtime(frame) is inside
 
 
-def test_the_task_that_runs(main: MainThread) -> None:
+def test_the_running_task_is_interrupted(main: MainThread) -> None:
     def task() -> str:
         main.interrupts.interrupt(b"one")
         time.sleep(10)
@@ -85,7 +85,7 @@ def test_the_task_that_runs(main: MainThread) -> None:
     assert not main.interrupts.target
 
 
-def test_never_another_one(main: MainThread) -> None:
+def test_a_late_signal_does_not_interrupt_another_task(main: MainThread) -> None:
     """The signal is on its way, and the task that it was for has ended."""
 
     def task() -> str:
@@ -116,7 +116,7 @@ def test_a_late_signal_does_not_undo_the_next_interrupt(main: MainThread) -> Non
     assert crossing.interrupts.target == b"two"
 
 
-def test_it_is_interrupted_once(main: MainThread) -> None:
+def test_a_task_is_interrupted_once(main: MainThread) -> None:
     seen = []
 
     def task() -> str:
@@ -132,7 +132,7 @@ def test_it_is_interrupted_once(main: MainThread) -> None:
     assert seen == [1]
 
 
-def test_not_inside_the_runtime_but_when_it_is_left(main: MainThread) -> None:
+def test_an_interrupt_is_deferred_inside_the_runtime(main: MainThread) -> None:
     state: list[str] = []
     update = in_runtime(
         """
@@ -155,7 +155,7 @@ def function(interrupts):
     assert state == ["begun", "whole"]
 
 
-def test_not_in_a_finaliser_where_it_would_be_lost(main: MainThread) -> None:
+def test_an_interrupt_is_deferred_in_a_finaliser(main: MainThread) -> None:
     class Final:
         def __del__(self) -> None:
             main.interrupts.target = b"one"
@@ -171,7 +171,7 @@ def test_not_in_a_finaliser_where_it_would_be_lost(main: MainThread) -> None:
     assert main.execute(b"one", task) == "interrupted"
 
 
-def test_not_before_and_after_the_tasks_own_code(main: MainThread) -> None:
+def test_the_task_runner_is_not_interrupted(main: MainThread) -> None:
     main.interrupts.target = b"one"
     frame = SimpleNamespace(f_code=MainThread.execute.__code__, f_globals=globals(), f_back=None)
     main.running = SimpleNamespace(task_id=b"one")
@@ -232,7 +232,7 @@ def driver() -> Iterator[None]:
 
 
 def interrupted_inside(state: list[str] | None = None) -> list[str]:
-    """Ctrl-C in the middle of an update of the runtime; what of it was done."""
+    """Ctrl-C in the middle of an update of the runtime. `state` records the completed steps."""
     state = [] if state is None else state
     update = in_runtime(
         """
@@ -261,7 +261,7 @@ def test_ctrl_c_comes_at_once_but_never_inside_the_runtime(driver: None) -> None
 
 @pytest.mark.parametrize("has_loop", [True, False])
 def test_ctrl_c_where_no_thread_can_be_started(driver: None, has_loop: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The session's loop sees to it. Before there is one Ctrl-C is not lost either."""
+    """The service loop retries the signal. Without a loop the handler runs at once."""
 
     def no_thread(*args: Any) -> int:
         raise RuntimeError("can't start new thread")
@@ -301,7 +301,7 @@ def test_a_task_is_interrupted_where_no_thread_can_be_started(
     assert not timers
 
 
-def test_the_programs_handlers_are_its_own(driver: None) -> None:
+def test_the_program_does_not_see_the_wrappers(driver: None) -> None:
     calls: list[int] = []
 
     def mine(signum: int, frame: Any) -> None:
@@ -318,7 +318,7 @@ def test_the_programs_handlers_are_its_own(driver: None) -> None:
         signal.signal(signal.SIGINT, "no handler")  # type: ignore[arg-type]
 
 
-def test_other_signals_wait_too(driver: None) -> None:
+def test_other_signals_are_deferred_too(driver: None) -> None:
     """A time limit by SIGALRM, and SIGTERM that ends the program, at the same moment."""
     state: list[str] = []
     update = in_runtime(
@@ -375,7 +375,7 @@ def test_ctrl_c_cancels_the_main_task_of_asyncio_and_breaks_into_no_other(driver
         assert seen == {"main": "CancelledError", "beside": "CancelledError"}
 
 
-def test_an_event_loop_is_told_of_ctrl_c_once(driver: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_event_loop_sees_ctrl_c_once(driver: None, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     reminded = threading.Event()
     remind = interrupts._send_retry

@@ -44,7 +44,7 @@ def running(name: str) -> Iterator[None]:
         current_task.reset(variable)
 
 
-def test_output_is_the_tasks_whoever_prints_for_it() -> None:
+def test_output_of_any_thread_is_attributed_to_the_task() -> None:
     out = Written()
     out.capture.on_task_started("f", 1.0)
     assert out.take() == "@f\n", "what a subprocess or native code prints comes after it"
@@ -56,7 +56,7 @@ def test_output_is_the_tasks_whoever_prints_for_it() -> None:
     assert out.take() == "@a\\nb\\x1b[31m\n"
 
 
-def test_an_actors_output_is_its_own() -> None:
+def test_all_output_of_an_actor_is_attributed_to_it() -> None:
     out = Written()
     out.capture.set_actor("Counter")
     with running("Counter.add"):
@@ -64,7 +64,7 @@ def test_an_actors_output_is_its_own() -> None:
     assert out.take() == "@Counter\none\n"
 
 
-def test_tasks_by_turns_do_not_mark_the_stream_without_end() -> None:
+def test_markers_of_alternating_tasks_are_rate_limited() -> None:
     out = Written()
     for number in range(999):
         out.capture.on_task_started("fg"[number % 2], 1.0)
@@ -76,7 +76,7 @@ def test_tasks_by_turns_do_not_mark_the_stream_without_end() -> None:
     assert out.take() == "@g\n"
 
 
-def test_closed_streams_hurt_nobody() -> None:
+def test_closed_streams_are_ignored() -> None:
     out = Written()
     out.stream.close()
     out.capture.on_task_started("f", 1.0)

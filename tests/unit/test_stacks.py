@@ -1,4 +1,4 @@
-"""Where the threads and coroutines of a process are."""
+"""Stack traces of the threads and coroutines of a process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ftray.worker.diagnostics.stacks import snapshot
 
 
 class Waiting:
-    """A coroutine in a thread of its own, three calls deep, until it is let go."""
+    """A coroutine in a thread of its own, three calls deep, until it is released."""
 
     def __init__(self) -> None:
         self.go: Callable[[], Any]

@@ -1,4 +1,4 @@
-"""A task that waits lends its CPU while others make what it waits for, and not while it reads what is there."""
+"""A blocked task releases its CPU while the awaited objects are being computed, but not while it reads ready ones."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.usefixtures("session")
 
 
 @contextmanager
-def lent(gate: Path | None = None) -> Iterator[list[int]]:
-    """In a task: a list that grows whenever its CPU is lent. Then the gate is made, too."""
+def cpu_releases(gate: Path | None = None) -> Iterator[list[int]]:
+    """In a task: a list that grows whenever its CPU is released. The file `gate` is then created too."""
     from ftray.worker.core import get_core
 
     execution: Any = get_core().execution
@@ -64,12 +64,12 @@ READS: dict[str, Callable[[list[Any]], Any]] = {
 
 
 @pytest.mark.parametrize("how", READS)
-def test_reading_what_is_there_lends_nothing(how: str) -> None:
+def test_reading_ready_objects_keeps_the_cpu(how: str) -> None:
     read = READS[how]
 
     @ftray.remote
     def consume(refs: list[Any]) -> tuple[int, int]:
-        with lent() as times:
+        with cpu_releases() as times:
             return read(refs), len(times)
 
     owner = Owner.remote()
@@ -79,13 +79,13 @@ def test_reading_what_is_there_lends_nothing(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", READS)
-def test_waiting_for_what_is_being_made_lends(how: str, tmp_path: Path) -> None:
+def test_waiting_for_unfinished_objects_releases_the_cpu(how: str, tmp_path: Path) -> None:
     read = READS[how]
     gates = [tmp_path / name for name in ("own", "driver's", "other's")]
 
     @ftray.remote
     def consume(gate: Path, refs: list[Any]) -> int:
-        with lent(gate):
+        with cpu_releases(gate):
             return read(refs or [after.remote(gate, 1)])
 
     owner = Owner.remote()
