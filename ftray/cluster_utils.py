@@ -46,10 +46,7 @@ RAY_STORE_BYTES = 150 << 20
 
 
 class ClusterError(FtrayError):
-    """A process of a test cluster failed to start or misbehaved."""
-
-    kind = ""
-    """After a failed start, the name of the errno or exception class that the process reported."""
+    """A process of a test cluster failed to start (the cause is then a `NotStartedError`) or misbehaved."""
 
 
 class NodeProcess:
@@ -87,9 +84,7 @@ class NodeProcess:
             try:
                 self.ready = self._node.ready(timeout_s)
             except launcher.NotStartedError as error:
-                failure = ClusterError(str(error))
-                failure.kind = error.kind
-                raise failure from None
+                raise ClusterError(str(error)) from error
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """Sends a signal and waits for the process to exit. Kills it on timeout."""

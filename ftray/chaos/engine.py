@@ -318,7 +318,7 @@ class Engine:
             if driver.killed and driver.over:
                 driver.close()
                 self._killed.append(driver)
-                self._drivers[index] = self._driver(context, driver.driver_spec.driver + len(self._drivers))
+                self._drivers[index] = self._driver(context, driver.spec.driver + len(self._drivers))
         now_ms = clock_ms()
         if self._campaign is not None:
             if now_ms - self._used_ms > max(USAGE_MS_MIN, self.suite.duration_s * 1000 / USAGES) or not self._used:

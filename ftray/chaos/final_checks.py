@@ -30,7 +30,7 @@ def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
     counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
     problems: dict[str, list[str]] = {}
     for driver in drivers:
-        name, problem = f"driver {driver.driver_spec.driver}", driver.problem
+        name, problem = f"driver {driver.spec.driver}", driver.problem
         counts.update(driver.judged)
         if problem is not None:
             lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
@@ -60,7 +60,7 @@ def leaks(context: FaultContext, in_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
     if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
-    held = [f"driver {driver.driver_spec.driver}: {line}" for driver in context.drivers for line in driver.left or ()]
+    held = [f"driver {driver.spec.driver}: {line}" for driver in context.drivers for line in driver.left or ()]
     if in_nodes:
         held += node_leaks.waited(lambda: node_leaks.in_nodes(context), LEFT_S)
     return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)

@@ -268,9 +268,7 @@ def _kill_driver(context: FaultContext) -> Injection | str:
     def look() -> tuple[float, str] | None:
         return (cleaned[0], "its workers had exited") if cleaned else None
 
-    return Injection(
-        f"driver {driver.driver_spec.driver} (process {pid})", [pid], at_ms, recovered=look if job else None
-    )
+    return Injection(f"driver {driver.spec.driver} (process {pid})", [pid], at_ms, recovered=look if job else None)
 
 
 NEMESES: dict[tuple[str, str], Nemesis] = {

@@ -73,25 +73,15 @@ class Program:
     """A driver process, started within `context`. `environ` points it to the cluster."""
 
     def __init__(
-        self,
-        driver_spec: DriverSpec,
-        environ: dict[str, str],
-        log: str,
-        context: AbstractContextManager[None] | None = None,
+        self, spec: DriverSpec, environ: dict[str, str], log: str, context: AbstractContextManager[None] | None = None
     ) -> None:
-        self.driver_spec = driver_spec
+        self.spec = spec
         self.log = log
         reader, writer = os.pipe()
         try:
             with open(log, "ab") as output, context or nullcontext():
                 self.process = subprocess.Popen(
-                    [
-                        sys.executable,
-                        "-m",
-                        "ftray.chaos.program",
-                        str(writer),
-                        msgspec.json.encode(driver_spec).decode(),
-                    ],
+                    [sys.executable, "-m", "ftray.chaos.program", str(writer), msgspec.json.encode(spec).decode()],
                     stdin=subprocess.PIPE,
                     stdout=output,
                     stderr=output,
@@ -208,7 +198,7 @@ class Program:
 
 def main() -> None:
     """Runs the workload's rounds and reports them to the engine."""
-    out, driver_spec = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=DriverSpec)
+    out, spec = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=DriverSpec)
     os.set_inheritable(out, False)
     commands: queue.SimpleQueue[float] = queue.SimpleQueue()
 
@@ -226,20 +216,16 @@ def main() -> None:
         import ftray
         from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 
-        run_hooks(driver_spec.hooks)
-        rng = random.Random(f"{driver_spec.seed} {driver_spec.driver}")
-        context = WorkloadContext(
-            driver_spec.trace, driver_spec.folder, rng, driver_spec.driver, driver_spec.heads, driver_spec.size_mb
-        )
-        if driver_spec.workload == SCRIPT:
+        run_hooks(spec.hooks)
+        rng = random.Random(f"{spec.seed} {spec.driver}")
+        context = WorkloadContext(spec.trace, spec.folder, rng, spec.driver, spec.heads, spec.size_mb)
+        if spec.workload == SCRIPT:
             from ftray.chaos.workloads import script
 
-            workload = script.make(
-                context, driver_spec.script, driver_spec.check, driver_spec.arguments, driver_spec.hooks
-            )
+            workload = script.make(context, spec.script, spec.check, spec.arguments, spec.hooks)
         else:
             ftray.init(log_to_driver=False)
-            workload = import_module(WORKLOADS[driver_spec.workload].module).make(context)
+            workload = import_module(WORKLOADS[spec.workload].module).make(context)
         report("ready")
         begun_ms, last_ms = 0.0, math.inf
         try:

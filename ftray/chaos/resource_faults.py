@@ -133,7 +133,7 @@ def _corrupt_journal(context: FaultContext, emptied: bool) -> Injection | str:
             cluster.restart_head(index)
         except ClusterError as error:
             # A node that the cluster refuses to admit reports SpecError.
-            if error.kind != (SpecError if emptied else JournalCorruptError).__name__:
+            if getattr(error.__cause__, "kind", "") != (SpecError if emptied else JournalCorruptError).__name__:
                 raise
         else:
             raise ClusterError(f"head {index} started although its journal was damaged or lost")

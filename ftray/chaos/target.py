@@ -69,7 +69,7 @@ class FaultContext:
 
     def roots(self) -> dict[int, str]:
         """The ancestors of all other processes of the run, with their names."""
-        drivers = {each.process.pid: f"driver {each.driver_spec.driver}" for each in self.drivers if not each.over}
+        drivers = {each.process.pid: f"driver {each.spec.driver}" for each in self.drivers if not each.over}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
     def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:

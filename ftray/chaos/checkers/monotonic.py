@@ -131,9 +131,7 @@ def check_stream(
         else:
             check.snapshot(each)
     if until is not None:
-        check.lost_before(
-            check.after(until), f"it ended at revision {check.received}, and should have gone on to {until}"
-        )
+        check.lost_before(check.after(until), f"it ended at revision {check.seen}, and should have gone on to {until}")
     return StreamReport(name, check.changes, check.resumptions, check.snapshots, tuple(check.problems))
 
 
@@ -153,7 +151,7 @@ class _Check:
         self.items = dict(self.initial)
         self.applied = 0
         """How many changes of the log are in `items`."""
-        self.received = since
+        self.seen = since
         self.next = self.after(since)
         """The index of the next expected change."""
         self.changes = self.resumptions = self.snapshots = 0
@@ -172,15 +170,13 @@ class _Check:
             self.problems.append(f"the watcher received {each}, which is not in the log")
         elif place < self.next:
             # Skipped by a snapshot or already received: either way it is in the past.
-            self.problems.append(
-                f"the watcher received {each} when it was at revision {self.received}: twice, or too late"
-            )
+            self.problems.append(f"the watcher received {each} when it was at revision {self.seen}: twice, or too late")
         else:
             if self.log[place].value != each.value:
                 self.problems.append(f"the watcher received {each}, but the log has {self.log[place]}")
             self.lost_before(place, f"then came {each}")
             self.next = place + 1
-            self.received = each.revision
+            self.seen = each.revision
 
     def resumed(self, each: Resumed) -> None:
         self.resumptions += 1
@@ -188,19 +184,17 @@ class _Check:
         if place < self.next:
             repeated = self.next - place
             self.problems.append(
-                f"it resumed after revision {each.after}, but had received up to {self.received}: "
+                f"it resumed after revision {each.after}, but had received up to {self.seen}: "
                 f"{counted(repeated, 'change')} would come twice"
             )
         self.lost_before(place, f"then it resumed after revision {each.after}")
-        self.next, self.received = place, each.after
+        self.next, self.seen = place, each.after
 
     def snapshot(self, each: Snapshot) -> None:
         self.snapshots += 1
         place = self.after(each.revision)
-        if each.revision < self.received:
-            self.problems.append(
-                f"it got a snapshot of revision {each.revision} when it was at {self.received} already"
-            )
+        if each.revision < self.seen:
+            self.problems.append(f"it got a snapshot of revision {each.revision} when it was at {self.seen} already")
         if place < self.applied:
             self.items, self.applied = dict(self.initial), 0
         for change in self.log[self.applied : place]:
@@ -216,7 +210,7 @@ class _Check:
                     f"in the snapshot of revision {each.revision}, {key!r} is {given.get(key)!r}, "
                     f"and by the log {self.items.get(key)!r}"
                 )
-        self.next, self.received = place, each.revision
+        self.next, self.seen = place, each.revision
 
     def lost_before(self, place: int, context: str) -> None:
         """Reports the changes that the stream skipped before this index."""
