@@ -52,6 +52,8 @@ class PushActorTask(Message, tag=3):
     name: str = ""
     """As in `PushTask`."""
     kept: int = 0
+    rerun: bool = False
+    """It reconstructs a lost result, and may overtake its caller's earlier calls."""
 
 
 class TaskDone(Message, tag=4):

@@ -15,6 +15,7 @@ from ftray.worker.actor_host.startup import ActorStartup
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
+from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.executor import Executor
 from ftray.worker.execution.functions import FunctionCache
@@ -78,6 +79,7 @@ class Execution:
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects)
+        deferred = DeferredCalls(runtime, state, receiver, objects)
         migration = Migration(runtime, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
@@ -86,16 +88,18 @@ class Execution:
         runner = TaskRunner(state, functions, arguments, results, replies, output, shutdown.install)
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
         cancels = CancelHandler(
-            runtime, state, receiver, replies, generators, owned, interrupts, functions, raylet, peers, canceller
-        )
+            runtime, state, receiver, replies, generators, owned, interrupts, functions, raylet, peers, canceller,
+            deferred,
+        )  # fmt: skip
         setup = JobSetup(runtime, raylet, functions, output, receiver.post, start_tracing)
         host = ActorHost(
-            runtime, state, receiver, arguments, results, replies, generators, callbacks, shutdown.force_exit
+            runtime, state, receiver, arguments, results, replies, generators, deferred, callbacks, shutdown.force_exit
         )
         startup = ActorStartup(runtime, host, functions, arguments, replies, output, objects, raylet)
         self.executor = Executor(
-            runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, startup.create_actor
-        )
+            runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
+            startup.create_actor,
+        )  # fmt: skip
 
         interrupts.install()
         runtime.add_lock(receiver.reactor.lock)

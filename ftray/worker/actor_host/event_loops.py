@@ -26,6 +26,7 @@ from ftray.wire.threads import start_thread
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import BaseMode
 from ftray.worker.execution.generators import yields_returns
+from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.runtime.fork_guard import end_child
@@ -116,6 +117,11 @@ class Lane:
         """One call, awaited if the method is a coroutine function."""
         started = system.perf_counter()
         mode, host = self.mode, self.host
+        deferred = host.deferred
+        if deferred.backlogs:
+            _borrowed = deferred.admit(link, message, payload, mode.ordered_group(message))
+            if _borrowed is None:
+                return
         context = TaskContext(b"", message.task_id, message.attempt, mode.name(message.method), message.actor_id)
         if message.name:
             context.rename(message.name)
@@ -125,7 +131,7 @@ class Lane:
             if message.deps and any(dep.value.kind == IN_STORE for dep in message.deps):  # large, or even on disk
                 args, kwargs, held = await host.load_arguments_in_thread(message, payload)
             else:
-                args, kwargs, held = host.load_arguments(message, payload)
+                args, kwargs, held = host.load_arguments(message, payload, True)
             result = mode.method(message)(*args, **kwargs)
             if must_await(result):
                 result = await result
@@ -137,6 +143,9 @@ class Lane:
             else:
                 host.succeed(link, message, result, started, held)
             result = None
+        except ArgumentsPendingError:
+            if not deferred.defer(link, message, payload, mode.ordered_group(message)):
+                await self.call(link, message, payload)
         except BaseException as error:
             args = kwargs = result = None  # type: ignore[assignment]
             if host.state.exit_reason and not isinstance(error, Exception | ActorExit | SystemExit):

@@ -15,6 +15,7 @@ from ftray import system
 from ftray.wire.messages import PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.generators import GeneratorRunner
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
@@ -35,14 +36,15 @@ class ActorHost:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, arguments: ArgumentLoader,
-        results: ResultWriter, replies: ReplySender, generators: GeneratorRunner, callbacks: Callbacks,
-        force_exit: Callable[[], None],
+        results: ResultWriter, replies: ReplySender, generators: GeneratorRunner, deferred: DeferredCalls,
+        callbacks: Callbacks, force_exit: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._receiver = receiver
         self._arguments = arguments
         self._callbacks = callbacks
         self.state = state
+        self.deferred = deferred
         self.next_call, self.put_back = receiver.next, receiver.put_back
         self.fileno, self.poll, self.wake = receiver.reactor.events_fileno, receiver.poll, receiver.wake
         self.load_arguments = arguments.load_call
@@ -61,7 +63,7 @@ class ActorHost:
     async def load_arguments_in_thread(
         self, message: PushActorTask, payload: Any
     ) -> tuple[list[Any], dict[str, Any], bool]:
-        load = partial(self.load_arguments, message, payload)
+        load = partial(self.load_arguments, message, payload, self.deferred.closed)
         return await in_thread(self._callbacks, load, partial(self._arguments.release, message))
 
     def remove_call(self, task_id: bytes) -> tuple[Link, PushActorTask] | None:

@@ -22,6 +22,7 @@ from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.execution.receiver import TERMINATE
+from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.fork_guard import end_child
 
@@ -84,6 +85,11 @@ class ActorMethods:
         """How many calls of each group may run at once."""
         return {"": self.spec.max_concurrency, **self.spec.concurrency_groups}
 
+    def ordered_group(self, message: PushActorTask) -> str | None:
+        """The call's group if that runs one call at a time, else None."""
+        group = self.group(message)
+        return group if self.limits()[group] == 1 else None
+
 
 class BaseMode(ActorMethods):
     """The part of `ActorMode` that the modes share."""
@@ -98,23 +104,33 @@ class BaseMode(ActorMethods):
     def call(self, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
         host = self.host
+        deferred = host.deferred
+        if deferred.backlogs:
+            _borrowed = deferred.admit(link, message, payload, self.ordered_group(message))
+            if _borrowed is None:
+                return
         started = system.perf_counter()
         variable = current_task.set(context)
         held = False
         try:
-            args, kwargs, held = host.load_arguments(message, payload)
+            args, kwargs, held = host.load_arguments(message, payload, deferred.closed)
             result = self.method(message)(*args, **kwargs)
             if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]
             host.succeed(link, message, result, started, held)
-            result = None
+            return
+        except ArgumentsPendingError:
+            pass
         except BaseException as error:
             args = kwargs = result = None  # type: ignore[assignment]
             if not exit_uncleanly(host.state, error):
                 host.fail(link, message, error, started, held, context.function_name)
+            return
         finally:
             current_task.reset(variable)
+        if not deferred.defer(link, message, payload, self.ordered_group(message)):
+            self.call(link, message, payload, context)
 
     def serve(self) -> None:
         raise AssertionError("only modes that take over serve")

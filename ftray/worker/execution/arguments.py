@@ -23,11 +23,11 @@ class ArgumentLoader:
         self._runtime = runtime
         self._objects = objects
 
-    def load_call(self, message: Push, payload: Any) -> tuple[list[Any], dict[str, Any], bool]:
-        """The arguments of an actor call, and whether it holds references."""
+    def load_call(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any], bool]:
+        """The arguments of an actor call, and whether it holds references. For `wait`, see `load_with_refs`."""
         if message.deps or (message.args_bytes and b"ftray" in payload):
             try:
-                args, kwargs = self.load_with_refs(message, payload, wait=True)
+                args, kwargs = self.load_with_refs(message, payload, wait)
             except BaseException:
                 self.release(message)
                 raise

@@ -19,6 +19,7 @@ import signal
 from ftray import system
 from ftray.ownership.streams import DROPPED
 from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerFree
+from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
 from ftray.worker.execution.owned_state import OwnedState
@@ -50,12 +51,13 @@ class CancelHandler:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender,
         generators: GeneratorRunner, owned: OwnedState, interrupts: TaskInterrupts, functions: FunctionCache,
-        raylet: RayletClient, peers: Peers, canceller: Canceller,
+        raylet: RayletClient, peers: Peers, canceller: Canceller, deferred: DeferredCalls,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
         self._replies = replies
+        self._deferred = deferred
         self._generators = generators
         self._owned = owned
         self._interrupts = interrupts
@@ -105,6 +107,7 @@ class CancelHandler:
         requests, self._requests = self._requests, {}
         # Mark as cancelled first, then search. The main thread uses the opposite order (`TaskRunner.run`).
         self._state.cancelled.update(requests)
+        self._deferred.on_cancelled(requests)
         parents = [(task_id, message) for task_id, (message, _) in requests.items() if message.recursive]
         dropped = self._receiver.remove(lambda _, push: push.task_id in requests)
         if self._receiver.pending:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.messages import CreateActor, ExitWorker, Message, PushActorTask, PushTask, WorkerAssigned
+from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.migration import Migration
 from ftray.worker.execution.owned_state import OwnedState
@@ -40,7 +41,7 @@ class Executor:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, runner: TaskRunner, results: ResultWriter,
         replies: ReplySender, owned: OwnedState, setup: JobSetup, migration: Migration, shutdown: Shutdown,
-        create_actor: Callable[[CreateActor, bytes], None],
+        deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -52,6 +53,7 @@ class Executor:
         self._setup = setup
         self._migration = migration
         self._shutdown = shutdown
+        self._deferred = deferred
         self._create_actor = create_actor
 
     def run(self) -> None:
@@ -125,7 +127,7 @@ class Executor:
                 self._owned.wait_for_borrowed()
             state.migrating = message.moves
             state.exit_reason = state.exit_reason or message.reason or "asked to exit"
-        elif isinstance(message, Termination):
+        elif isinstance(message, Termination) and not self._deferred.postpone(message):
             assert state.actor is not None
             state.actor.finish()
             self._results.fail(message.link, message.call, ActorExit(), system.perf_counter(), False, "")

@@ -60,6 +60,8 @@ class TaskReceiver:
         self.flush_scheduled = False
         self.active = False
         """A task has run since the last background flush."""
+        self._terminating: set[Link] = set()
+        """Channels with a `Termination`. Their later calls are dropped, except reruns, which earlier ones may need."""
         self._wakeup = Bell()
         self.reactor.watch(self._wakeup.fileno(), self._on_wakeup)
 
@@ -86,7 +88,8 @@ class TaskReceiver:
         if isinstance(message, PushTask | PushActorTask):
             if type(message) is PushActorTask and message.method == TERMINATE:
                 self.pending.append((None, Termination(link, message), b""))
-            else:
+                self._terminating.add(link)
+            elif link not in self._terminating or message.attempt:
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.reader_thread:
                 self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket

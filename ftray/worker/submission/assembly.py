@@ -96,7 +96,7 @@ class Submission:
         objects.recovery, objects.reconstruction = recovery, logic
         objects.describe = partial(describe, runtime, submitter, actors)
         register = raylet.router.register
-        register(messages.LeaseGranted, lambda message: submitter.on_lease_granted(message))
+        register(messages.LeaseGranted, submitter.on_lease_granted)
         register(messages.LeaseReclaim, submitter.on_reclaim)
         register(messages.LeaseInfeasible, leases.on_infeasible)
         register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)

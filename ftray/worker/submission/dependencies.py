@@ -101,6 +101,8 @@ class DependencyResolver:
             header_len, _ = PREFIX.unpack_from(task.frame)
             message: Any = decode(task.frame[8 : 8 + header_len])
             message.attempt, message.kept = task.attempt, self._streams.kept(task)
+            if task.actor is not None:
+                message.rerun = task.rerun
             header = encode(message)
             payload = task.frame[8 + header_len :]
             return PREFIX.pack(len(header), len(payload)) + header + payload
@@ -125,7 +127,7 @@ class DependencyResolver:
             header = encode(
                 PushActorTask(
                     task.task_id, task.actor.actor_id, task.method, task.num_returns, task.attempt, len(task.args),
-                    tuple(deps), task.group, task.ahead_max, task.function.given, kept,
+                    tuple(deps), task.group, task.ahead_max, task.function.given, kept, task.rerun,
                 )
             )  # fmt: skip
         else:
