@@ -1,8 +1,8 @@
 """Actors created by this process: registration, constructor arguments, and going out of scope.
 
-Role: shell, part of `ActorClient` (`actor_submitter.py`). An actor is registered with the GCS once the references among
-its constructor's arguments are ready. They are held while the constructor may still run: until the actor is dead, or
-alive with no restarts left.
+Role: shell, part of `actor_submitter.py`. An actor is registered with the GCS once the references among its
+constructor's arguments are ready. They are held while the constructor may still run: until the actor is dead, or alive
+with no restarts left.
 
 Rules: a non-detached actor ends when its owner frees its handle object. A detached actor has no owner: its creator
 holds the arguments and watches its record, even without a handle. The handle object becomes ready when the GCS knows

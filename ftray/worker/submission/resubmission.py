@@ -18,8 +18,8 @@ class Resubmitter:
     """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
 
     def connect(
-        self, streams: Streams, tasks: Outcomes, submitter: Submitter, failures: WorkerFailures, actors: ActorClient,
-        canceller: Canceller,
+        self, streams: Streams, tasks: Outcomes, submitter: Submitter, failures: WorkerFailures,
+        actors: ActorClient, canceller: Canceller,
     ) -> None:  # fmt: skip
         """Completes the construction: these components depend on the recovery logic, which needs this object."""
         self._streams = streams
