@@ -41,7 +41,7 @@ Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")
 ASKED = ("add", "fetch")
 ANSWERS = ("added", "value")
-"""What goes over the line of one process to another, and what comes back on it; tasks and replies go their own way."""
+"""Requests from one process to another, and their answers; tasks and replies travel separately."""
 
 
 class Violation(AssertionError):
@@ -82,12 +82,12 @@ class Process:
         return self.refs + [ref for frame in self.running.values() for ref in frame.refs]
 
     def held(self) -> list[bytes]:
-        """What user code holds, one item for each ObjectRef."""
+        """The references that user code holds, one item for each ObjectRef."""
         return self.pool() + [outer for _, outer, _ in self.fetching.values()]
 
 
 class World:
-    """All processes, the links between them, and the twin."""
+    """All processes, the links between them, and the model."""
 
     def __init__(
         self, table: type[ReferenceTable], processes: int, audit: bool, outbox: type[Outbox[Message]] = Outbox
@@ -129,7 +129,7 @@ class World:
                 self.line(source, target).asked()
 
     def line(self, source: int, target: int) -> Outbox[Message]:
-        """What a process remembers of what it has told another one."""
+        """A process's resend buffer for another one."""
         return self.lines.setdefault((source, target), self.outbox())
 
     def run_effects(self, at: int) -> None:
@@ -176,7 +176,7 @@ class World:
                 self.exposed.add(hold)
 
     def protected(self, hold: Hold) -> bool:
-        """Whether the owner knows of the hold, and will not be told otherwise by what is on its way."""
+        """Whether the owner knows of the hold, and no message in flight will remove it."""
         at, ref = hold
         owner = self.owners[ref]
         entry = self.processes[owner].table.entries.get(ref)
@@ -203,7 +203,7 @@ class World:
                     self.exposed.add(hold)
                     growing = True
 
-    # The twin
+    # The model
 
     def reachable(self) -> set[bytes]:
         roots: set[bytes] = set()
@@ -249,7 +249,7 @@ class World:
                 if entry is None or entry.local != count:
                     self.fail(f"process {at} holds {ref!r} {count} times, which its table does not know")
 
-    # What user code does
+    # User actions
 
     def put(self, at: int, inner: Sequence[bytes]) -> bytes:
         ref = b"o%d" % self.token()
@@ -404,9 +404,9 @@ class World:
         return True
 
     def has_left(self, at: int) -> None:
-        """Between what a process leaves and its heir: it hears nobody."""
+        """Between a process's exit and its successor's start: it receives nothing."""
 
-    # What messages do
+    # Message handling
 
     def deliver(self, source: int, at: int) -> None:
         message = self.links[source, at].popleft()
@@ -496,7 +496,7 @@ class World:
             busy = self.rush(slow) or busy
 
     def probe(self) -> None:
-        """Try the worst with each hold that the owner does not know of: all others let go, and it hears of us last."""
+        """The worst case for each hold unknown to the owner: all others release, and this registration arrives last."""
         image = pickle.dumps(self)
         for at, process in enumerate(self.processes):
             for ref, entry in process.table.entries.items() if process.alive else ():
@@ -551,7 +551,7 @@ def circle(world: World) -> None:
 
 
 def twice(world: World) -> None:
-    """Process 1 has borrowed an object of 0, let go of it, and borrowed it anew; now it alone holds it."""
+    """Process 1 has borrowed an object of 0, released it, and borrowed it again; now it alone holds it."""
     ref = world.put(0, ())
     world.lend(0, 1, ref)
     world.drop(1, -1)

@@ -1,4 +1,4 @@
-"""Calls of one actor under any sequence of events, against a twin that keeps them in plain lists."""
+"""Calls of one actor under any sequence of events, against a model that keeps them in plain lists."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ kinds = st.tuples(st.sampled_from(GROUPS), st.sampled_from([0, 0, 0, 1, 2]), st.
 
 @dataclass(eq=False)
 class Call:
-    """What the twin knows of a call."""
+    """The model's record of a call."""
 
     task: TaskRecord
     group: str
@@ -140,7 +140,7 @@ class ActorCallsMachine(RuleBasedStateMachine):
         assert sorted(went) == sorted(expected)
         for group in GROUPS:
             assert [x for x in went if of[x].group == group] == [x for x in expected if of[x].group == group]
-        # Which group goes first is of no account: the twin follows.
+        # The order of groups does not matter: the model follows it.
         self.twin.flight[before:] = [of[task_id] for task_id in went]
 
     @rule(pick=picks, again=st.booleans())

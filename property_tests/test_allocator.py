@@ -1,4 +1,4 @@
-"""The allocator against a naive twin: an array with one entry for each page."""
+"""The allocator against a naive model: an array with one entry for each page."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ class Ledger(RuleBasedStateMachine):
         self.bundles = NodeBundles(self.scheduler, NODE)
         self.attempts = [0, 0, 0]
         self.running: dict[int, bool] = {}
-        """Leases of tasks and actors, and whether they have been told to end."""
+        """Leases of tasks and actors, and whether they were asked to end."""
         self.classes: dict[tuple[str, ...], int] = {}
         self.actors = 0
 
@@ -93,7 +93,7 @@ class Ledger(RuleBasedStateMachine):
             self.carry_out(self.bundles.drop_all("fenced"))
             self.settle()
 
-    # --- who uses them ------------------------------------------------------------------------------------------------
+    # --- tasks and actors ---------------------------------------------------------------------------------------------
 
     def names(self, number: int, index: int | None, what: str) -> list[str]:
         """As tasks ask: one in a certain bundle asks for both names."""

@@ -175,7 +175,7 @@ class Cancelling(RuleBasedStateMachine):
                 cls.said = cls.want
             changes.clear()
 
-    # --- what holds always --------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def nothing_is_lost(self) -> None:

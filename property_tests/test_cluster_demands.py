@@ -32,7 +32,7 @@ class Node:
         self.wants: dict[tuple[bytes, int], int] = {}
         """Tasks that have not run, by client and class."""
         self.leases: dict[int, tuple[tuple[bytes, int], bytes]] = {}
-        """What its clients hold, and where."""
+        """Its clients' leases, and their nodes."""
         self.forgotten: set[tuple[bytes, int]] = set()
 
 
@@ -125,7 +125,7 @@ class World(RuleBasedStateMachine):
             self.give_back(node, lease_id)
 
     def give_back(self, node: Node, lease_id: int) -> None:
-        """Nodes hear first that fewer are wanted."""
+        """Nodes first learn of the lower demand."""
         key, where = node.leases.pop(lease_id)
         self.declare(node, key)
         if where == node.node_id:
@@ -194,7 +194,7 @@ class World(RuleBasedStateMachine):
             self.dispatch(node)
             self.divide(node)
 
-    # --- what must be true -------------------------------------------------------------------------------------------
+    # --- invariants --------------------------------------------------------------------------------------------------
 
     @invariant()
     def nothing_is_given_twice(self) -> None:
@@ -202,7 +202,7 @@ class World(RuleBasedStateMachine):
             assert all(amount >= 0 for amount in node.scheduler.available.values())
 
     def teardown(self) -> None:
-        """Everybody goes on: all that can run has run after a while, and nobody holds anything."""
+        """After a while all feasible work has run, and no client holds a lease."""
         nodes = list(getattr(self, "nodes", {}).values())
         delivered = 0
         for _ in range(2_000):

@@ -20,7 +20,7 @@ events = st.one_of(
 
 
 def left(units: int, held: list[Share]) -> dict[int, int]:
-    """What is free of each device."""
+    """The free units of each device."""
     rooms = {number: min(ONE, units - number * ONE) for number in range(-(-units // ONE))}
     for share in held:
         for number, amount in share:

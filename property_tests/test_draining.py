@@ -30,7 +30,7 @@ class DrainMachine(RuleBasedStateMachine):
         self.owners: dict[bytes, bytes] = {}
         """Workers here, and what each owns: that leaves after them."""
         self.asked: list[d.Effect] = []
-        """What is still to be carried out."""
+        """The effects that are still to run."""
         self.ever: set[d.Effect] = set()
         self.lost: dict[str, int] | None = None
 

@@ -162,7 +162,7 @@ NUMBERS = (-(2**63), -1, 0, 1, 5, 2**63 - 1)
 
 
 def odd_group_command(rng: random.Random) -> c.AnyCommand:
-    """What a client could make of the types alone."""
+    """Commands that a client could build from the types alone."""
     text, number, some_id = (lambda: rng.choice(TEXTS)), (lambda: rng.choice(NUMBERS)), (lambda: rng.choice(IDS))
     which = rng.random()
     if which < 0.6:
@@ -210,7 +210,7 @@ def test_foolish_commands_about_placement_groups_are_refused_in_a_few_words(seed
 
 @lru_cache(1)
 def _real_messages() -> list[bytes]:
-    """What three heads have said to each other, without the checksums."""
+    """The messages that three heads have exchanged, without the checksums."""
     said: list[bytes] = []
     world = World(3)
     transmit = world.transmit

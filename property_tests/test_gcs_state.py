@@ -172,7 +172,7 @@ class Twin:
             for job_id, (_, node, running) in self.jobs.items():
                 if running and node == m.node_id:
                     self._finish(job_id)
-            for actor in self.actors.values():  # What is left on the node can't run any more.
+            for actor in self.actors.values():  # Leftovers on the node can't run any more.
                 if actor.left and actor.left[1] == m.node_id:
                     self.gone.add(actor.left[2])
                     actor.left = None
@@ -284,7 +284,7 @@ class Twin:
             self._next(actor, ActorState.RESTARTING)
         else:
             self._end(actor, may_run=False)
-        self.gone.discard(worker)  # it may have an heir
+        self.gone.discard(worker)  # it may have a successor
         for owned in self.actors.values():
             ends = owned.name or not self.jobs[owned.job][2]
             if owned.owner == worker and ends and owned.state is not ActorState.DEAD:
@@ -376,7 +376,7 @@ class GcsMachine(RuleBasedStateMachine):
                 owners[number + 1] = self.twin.actors[actor_id].worker
 
     def step_forward(self, client: bytes, actor_id: bytes, choice: int) -> None:
-        """What its manager and raylet would do next with the actor."""
+        """The next step of the actor's manager or raylet."""
         actor = self.twin.actors.get(actor_id)
         nodes = [node for node in NODES if self.twin.nodes.get(node, (0, False))[1]]
         if actor is None or not nodes:
@@ -392,7 +392,7 @@ class GcsMachine(RuleBasedStateMachine):
             self.send(client, c.ActorAlive(actor_id, actor.incarnation, worker.ljust(16, b"."), "e", actor.node, 1))
 
     def send(self, client: bytes, command: Any) -> None:
-        """A new command of a client: exactly the effect that the twin expects."""
+        """A new command of a client has exactly the effect that the model expects."""
         self.sequence += 1
         before = self.state.revision
         expired = client in self.state.sessions.forgotten and client not in self.state.sessions.last

@@ -41,7 +41,7 @@ NODES = pool("n", 4)
 
 
 class Node:
-    """One life of a node: its ledger, its bundles, and what it still has to tell the GCS."""
+    """One incarnation of a node: its ledger, its bundles, and its unsent reports to the GCS."""
 
     def __init__(self, node_id: bytes, life: int, cpu: float) -> None:
         self.node_id = node_id
@@ -134,7 +134,7 @@ class Cluster(RuleBasedStateMachine):
         self.ids = pool("g", 4)
         """Of the groups; one that is removed is followed by another."""
         self.sent: list[tuple[bytes, PrepareBundles | CommitBundles]] = []
-        """What nodes were asked so far."""
+        """The requests sent to nodes so far."""
         self.lead()
 
     def lead(self) -> None:
@@ -174,7 +174,7 @@ class Cluster(RuleBasedStateMachine):
         node_id = NODES[number]
         self.nodes[node_id] = Node(node_id, self.lives, CPUS[number])
 
-    # --- what happens by itself ---------------------------------------------------------------------------------------
+    # --- background events --------------------------------------------------------------------------------------------
 
     def link(self, node: Node) -> bool:
         """Connects it. Returns whether it was not."""
@@ -297,7 +297,7 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3), how=st.sampled_from(["dies", "dies unseen", "is fenced", "starts anew"]))
     def node_ends(self, number: int, how: str) -> None:
-        """Fenced: declared dead while it lives: it ends, sooner or later, and starts anew."""
+        """Fenced: declared dead while alive, it eventually exits and restarts."""
         node = self.nodes.pop(NODES[number], None)
         if node is None:
             self.start_node(number)
@@ -451,7 +451,7 @@ class Cluster(RuleBasedStateMachine):
                 busy = self.tell_gcs(node, 100, False) or bool(node.tasks) or bool(node.ending) or busy
             if not busy:
                 if any(row.stage == "QUEUED" for node in self.nodes.values() for row in node.bundles.rows()):
-                    self.time_passes(PREPARE_WAIT_MS)  # what was asked too late, and never fits
+                    self.time_passes(PREPARE_WAIT_MS)  # a late request that never fits
                     continue
                 wake_ms = self.groups.next_wake_ms()
                 if wake_ms is None:

@@ -289,7 +289,7 @@ class GroupMachine(RuleBasedStateMachine):
         group = self.twin.groups.get(self.ids[number])
         return max(0, (group.attempt if group else 0) + off)
 
-    # --- what managers and raylets would do next ----------------------------------------------------------------------
+    # --- the next steps of managers and raylets -----------------------------------------------------------------------
 
     @rule(number=numbers, seed=st.integers(0, 40), off=near)
     def place(self, number: int, seed: int, off: int) -> None:
@@ -337,7 +337,7 @@ class GroupMachine(RuleBasedStateMachine):
 
     @rule(number=numbers, index=st.integers(0, 2), what=st.integers(0, 3), off=near, node=st.none() | node_ids)
     def said(self, number: int, index: int, what: int, off: int, node: bytes | None) -> None:
-        """A node says something, perhaps late, perhaps another one."""
+        """A report from a node, perhaps late, perhaps from the wrong one."""
         known = self.twin.groups.get(self.ids[number])
         bundle = known.bundles[index % len(known.bundles)] if known else TwinBundle()
         attempt = max(0, (bundle.attempt or self.attempt(number, 0)) + off)
@@ -365,7 +365,7 @@ class GroupMachine(RuleBasedStateMachine):
         known = self.twin.groups.get(self.ids[number])
         if fresh and known is not None and known.removed:
             self.ids[number] = (b"g%d-%d" % (number, self.state.revision)).ljust(16, b".")
-        if owner == HOST:  # what an actor makes belongs to its job
+        if owner == HOST:  # an actor's groups belong to its job
             node, job = NODES[0], JOBS[0]
         detached = owner is None
         bundles = [{"CPU": 1.0}] * size

@@ -132,7 +132,7 @@ def test_truncated_anywhere_it_ends_at_a_batch_or_is_refused(
         if found is not None:
             # A snapshot was durable before it got its name, so it can't be missing.
             assert snapshot is None or found[0].payload == snapshot
-            # What was cut off is gone for good, and the journal goes on from there.
+            # The truncated tail is gone permanently, and the journal continues from there.
             journal = Journal.open(path, CLUSTER, fsync=False)
             assert list(journal.replay()) == found and journal.note == ""
             new = Record(ENTRY, 9, 9, b"new")

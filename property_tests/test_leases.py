@@ -39,7 +39,7 @@ events = st.one_of(
 
 
 class Model:
-    """What must be true, kept in the plainest way."""
+    """A naive model of the scheduler's state."""
 
     def __init__(self) -> None:
         self.scheduler = LeaseScheduler(TOTAL)
@@ -74,7 +74,7 @@ class Model:
         )
 
     def devices(self) -> dict[int, int]:
-        """What is free of each GPU."""
+        """The free units of each GPU."""
         free = dict.fromkeys(range(round(self.total.get("GPU", 0))), 10_000)
         for row in self.scheduler.leases():
             assert len(row.gpus) == ("GPU" in row.resources)
@@ -206,7 +206,7 @@ def test_no_client_starves_while_holders_return_recalled_leases(
 
 
 def test_parts_of_devices_do_not_keep_a_whole_one_from_others() -> None:
-    """What was recalled for it came back on several devices, again and again: for half a minute."""
+    """The leases recalled for it came back on several devices, again and again, for half a minute."""
     demands = [(b"a", 0), (b"b", 3), (b"a", 3), (b"a", 2), (b"b", 6), (b"c", 0), (b"c", 2), (b"c", 5), (b"b", 4)]
     assert max(rounds_until_all_are_served(demands, 37, Random(seed)) for seed in range(380, 400)) < 500
 

@@ -21,7 +21,7 @@ BYTES_MAX = 20
 
 @dataclass
 class Ran:
-    """What the twin knows of a task."""
+    """The model's record of a task."""
 
     needs: list[bytes]
     results: set[bytes]
@@ -30,7 +30,7 @@ class Ran:
 
 
 class Tasks(RuleBasedStateMachine):
-    """Tasks end, their results are let go, and some are lost."""
+    """Tasks end, their results are released, and some are lost."""
 
     bytes_max = 1_000_000
     crowded = False
@@ -52,7 +52,7 @@ class Tasks(RuleBasedStateMachine):
 
     @rule(arguments=st.lists(picks, max_size=3), results=st.integers(1, 2))
     def end(self, arguments: list[int], results: int) -> None:
-        """A task has returned, whose arguments were results that somebody held."""
+        """A task has returned whose arguments were results that were still referenced."""
         held = [x for x in self.held() if x[:16] not in self.forgotten]
         needs = list(dict.fromkeys(held[number % len(held)] for number in arguments)) if held else []
         task_id = len(self.ran).to_bytes(16, "big")
@@ -120,7 +120,7 @@ TestCrowded = Crowded.TestCase
 
 
 def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Planted: a task is forgotten with its last result, whoever needs it."""
+    """Planted: a task is forgotten with its last result, even if others need it."""
 
     def look(self: Lineage, found: LineageEntry, gone: list[LineageEntry]) -> None:
         if not found.held:

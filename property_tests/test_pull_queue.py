@@ -12,7 +12,7 @@ objects = st.integers(0, 7).map(lambda number: b"object%d" % number)
 
 
 class Pulls(RuleBasedStateMachine):
-    """Against a twin that keeps who wants what."""
+    """Against a model that tracks each object's waiters."""
 
     def __init__(self) -> None:
         super().__init__()

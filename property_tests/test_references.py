@@ -274,7 +274,7 @@ class AcksBeforeRegistered(ReferenceTable):
 
 
 class DropsOuterWhileRegistering(ReferenceTable):
-    """A reference out of a value relies on an outer object that is let go too early."""
+    """A reference out of a value relies on an outer object that is released too early."""
 
     def note_from_outer(self, outer_id: bytes, inner_id: bytes, owner: bytes, owner_endpoint: str) -> Entry:
         entry = self.add_borrowed(inner_id, owner, owner_endpoint)
@@ -284,7 +284,7 @@ class DropsOuterWhileRegistering(ReferenceTable):
 
 
 class ForgetsWhileRegistering(ReferenceTable):
-    """Nobody takes back a registration that is under way when the last hold goes."""
+    """A registration in flight is not withdrawn when the last hold is released."""
 
     def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
         if entry.registration == REGISTERING and not is_held(entry) and not entry.guards:
@@ -357,14 +357,14 @@ class WaitsForDeadOwner(ReferenceTable):
 
 
 class AsksForNothingAnew(ReferenceTable):
-    """A registration that was under way when the connection broke is never answered."""
+    """A registration that was in flight when the connection broke is never answered."""
 
     def registering(self, owner: bytes) -> list[bytes]:
         return []
 
 
 class TellsEverythingAgain(Outbox[Message]):
-    """What is known to have arrived is told again: that a borrower has gone, which has come back since."""
+    """An acknowledged message is resent: the removal of a borrower that has registered again since."""
 
     def answered(self) -> None:
         """It proves nothing."""
@@ -376,7 +376,7 @@ class TellsNothingAgain(Outbox[Message]):
 
 
 class HearsAfterItHasLeft(World):
-    """Who registers with a process that has made its will is known to nobody."""
+    """A registration that arrives after the owner exported its state is lost."""
 
     def has_left(self, at: int) -> None:
         for (source, target), messages in list(self.links.items()):
@@ -407,7 +407,7 @@ class HearsAfterItHasLeft(World):
 )
 @pytest.mark.slow
 def test_planted_bug_is_caught(bug: type[Any], machine: type[References], opening: Callable[[World], None]) -> None:
-    # The twin has to see it, so the tables do not check themselves.
+    # The model has to detect it, so the tables do not check themselves.
     part = "table" if issubclass(bug, ReferenceTable) else "kind" if issubclass(bug, World) else "outbox"
     attributes = {part: bug, "processes": 3, "openings": (opening,), "audit": False}
     canary = type("Canary", (machine,), attributes)

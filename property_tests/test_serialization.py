@@ -78,7 +78,7 @@ def same(left: Any, right: Any) -> bool:
 
 
 def refs_in(value: Any) -> list[Ref]:
-    """The naive twin of the capture: every reference in the order of pickling."""
+    """A naive model of the capture: every reference in the order of pickling."""
     if isinstance(value, Ref):
         return [value]
     if isinstance(value, Box):
@@ -159,7 +159,7 @@ def test_large_arguments_are_apart_and_each_is_pickled_once(shared: list[Part], 
     here: dict[Any, Any] = {**dict(enumerate(positional)), **named}
     assert packed.payload.size <= (len(here) + 1) * INLINE_BYTES_MAX + 200
     inline = {place: value for place, value in here.items() if isinstance(value, Box)}
-    # What small arguments share is one object: their parts correspond one to one.
+    # An object shared by small arguments stays one object: their parts correspond one to one.
     pairs = [pair for place in inline for pair in zip(given[place].inside, inline[place].inside, strict=True)]
     assert len({id(mine) for mine, _ in pairs}) == len({(id(mine), id(its)) for mine, its in pairs})
     assert set(packed.payload.refs) == {part.inside[1] for part, _ in pairs}

@@ -99,7 +99,7 @@ class Twin:
         self.tried = False
         """Whether a client has failed to write a file."""
         self.files: list[int] = []
-        """Bytes in files at each refusal: others may be served before we hear of it."""
+        """Bytes in files at each refusal: others may be served before the refusal is seen."""
         refuse, table = self.store._refuse, self.store.table
 
         def note(full: Full) -> Refused:
@@ -108,7 +108,7 @@ class Twin:
 
         self.store._refuse = note  # type: ignore[method-assign]
 
-    # --- what clients do ---------------------------------------------------------------------------------------------
+    # --- client actions ----------------------------------------------------------------------------------------------
 
     def create(
         self, object_id: bytes, size: int, client: bytes, primary: bool = True, attempt: int = 0, waited_ms: float = 0
@@ -125,7 +125,7 @@ class Twin:
             self.refused.append(outcome)
             self.check_refusal(outcome, size, primary)
         elif isinstance(outcome, Created | CreatedFile):
-            # What this client was writing under this id before is undone.
+            # This client's earlier creation under this id is aborted.
             self.writing = [each for each in self.writing if (each[0], each[4]) != (object_id, client)]
             content = next(self.contents)
             self.sizes[content] = size
@@ -328,7 +328,7 @@ class Twin:
             else:
                 assert isinstance(effect, AskHolders)
                 self.asked += [(effect.request, client) for client in effect.clients]
-        # Whoever creates an object anew undoes what it was writing under that id, also while it waits for room.
+        # Creating an object again aborts the client's earlier creation of that id, even one that waits for space.
         self.writing = [
             each for each in self.writing
             if (each[0], each[4]) not in again or self.store.table._writing(each[0], each[4]) is not None
@@ -408,7 +408,7 @@ class Twin:
         assert sum(not job.file for job in self.jobs) == self.store._writes
 
     def finish(self) -> None:
-        """All that is under way ends well, nobody starts anything: nobody is left waiting."""
+        """All running jobs succeed and nothing new starts: no request is left waiting."""
         for _ in range(400):
             if not self.creating and not self.pinning and not self.jobs:
                 break

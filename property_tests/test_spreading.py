@@ -37,7 +37,7 @@ class Spreading(RuleBasedStateMachine):
         self.dead: set[bytes] = set()
         self.died = 0
 
-    # --- what happens ------------------------------------------------------------------------------------------------
+    # --- events ------------------------------------------------------------------------------------------------------
 
     @rule(name=nodes, origin=st.sampled_from(ORIGINS))
     def begins(self, name: bytes, origin: bytes) -> None:
@@ -126,9 +126,9 @@ class Spreading(RuleBasedStateMachine):
             if node.arrival.have and ORIGINS[0] != node.arrival.origin:
                 node.arrival.goes_on_at(ORIGINS[0])
             else:
-                self.gone(name)  # it begins anew later on
+                self.gone(name)  # it restarts later
 
-    # --- what must hold ----------------------------------------------------------------------------------------------
+    # --- invariants --------------------------------------------------------------------------------------------------
 
     @invariant()
     def each_byte_is_there_once(self) -> None:

@@ -128,7 +128,7 @@ class World:
             self.running = False
             self.stream.fail()
 
-    # --- what must hold ----------------------------------------------------------------------------------------------
+    # --- invariants --------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
         stream, window = self.stream, self.window
@@ -143,7 +143,7 @@ class World:
             assert sum(unread[:-1]) < BYTES_MAX, "more bytes ahead than the window has"
 
     def settle(self) -> None:
-        """Everything is delivered, and the reader waits; nobody reads where arrival counts as reading."""
+        """Everything is delivered, and the reader waits; there is no reader where arrival counts as reading."""
         while self.items or self.reads:
             self.do_item()
             self.do_read()
@@ -179,7 +179,7 @@ def test_streams(items_max: int, script: list[tuple[list[tuple[Any, ...]], tuple
         assert world.window.closed or len(world.sizes) == before
     else:
         assert len(world.sizes) == before + 1
-        for _ in range(3 * FREE_MAX):  # and it goes on as long as there is anything to yield
+        for _ in range(3 * FREE_MAX):  # and it continues as long as there is anything to yield
             world.do_yield(9)
             world.settle()
         assert len(world.sizes) == before + 1 + 3 * FREE_MAX

@@ -1,4 +1,4 @@
-"""A GCS state for tests, with short ways to say things and a check of the invariants after each command."""
+"""A GCS state for tests, with command shorthands and a check of the invariants after each command."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ A, B, C3 = ident("a"), ident("b"), ident("c")
 
 
 class Gcs:
-    """A state with short ways to say things; checks the invariants after each command."""
+    """A state with command shorthands; checks the invariants after each command."""
 
     def __init__(self, nodes: int = 2) -> None:
         self.state = GcsState(CLUSTER)

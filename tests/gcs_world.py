@@ -1,4 +1,4 @@
-"""A head and its clients over real sockets, driven by hand: no threads, no waiting, a clock that moves when told to."""
+"""A head and its clients over real sockets, driven by hand: no threads, no waiting, and a manual clock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CLIENT = b"c" * 16
 
 
 class Events(list[tuple[str, Any]]):
-    """What happened, in order."""
+    """The events, in order."""
 
     def note(self, what: str) -> Any:
         return lambda *values: self.append((what, values[0] if len(values) == 1 else values))

@@ -1,4 +1,4 @@
-"""What must hold for placement groups in the tables, once a cluster has settled."""
+"""The invariants of placement groups in the tables, once a cluster has settled."""
 
 from __future__ import annotations
 

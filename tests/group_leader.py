@@ -65,7 +65,7 @@ class Leader:
         return found
 
     def answer(self, effects: list[Effect]) -> list[Effect]:
-        """Nodes do as they are told, as often as there is something to do. Returns all that they were told."""
+        """Nodes carry out requests until none is left. Returns all the requests."""
         told = list(effects)
         while effects:
             for effect in effects:

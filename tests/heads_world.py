@@ -41,7 +41,7 @@ class Head:
         self.reactor.listen(self.endpoint, self.host.accept)
 
     def kill(self) -> None:
-        """As SIGKILL does: links close, nobody is told anything more."""
+        """As SIGKILL does: links close, and nothing more is sent."""
         assert self.reactor is not None and self.host is not None
         self.reactor.close()
         self.host.replica.close()

@@ -20,7 +20,7 @@ PATH = Path("/gcs/journal")
 
 
 class Pieces:
-    """A snapshot as a source: what the twin of the state is, as text."""
+    """A snapshot as a source: the model's state, as text."""
 
     head_bytes = 4
 
@@ -45,7 +45,7 @@ def entry(index: int, term: int = 1) -> Record:
 
 
 def folded(records: list[Record]) -> tuple[str, int, list[int]]:
-    """What a replica makes of them: the state after all entries, its term, the terms of the entries."""
+    """A replica's view of them: the state after all entries, its term, the terms of the entries."""
     state, base, term = "", 0, 0
     later: list[tuple[str, int]] = []
     for record in records:
@@ -97,7 +97,7 @@ class Scene:
         self.files = files
         self.acknowledged = ""
         self.asked = ""
-        """With what was under way at the end."""
+        """Including the writes in flight at the end."""
         self.term = self.asked_term = 0
         self.compacted = False
         self.refused = 0
@@ -137,6 +137,6 @@ class Scene:
         assert state in (self.acknowledged, self.asked), (state, self.acknowledged)
         assert term in (self.term, self.asked_term)
         assert str(PATH) + ".new" not in disk.names
-        journal.append([Record(META, 99, 0, b"")])  # and it goes on
+        journal.append([Record(META, 99, 0, b"")])  # and it continues
         journal.sync()
         journal.close()

@@ -61,7 +61,7 @@ class Planted:
 
 
 def reply_before_sync(patch: Patch) -> None:
-    """What is written is made durable by the kernel, some time."""
+    """Writes are never synced; only the kernel makes them durable, eventually."""
     patch.setattr(Journal, "_make_durable", lambda journal, fd: None)
 
 
@@ -121,19 +121,19 @@ def follower_answers_before_it_is_there(patch: Patch) -> None:
 
 
 def follower_says_what_is_not_there(patch: Patch) -> None:
-    """What has not come to a follower yet is not there, it says."""
+    """A follower reports a key as absent that has not reached it yet."""
     patch.setattr(ReadService, "_wait_for", lambda serving, link, client, item, request: serving._send_rows(
         link, request, [Change(serving._replica.state.revision, *item, None)]
     ))  # fmt: skip
 
 
 def watchers_forgotten_when_a_snapshot_comes(patch: Patch) -> None:
-    """A follower's state is replaced, and who watches there is not told what is different."""
+    """A follower's state is replaced, and its watchers are not sent the differences."""
     patch.setattr(WatchHub, "reset", lambda hub, state: None)
 
 
 def stale_leader_serves_a_fresh_read(patch: Patch) -> None:
-    """Who believes to lead answers without asking anybody."""
+    """A head that believes it leads answers reads without confirmation."""
     real = RaftReplica.confirm
 
     def confirm(replica: RaftReplica, confirmed: Callable[[bool], None]) -> None:
@@ -242,7 +242,7 @@ def flipped_bit_accepted(patch: Patch) -> None:
 
 
 def replayed_is_not_synced(patch: Patch) -> None:
-    """What a restarted head reads may not be durable: the process before it was stopped between write and sync."""
+    """A restarted head's replayed records may not be durable: its predecessor stopped between write and sync."""
     real, replay = Journal._make_durable, Journal.replay
     replaying: list[bool] = []
 
@@ -258,7 +258,7 @@ def replayed_is_not_synced(patch: Patch) -> None:
 
 
 def gaps_move_a_follower_forward(patch: Patch) -> None:
-    """Of several messages that don't fit, the last one's answer says where to go on: for ever, some time."""
+    """Of several mismatched messages, the last one's answer sets the next index, which may loop for ever."""
 
     def on_ack(engine: Engine, peer: bytes, ack: m.Ack) -> None:
         engine._receive(peer, {
@@ -280,7 +280,7 @@ def new_journal_renamed_before_it_is_synced(patch: Patch) -> None:
 
 
 def _carries_without(patch: Patch, kept: Callable[[int], bool]) -> None:
-    """A compaction takes over only some kinds of the records that were synced while it was under way."""
+    """A compaction copies only some kinds of the records that were synced while it ran."""
 
     def copy(running: Compaction, at_least_bytes: int) -> int:
         file, start = running._journal._file, running._copied_offset
@@ -316,7 +316,7 @@ def former_tables_count(patch: Patch) -> None:
 
 
 def silence_is_death(patch: Patch) -> None:
-    """A node that says nothing for a second is declared dead, though its machine answers."""
+    """A node that is silent for a second is declared dead, though its machine answers."""
     real = NodeHealth.__init__
 
     def init(health: NodeHealth, state: GcsState, now_ms: float, timeout_ms: float, late_ms: float, _: float) -> None:
@@ -386,7 +386,7 @@ PLANTED = (
 
 
 def half_done_work_forgotten(patch: Patch) -> None:
-    """A raylet that comes to a new leader is not told anew what it is to start."""
+    """A new leader does not resend start requests to a raylet that connects."""
     patch.setattr(ActorManager, "on_node_report", lambda manager, state, node_id, hosted: None)
 
 
@@ -401,12 +401,12 @@ def bundles_placed_again_before_they_are_given_back(patch: Patch) -> None:
 
 
 def nodes_not_asked_again_for_bundles(patch: Patch) -> None:
-    """A node that comes to a new leader is not told what it has not answered."""
+    """A new leader does not resend unanswered requests to a node that connects."""
     patch.setattr(GroupManager, "on_node_connected", lambda manager, state, node_id: None)
 
 
 def bundles_freed_under_their_tasks(patch: Patch) -> None:
-    """What is given back is free at once, and what runs in it goes on."""
+    """A released bundle is free at once, and the work in it continues."""
     patch.setattr(NodeBundles, "_ends", lambda bundles, reservation: ())
 
 

@@ -23,7 +23,7 @@ class CrashError(BaseException):
 
 
 class Disk:
-    """What survives a crash."""
+    """The data that survives a crash."""
 
     def __init__(self, replica_id: bytes) -> None:
         self.replica_id = replica_id

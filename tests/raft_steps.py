@@ -54,7 +54,7 @@ def link_to(host: Host, peer: Host) -> Link:
 
 
 def tell(host: Host, peer: Host, *messages: m.PeerMessage) -> list[m.PeerMessage]:
-    """That host gets these messages from the other one. Returns what it says in that turn, to anybody."""
+    """Delivers these messages from the peer to the host. Returns all that the host sends in that iteration."""
     said: list[m.PeerMessage] = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Host, "send", lambda host, link, data: said.append(m.decode(data)))

@@ -40,11 +40,11 @@ class Link:
         self.arrives_ms = 0.0
         """When the last message to this end arrives."""
         self.held: list[bytes | None] = []
-        """What is under way to this end while the direction is stalled; None is its end."""
+        """The data in flight to this end while the direction is stalled; None closes it."""
 
 
 class CheckedReplica(RaftReplica):
-    """Tells the world what it applies."""
+    """Reports applied entries to the world."""
 
     world: World
 
@@ -151,7 +151,7 @@ class Host:
             self.turn()
 
     def crash(self, silently: bool = False) -> None:
-        """The process ends. Silently: with its machine, so that nobody is told."""
+        """The process ends. Silently: with its machine, so that no peer is notified."""
         if self.replica is None:
             return
         self.world.note("crash", self.endpoint)
@@ -270,7 +270,7 @@ class World:
         """The term in which an entry was first applied."""
         self.steps = 0
         self.stops: list[BaseException] = []
-        """What made replicas stop by themselves."""
+        """The errors that stopped replicas."""
         self.faults = True
         """Faults may happen still."""
         self._heap: list[tuple[float, int, Callable[[], object]]] = []
@@ -377,7 +377,7 @@ class World:
                 for end in (link, link.other):
                     self.later(0.0, partial(self._arrive, end, None))
 
-    # --- what must hold -----------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     def applied(self, replica: RaftReplica, index: int, term: int, command: bytes) -> None:
         assert replica.engine is not None

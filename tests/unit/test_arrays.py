@@ -58,7 +58,7 @@ def test_arrays_of_other_kinds_are_not_taken_for_it() -> None:
 
 
 class Reversed:
-    """Comes back as an array that is not what its buffer says."""
+    """Unpickles as an array that differs from its buffer."""
 
     def __init__(self, array: Any) -> None:
         self.array = array

@@ -81,7 +81,7 @@ BAD: dict[str, tuple[bytes, Code, str]] = {
 
 @pytest.fixture(params=["one head", "three heads"])
 def served(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Who serves: `endpoint`, `reactor`, `settle`, `replica`, and `still_right`, which checks that all is well."""
+    """The server under test: `endpoint`, `reactor`, `settle`, `replica`, and the health check `still_right`."""
     if request.param == "one head":
         with gcs_world(tmp_path, monkeypatch) as world:
             world.replica.value_bytes_max = 1000
@@ -134,7 +134,7 @@ def test_an_invalid_command_is_answered_and_the_client_continues(served: Any) ->
 
 
 def test_an_undecodable_command_is_not_written(served: Any) -> None:
-    """What an older head could not read must not reach it by way of the log."""
+    """A command that an older head could not read must not reach it through the log."""
     client = RawClient(served)
     answers(client)
     log_end = (lambda: served.replica._index) if hasattr(served.replica, "_index") else (
@@ -186,7 +186,7 @@ def test_a_stolen_number_changes_nothing_and_its_owner_gets_no_foreign_answer(se
     assert lower.code == Code.STALE.value and "command 5 already" in lower.message
     assert served.replica.state.kv_get("ns", b"theirs") is None
     assert ask(owner, 5, mine).code == ""  # its repeat is answered as before
-    # Who goes ahead takes the owner's place; the owner is told, and not that its own command was carried out.
+    # The client that goes first takes the number; its owner gets an error, not the other's result.
     assert ask(thief, 6, theirs).code == ""
     next_one = ask(owner, 6, encode_command(put(b"lost?")))
     assert next_one.code == Code.STALE.value and "This command was not carried out" in next_one.message

@@ -132,7 +132,7 @@ def made(kind: type[Single], directory: Path, idle: bool = True) -> bytes:
 
 
 def opened(kind: type[Single], directory: Path, data: bytes) -> tuple[list[bytes], str] | GcsError:
-    """What a head makes of such a journal: its keys and its note, or why it does not start."""
+    """The result of opening such a journal: its keys and its note, or why the head does not start."""
     (directory / kind.name).write_bytes(data)
     try:
         head = kind(directory)
@@ -160,7 +160,7 @@ def test_each_byte_flipped_is_noticed_and_nothing_is_lost(kind: type[Single], tm
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_cut_off_at_each_byte_it_ends_before_a_batch(kind: type[Single], tmp_path: Path) -> None:
-    """A file that is shorter than it was can't be told from one that a crash kept from growing."""
+    """A truncated file is indistinguishable from one that a crash kept from growing."""
     data = made(kind, tmp_path)
     seen = set()
     for length in range(0, len(data), kind.step):
@@ -219,7 +219,7 @@ def test_the_next_batch_takes_the_place_of_a_seal(tmp_path: Path) -> None:
     again.kill()
 
 
-# --- what can't be opened --------------------------------------------------------------------------------------------
+# --- journals that can't be opened -----------------------------------------------------------------------------------
 
 
 def a_directory(path: Path) -> None:
@@ -260,7 +260,7 @@ def test_a_file_that_is_not_a_journal_is_reported_and_left_alone(
     path = tmp_path / kind.name
     lies_there(path)
     before = path.lstat()
-    for _ in range(2):  # and the lock is let go of
+    for _ in range(2):  # and the lock is released
         with pytest.raises(error, match=said) as caught:
             kind(tmp_path)
         assert str(path) in str(caught.value)

@@ -134,7 +134,7 @@ def test_a_head_detects_the_rollback_of_a_peers_disk() -> None:
     assert detector.rejection_reason(hello(1)) == ""
     detector.on_hello(hello(1))
     detector.on_message(b"x" * 16, m.Append(5, 0, 0, 10, 4, ((b"\x01", 11, 5),)))
-    assert detector.rejection_reason(hello(1, 5, 3)) == ""  # the same process: said before, over another link
+    assert detector.rejection_reason(hello(1, 5, 3)) == ""  # the same process: sent earlier, over another link
     assert (
         "11 entries" in detector.rejection_reason(hello(2, 5, 10)) and detector.rejection_reason(hello(2, 5, 11)) == ""
     )
@@ -161,7 +161,7 @@ def test_two_processes_that_take_turns_are_found_out_and_a_late_greeting_is_not(
     for boot in range(1, BOOTS_KEPT + 9):
         assert detector.rejection_reason(hello(boot)) == ""
         detector.on_hello(hello(boot))
-    for _ in range(2):  # what the former process had said was held up
+    for _ in range(2):  # the former process's message was delayed
         for boot in (BOOTS_KEPT + 7, BOOTS_KEPT + 8):
             assert detector.rejection_reason(hello(boot)) == ""
             detector.on_hello(hello(boot))
@@ -173,7 +173,7 @@ def test_two_processes_that_take_turns_are_found_out_and_a_late_greeting_is_not(
     assert detector.rejection_reason(hello(99)) == ""  # one that has just been started
 
 
-# --- peers that say what is none -------------------------------------------------------------------------------------
+# --- invalid peer messages -------------------------------------------------------------------------------------------
 
 
 def test_each_flipped_bit_of_a_message_is_noticed() -> None:
@@ -227,7 +227,7 @@ def test_heads_of_different_versions_refuse_each_other_and_log_it_once(caplog: p
 def test_both_heads_report_different_lists(
     order: tuple[int, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever hears the other first stops; the other must not wait for it in vain. And neither forms a cluster."""
+    """The first to receive the other's hello stops; the other must not wait for ever. Neither forms a cluster."""
     world = HeadsWorld(tmp_path, install_clock(monkeypatch))
     lists = (world.endpoints, world.endpoints[:2])
     for index in order:

@@ -32,7 +32,7 @@ class Node:
         self.refused: list[str] = []
 
     def settle(self) -> tuple[list[BundleEffect], list[int]]:
-        """What the shell does in a turn. Returns what bundles say, and new leases."""
+        """One iteration of the shell. Returns the bundles' effects, and new leases."""
         effects: list[BundleEffect] = list(self.bundles.leases_ended()) if self.bundles.returning else []
         leases = []
         for grant in self.scheduler.dispatch(self.now_ms, 64):
@@ -209,7 +209,7 @@ def test_work_in_any_bundle_ends_with_the_last_local_bundle(node: Node) -> None:
 
 def test_a_new_attempt_replaces_the_old_bundle(node: Node) -> None:
     node.make(attempt=1, bundles={0: {"CPU": 1.0}, 1: {"CPU": 1.0}})
-    assert node.bundles.prepare(G, 0, ONE, 0.0) == []  # under way for long
+    assert node.bundles.prepare(G, 0, ONE, 0.0) == []  # long delayed
     effects = node.prepare(attempt=2, bundles={1: {"CPU": 3.0}})
     assert effects == [BundlesReturned(G, 1, NODE, "its bundles are placed anew"), BundlesPrepared(G, 2, NODE)]
     assert node.free == 1.0

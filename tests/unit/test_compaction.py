@@ -222,7 +222,7 @@ def test_it_ends_however_much_is_written(monkeypatch: pytest.MonkeyPatch) -> Non
     journal.close()
 
 
-# --- what ends it early -----------------------------------------------------------------------------------------------
+# --- aborted compactions ----------------------------------------------------------------------------------------------
 
 
 def test_closing_takes_its_file_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,7 +235,7 @@ def test_closing_takes_its_file_away(tmp_path: Path, monkeypatch: pytest.MonkeyP
     while running._syncing is None:
         running.step()
     assert (tmp_path / "journal.new").exists()
-    another = journal.begin_compaction(Pieces("1;"), 1, 1)  # the one that was under way is given up
+    another = journal.begin_compaction(Pieces("1;"), 1, 1)  # the running one is aborted
     running.abort()
     assert journal._compaction is another and (tmp_path / "journal.new").exists()
     journal.close()
@@ -282,7 +282,7 @@ def test_a_damaged_frame_does_not_get_a_new_checksum(tmp_path: Path, monkeypatch
     with pytest.raises(JournalWriteError, match=f"byte {place} is damaged"):
         while not running.step():
             pass
-    # The next one has a later picture, and does not need it.
+    # The next one has a later snapshot, and does not need it.
     journal.begin_compaction(Pieces("1;2;3;"), 1, 3, wait=True).finish()
     journal.close()
     assert folded(opened(OsFiles(), path)[1])[0] == "1;2;3;"
@@ -358,7 +358,7 @@ def test_one_step_in_each_turn_when_the_journal_is_long() -> None:
     compactor.advance(limit_factor=2)
     assert not turns.made and not compactor.running
     compactor.advance()
-    compactor.begin()  # one is under way
+    compactor.begin()  # one is running
     assert len(turns.made) == 1 and compactor.running and turns.made[0].steps == 1
     compactor.advance()
     compactor.advance()

@@ -73,7 +73,7 @@ def test_a_crash_within_any_sync_loses_nothing(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_an_error_at_any_step_leaves_one_of_the_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full disk, a failed sync, a rename that fails: the old journal goes on, or it says that nobody knows."""
+    """A full disk, a failed sync or a failed rename: the old journal stays in use, or reports an unknown state."""
     small(monkeypatch)
     total, first = calls_of_a_scene()
     outcomes = {"refused": 0, "failed": 0}
@@ -91,7 +91,7 @@ def test_an_error_at_any_step_leaves_one_of_the_two(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_crash_of_the_real_files_at_any_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a killed process leaves in a real directory."""
+    """The files that a killed process leaves in a real directory."""
     small(monkeypatch)
     names = ("pwrite", "fdatasync", "begin_sync", "rename", "sync_directory")
     at = 23

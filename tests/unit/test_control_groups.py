@@ -104,7 +104,7 @@ def test_a_hybrid_machine_may_have_memory_in_the_common_hierarchy() -> None:
         ("0::/\n", "/ /sys/fs/cgroup ro - cgroup2 cgroup rw"),
         # It is the host's: the path is that of the host, and only its end is mounted.
         ("0::/system.slice/docker-ab.scope\n", "/system.slice/docker-ab.scope /sys/fs/cgroup ro - cgroup2 cgroup rw"),
-        # The path is the host's, and the mount does not say what of it is there.
+        # The path is the host's, and the mount does not show which part of it is mounted.
         ("0::/system.slice/docker-ab.scope\n", "/ /sys/fs/cgroup ro - cgroup2 cgroup rw"),
         ("0::/kubepods/pod1/ab\n", "/docker/other /sys/fs/cgroup ro - cgroup2 cgroup rw"),
         # The process was put into a group outside of its namespace.

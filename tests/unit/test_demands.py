@@ -25,7 +25,7 @@ def test_demand_for_a_node_waits_while_its_link_is_broken_and_fails_when_it_dies
     demands.want(key, 1)
     assert [level.node_id for level in demands.divide()] == [OTHER] and not demands.impossible
     demands.forget_node(OTHER, dead=False)
-    demands.divide()  # what is said now is lost
+    demands.divide()  # messages sent now are lost
     demands.linked(OTHER)
     assert [level.node_id for level in demands.divide()] == [OTHER] and not demands.impossible
     demands.forget_node(OTHER, dead=True)

@@ -51,7 +51,7 @@ def test_demand_is_declared_with_the_queue_and_doubles() -> None:
             setup.dispatcher.demands.clear()
     assert wants == [1, 2, 3, 4, 8, 16]
     assert setup.cls.want == 20
-    assert setup.dispatcher.lagging  # and is said when the caller blocks
+    assert setup.dispatcher.lagging  # and is sent when the caller blocks
 
 
 def test_demand_has_a_ceiling() -> None:
@@ -238,7 +238,7 @@ def test_when_all_are_cancelled_a_lease_goes_straight_back() -> None:
         setup.dispatcher.cancel_queued(task)
         setup.dispatcher.cancel_queued(task)  # again is nothing
     assert setup.cls.want == 0
-    assert setup.dispatcher.lagging  # the raylet hears of it
+    assert setup.dispatcher.lagging  # the raylet is notified
     setup.grant()
     assert setup.dispatcher.returns == [1]
 
@@ -365,7 +365,7 @@ def test_a_worker_that_owns_something_is_kept_by_a_program_of_one_function() -> 
     setup.dispatcher.done(setup.leases[0], b"t9", 10)
     setup.dispatcher.owns(setup.leases[0])  # idle: the next task may be any
     assert setup.dispatcher.returns == [1]
-    setup.dispatcher.owns(setup.leases[0])  # said of a lease that is over
+    setup.dispatcher.owns(setup.leases[0])  # about an ended lease
     assert setup.dispatcher.returns == [1]
 
 
@@ -403,7 +403,7 @@ def test_tasks_that_lack_something_are_taken_out_with_their_demand() -> None:
     assert setup.dispatcher.take_out(lambda task: task.task_id in lacking) == [tasks[1], tasks[4]]
     assert list(setup.cls.queue) == [tasks[2], tasks[3], tasks[5]] and setup.cls.want == 3
     assert setup.dispatcher.take_out(lambda task: False) == []
-    setup.dispatcher.enqueue(tasks[1])  # what it lacked is there
+    setup.dispatcher.enqueue(tasks[1])  # the missing resource is available
     assert setup.cls.queue[-1] is tasks[1] and setup.cls.want == 4
 
 

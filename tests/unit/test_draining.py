@@ -107,7 +107,7 @@ def test_without_a_deadline_tasks_are_waited_for() -> None:
     drain = Drain(0, inf)
     drain.plan(Here(tasks=[1]), NODES, 0)
     assert drain.plan(Here(tasks=[1]), NODES, 1e12) == []
-    drain.tasks_ms = 1e12  # somebody has lost patience
+    drain.tasks_ms = 1e12  # the deadline was changed
     assert drain.plan(Here(tasks=[1]), NODES, 1e12 + 1) == [EndTask(1)]
 
 

@@ -48,7 +48,7 @@ class Raw:
         return [each for each in zip(self.told.messages, self.told.payloads) if isinstance(each[0], kind)]
 
     def rows(self, request: int) -> dict[bytes, bytes | None]:
-        """What was answered; fails if nothing was."""
+        """The reply; fails if there is none."""
         [payload] = [payload for message, payload in self.of(m.GcsResult) if message.request == request]
         return {row.key: row.record.value if isinstance(row.record, KvRecord) else None
                 for row in decode_changes(payload)[1]}  # fmt: skip
@@ -76,7 +76,7 @@ def begin(world: HeadsWorld) -> tuple[GcsClient, Head, list[Head]]:
 
 
 def cut_off(head: Head) -> None:
-    """What is under way to it is lost."""
+    """Messages in flight to it are lost."""
     assert head.host is not None and head.reactor is not None
     for link in list(head.host._links):
         head.reactor.drop(link, "cut off")
@@ -110,7 +110,7 @@ def test_the_last_head_serves_watches_and_cached_reads_and_the_rest_waits(world:
     assert more[0].record == told[0].record
     link = client._links.link
     world.settle(10 * NO_LEADER_MS)
-    assert client._links.link is link  # it is not left while nobody else answers
+    assert client._links.link is link  # the client stays while no other head answers
     assert len(events) == 3
     text = str(client.unavailable())
     assert f"{last.endpoint}: it answers, but there is no leader: that takes 2 heads of 3" in text
@@ -138,7 +138,7 @@ def test_a_lagging_follower_defers_requests(world: HeadsWorld) -> None:
     told: list[Change] = []
     client.watch([Table.KV], None, told.append)
     world.until(lambda: events)
-    assert events.of("immutable")[0].value == b"1"  # as the caller wanted it: whoever has it
+    assert events.of("immutable")[0].value == b"1"  # as the caller wanted: from any head that has it
     assert status(late)["held"] == 2
     world.settle(5 * NO_LEADER_MS)
     assert not events.of("cached") and not told
@@ -198,7 +198,7 @@ def test_a_follower_does_not_report_a_key_as_absent(world: HeadsWorld) -> None:
     world.until(lambda: raw.of(m.GcsResult))
     assert raw.rows(2) == {key(b"later"): b"x"}
     assert raw.changes() == [(key(b"a"), b"1"), (key(b"later"), b"x")]
-    # When it leads it is sure, and says so to the watcher; reads are asked anew.
+    # As the confirmed leader it notifies the watcher, and reads are resent.
     other.frozen = True
     world.settle()
     leader.kill()
@@ -309,7 +309,7 @@ def test_a_snapshot_at_a_follower_reaches_its_watchers_and_waiting_reads(
     whole, rows = decode_changes(payload)
     assert message.snapshot and whole == [Table.KV]
     assert sorted(row.key for row in rows) == [key(b"more"), key(b"new")]  # so `a` is gone
-    assert not [each for each, _ in raw.of(m.GcsResult) if each.request == 2]  # that it is gone only a leader says
+    assert not [each for each, _ in raw.of(m.GcsResult) if each.request == 2]  # only a leader reports that it is gone
     assert status(late)["held"] == 0
     raw.told.messages.clear()
     raw.told.payloads.clear()

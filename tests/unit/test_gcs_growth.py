@@ -77,7 +77,7 @@ def test_detached_actors_keep_the_keys_of_their_job_until_the_last_is_dead() -> 
         gcs.register(actor_id, owner=None, name=name, namespace="ns")
         gcs.alive(actor_id)
     gcs.do(c.FinishJob(JOB))
-    assert gcs.do(export(JOB, b"another")).ok  # what they export, they may need
+    assert gcs.do(export(JOB, b"another")).ok  # they may need their exports
     end(gcs, A)
     assert gcs.state.kv_keys("functions") == [b"another", b"class"] and gcs.state.kv_keys(PACKAGES) == [b"1" * 16]
     end(gcs, B)
@@ -133,7 +133,7 @@ def test_a_finished_job_is_kept_while_actors_of_it_live(monkeypatch: pytest.Monk
         gcs.do(c.AddJob(job, ident(f"d{number}"), 8, N1, "other.py", "ns"))
         gcs.do(c.FinishJob(job))
     assert list(gcs.state.store.jobs) == [JOB, b"old2"]
-    assert gcs.register(B, owner=worker, node=N2).ok  # a detached actor goes on
+    assert gcs.register(B, owner=worker, node=N2).ok  # a detached actor survives
     restored = GcsState.restore(gcs.state.snapshot(), gcs.state.cluster_id)
     assert restored.snapshot() == gcs.state.snapshot()
     end(gcs, A)
@@ -144,7 +144,7 @@ def test_a_finished_job_is_kept_while_actors_of_it_live(monkeypatch: pytest.Monk
     assert list(gcs.state.store.jobs) == [JOB]  # the newest that has ended
 
 
-# --- what shells remember ---------------------------------------------------------------------------------------------
+# --- memory of the shells ---------------------------------------------------------------------------------------------
 
 
 def test_an_actor_that_fails_for_ever_is_not_remembered_for_ever() -> None:

@@ -144,7 +144,7 @@ def test_a_node_that_was_declared_dead_is_fenced_when_it_comes_back(world: World
     node = raylet(world, events)
     driver = world.client(WORKER)
     assert world.run(driver, c.MarkNodeDead(NODE, 1, c.DeathCauseRecord(reason="drained"))).ok
-    world.settle(RECONNECT_MAX_MS)  # it has been told once, and connects anew
+    world.settle(RECONNECT_MAX_MS)  # it was notified once, and reconnects
     assert node.connected
     node.send(m.GcsHeartbeat(NODE, {}))
     world.settle()

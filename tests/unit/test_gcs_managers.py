@@ -26,7 +26,7 @@ A, B = ident("a"), ident("b")
 
 
 class Leader:
-    """A state with an actor manager on it, and raylets that do as they are told when asked."""
+    """A state with an actor manager, and raylets that carry out its requests on demand."""
 
     def __init__(self, *cpus: float) -> None:
         self.state = GcsState(b"C" * 16)
@@ -120,7 +120,7 @@ def test_a_refused_placement_is_thought_over() -> None:
     leader.register(cpu=2)
     (submit,) = leader.actors.plan(leader.state, 0)
     assert isinstance(submit, Submit) and submit.command == c.ActorPlacing(A, 0, N1)
-    leader.state.apply(b"", 0, c.MarkNodeDead(N1, 1, CAUSE))  # The manager has not heard of it yet.
+    leader.state.apply(b"", 0, c.MarkNodeDead(N1, 1, CAUSE))  # The manager has not seen it yet.
     leader.do(c.AddJob(b"job2", DRIVER, 7, N2, "main.py", "ns"))
     assert leader.state.actor(A).state is ActorState.DEAD  # type: ignore[union-attr]  # its owner was on N1
     leader.do(c.RegisterActor(B, b"job2", ident("o"), N2, "X", resources={"CPU": 2.0}))
@@ -321,7 +321,7 @@ def test_a_new_leader_carries_on() -> None:
     }
     assert len(effects) == 3
     assert leader.plan() == []
-    # What is held is known from the tables.
+    # The holds are known from the tables.
     big = ident("big")
     leader.register(big, cpu=4)
     assert leader.plan() == []

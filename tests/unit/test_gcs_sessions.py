@@ -46,7 +46,7 @@ def test_forgotten_clients_stay_barred() -> None:
     assert gcs.do(c.ForgetClients([b"x", b"y", b"z"]), b"y", 1).value == 1
     assert gcs.do(c.ForgetClients([b"x", b"y", b"z"]), b"y", 1).value == 1
     assert gcs.do(c.KvPut("ns", b"k", b"1"), b"z", 1).code is Code.SESSION_EXPIRED
-    # A driver that says goodbye gets the same answer again.
+    # A driver that finishes its own job gets the same answer again.
     assert gcs.do(c.FinishJob(JOB), DRIVER, 1) == gcs.do(c.FinishJob(JOB), DRIVER, 1)
 
 

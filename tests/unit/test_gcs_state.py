@@ -109,7 +109,7 @@ def test_a_draining_node_stays_alive_and_gets_no_new_work() -> None:
     gcs.register(A)
     assert gcs.do(c.DrainNode(N2, 1, "maintenance")).ok
     revision = gcs.state.revision
-    assert gcs.do(c.DrainNode(N2, 1, "again")).ok and gcs.do(register_node(N2)).ok  # it has connected anew
+    assert gcs.do(c.DrainNode(N2, 1, "again")).ok and gcs.do(register_node(N2)).ok  # it has reconnected
     assert gcs.state.revision == revision
     node = gcs.state.node(N2)
     assert node is not None and (node.state, node.condition, node.draining) == (
@@ -131,7 +131,7 @@ def test_heads_are_drained_while_the_others_are_a_majority() -> None:
     heads = tuple(register_node(node_id).endpoint for node_id in (N1, N2, N3))
     assert gcs.do(c.DrainNode(N1, 1, "", heads)).ok
     assert gcs.do(c.DrainNode(N1, 1, "", heads)).ok
-    refused = gcs.do(c.DrainNode(N2, 1, "", heads))  # whoever asks at the same moment is one too many
+    refused = gcs.do(c.DrainNode(N2, 1, "", heads))  # a concurrent request is one too many
     assert refused.code is Code.ILLEGAL and "only 1 of 3 would stay" in refused.message
     assert gcs.do(register_node(N1, 2)).ok  # it is back
     assert gcs.do(c.DrainNode(N2, 1, "", heads)).ok
@@ -267,7 +267,7 @@ def test_a_finished_job_ends_all_but_detached_actors_and_their_children() -> Non
         ActorState.ALIVE,
         ActorState.PENDING,
     ]
-    # The detached actor may go on creating actors; nobody else of the job may.
+    # The detached actor may still create actors; no other worker of the job may.
     assert gcs.register(ident("e"), owner=detached, node=N1).ok
     assert gcs.register(ident("f")).code is Code.ENDED
     # All of it goes with the detached actor.

@@ -91,7 +91,7 @@ def test_a_node_releases_stale_bundles_and_reports_missing_ones_itself() -> None
     assert kinds(told) == [("PrepareBundles", N2), ("CommitBundles", N2)]
     assert leader.group().bundles[1].attempt + leader.group().bundles[0].attempt == 1
     leader.do(c.RemoveGroup(G))
-    leader.groups.on_node_report(leader.state, N1, [(G, 0)])  # a leftover is known, and told as such
+    leader.groups.on_node_report(leader.state, N1, [(G, 0)])  # a leftover is known, and reported as such
     assert sorted(kinds(leader.plan())) == [("ReturnBundles", N1), ("ReturnBundles", N2)]
 
 
@@ -298,7 +298,7 @@ def test_no_search_runs_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -
         leader.plan()
         leader.now_ms += 10_000.0
     found = len(looks.groups)
-    assert found == 100  # and once more each, to say what is missing
+    assert found == 100  # and once more each, to report the missing resources
     assert leader.groups.next_wake_ms() is None
 
     class Unread(dict[bytes, None]):

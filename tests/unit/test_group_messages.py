@@ -76,7 +76,7 @@ def test_a_restarted_head_resends_requests_and_learns_the_held_bundles(world: Wo
     world.settle()
     told = events.of("other")[1:]  # and is asked again, since it may have dropped what it was asked when it connected
     assert told == [ReturnBundles(STRANGER, 3, "it is not wanted any more"), CommitBundles(GROUP, 0)]
-    client.send(BundlesHeld(()))  # it has lost what it said it holds, and says so when it is asked
+    client.send(BundlesHeld(()))  # it has lost the bundles that it reported, and admits that when asked
     world.settle()
     assert events.of("other")[-1] == CommitBundles(GROUP, 0)
     assert world.run(client, c.BundlesReturned(GROUP, 0, NODE, "the node does not hold it")).ok

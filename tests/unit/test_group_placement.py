@@ -133,7 +133,7 @@ def any_way(nodes: list[dict[str, float]], bundles: list[dict[str, float]]) -> b
 
 @pytest.mark.parametrize("strategy", [Strategy.PACK, Strategy.SPREAD])
 def test_a_few_bundles_are_placed_if_there_is_any_way(strategy: Strategy) -> None:
-    """So a group that fits never waits for ever on an idle cluster, and none that can't be is said to fit."""
+    """So a feasible group never waits for ever on an idle cluster, and an infeasible one never counts as fitting."""
     rng = random.Random(3)
     tight = 0
     for _ in range(600):
@@ -247,7 +247,7 @@ def test_an_infeasible_group_is_explained() -> None:
         "them"
     )
     assert missing(cluster(), group(Strategy.PACK, *cpus(1))) == "there is no live node"
-    # What others hold now is no reason, and what the group itself holds is.
+    # Others' holds do not count, but the group's own do.
     placement.hold("actor", node(0), to_units({"CPU": 4}))
     assert missing(placement, group(Strategy.PACK, *cpus(4, 4))) == ""
     assert missing(placement, group(Strategy.STRICT_PACK, *cpus(3, 3), kept=(0,))).startswith(

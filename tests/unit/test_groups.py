@@ -31,7 +31,7 @@ CPU = {"CPU": 1.0}
 
 
 class Groups(Gcs):
-    """With short ways to say things of groups."""
+    """With shorthands for group commands."""
 
     def create(self, group_id: bytes = G, owner: bytes | None = DRIVER, bundles: int = 2, **more: Any) -> Result:
         more.setdefault("strategy", "SPREAD")
@@ -339,7 +339,7 @@ def test_a_group_of_an_actor_belongs_to_its_job(gcs: Groups) -> None:
     assert result.code is Code.INVALID and "is not of job" in result.message
 
 
-# --- what can't be created --------------------------------------------------------------------------------------------
+# --- invalid groups ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ def test_the_records_of_removed_groups_are_small(gcs: Groups) -> None:
         cause = gcs.group(group_id).cause
         assert cause is not None and len(cause.reason) <= 2_000
     assert len(gcs.group(H).bundles) == groups.REMOVED_BUNDLES_MAX
-    assert len(gcs.group(G).bundles) == groups.REMOVED_BUNDLES_MAX + 1  # they say what is to be given back
+    assert len(gcs.group(G).bundles) == groups.REMOVED_BUNDLES_MAX + 1  # they name the bundles to release
     gcs.returned(N1, 0)
     assert gcs.group(G).bundles == []
     assert gcs.returned(N1, 0).code is Code.STALE_INCARNATION

@@ -55,7 +55,7 @@ class Scripted:
         self.closed.append(link)
 
     def say(self, message: m.Message, payload: bytes = b"") -> None:
-        """To whoever has come last."""
+        """To the most recent client."""
         self.links[-1].send(message, payload)
 
     def of(self, kind: type[m.Message]) -> list[Any]:
@@ -137,7 +137,7 @@ def told(revision: int, changes: list[Change], whole: list[Table], snapshot: boo
 
 
 def test_a_head_that_is_named_before_it_leads_is_followed_the_moment_it_does(play: Play) -> None:
-    """Who is elected is known to its followers before its first entry is on disks, so before it may lead."""
+    """Followers know the elected head before its first entry is durable, so before it may serve."""
     first, elected, _ = play.heads
     first.role, elected.role = play.follows(1), play.follows(None)
     results: list[Result] = []
@@ -198,7 +198,7 @@ def test_a_watch_goes_over_to_another_head_without_a_gap_and_without_the_past(pl
     play.until(lambda: first.of(m.GcsWatch))
     first.say(*told(3, [kv(b"a", b"3", 3)], [], True))
     play.settle()
-    play.client.add_watch_key(watch, kv_key("ns", b"b"))  # is not told before the change of heads
+    play.client.add_watch_key(watch, kv_key("ns", b"b"))  # is not delivered before the change of heads
     play.settle()
     first.say(play.follows(1, 3))
     play.settle()
@@ -423,7 +423,7 @@ def test_a_new_head_is_not_led_astray_by_the_tables_of_the_past(world: HeadsWorl
         for each in (b"k", b"l", b"m", b"n"):
             assert world.run(client, put(each, bytes(BATCH_BYTES // 3))).ok
     new.kill()
-    new.start([])  # with what its disk says
+    new.start([])  # with the membership on its disk
     world.until(lambda: world.clients and new.host and new.host.replica.state.kv_get("ns", b"n"))
     assert new.host is not None and len(new.host.replica.members) == 5
 

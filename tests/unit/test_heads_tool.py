@@ -28,7 +28,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HeadsWorl
 
 
 def ask(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> Any:
-    """What that head answers: what the JSON means, or the error."""
+    """That head's reply: the decoded JSON, or the error."""
     reactor = make_reactor(name="tool")
     world.client_reactors.append(reactor)
     recorder = Recorder()

@@ -48,7 +48,7 @@ class Cluster:
         patch.setattr(kind, name, counted)
 
     def until_led(self) -> Head:
-        """Until one leads and has told the others."""
+        """Until one leads and has notified the others."""
         world = self.world
         assert world._run(10_000.0, lambda: any(head.leads for head in world.heads))
         world._run(1_000.0, None)
@@ -120,7 +120,7 @@ def test_only_redundant_messages_take_the_fast_path(cluster: Cluster) -> None:
     answers = [idle.answer(hello, same) for _ in range(2 * ACK_EVERY)]
     assert answers.count(answer) == 2 and answers.count(True) == 2 * (ACK_EVERY - 1)  # one of several
     assert idle.answer(hello, m.Append(term, 1, last, last, last_term, ())) == m.Ack(term, 1, last + 1, False, True)
-    assert idle.answer(hello, same) == answer  # nothing is as it was said last
+    assert idle.answer(hello, same) == answer  # everything has changed since the last message
     for other in (
         m.Append(term + 1, 0, last, last, last_term, ()), m.Append(term, 0, last + 1, last, last_term, ()),
         m.Append(term, 0, last, last - 1, last_term, ()), m.Append(term, 0, last, last, last_term - 1, ()),
@@ -216,7 +216,7 @@ def test_a_leader_that_has_something_to_do_takes_a_turn(cluster: Cluster) -> Non
 
     assert beats()
     raft._SyncObj__lastResponseTime[nodes[0]] -= 1.0
-    assert beats()  # a majority is heard
+    assert beats()  # a majority responds
     raft._SyncObj__lastResponseTime[nodes[1]] -= 1.0
     assert not beats()  # it steps down
     for node in nodes:

@@ -48,7 +48,7 @@ def write(path: Path, *batches: list[Record]) -> None:
 
 
 def crash(journal: Journal) -> None:
-    """Lets go of the files without the goodbye of `close`."""
+    """Releases the files without the seal that `close` writes."""
     journal._release()
 
 
@@ -379,7 +379,7 @@ def test_after_a_failed_fsync_the_journal_stays_closed(path: Path, monkeypatch: 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_after_a_failed_fsync_the_next_start_believes_the_disk_and_not_the_cache(seed: int) -> None:
-    """The system shows what the disk never took, and the next sync succeeds: so it would be told, and be lost."""
+    """The page cache shows data that the disk lacks, and the next sync succeeds: it would be acknowledged and lost."""
     disk = Disk(random.Random(seed))
 
     def started() -> tuple[Journal, list[int]]:

@@ -64,7 +64,7 @@ def test_forward_references_travel_as_text() -> None:
 
 @pytest.fixture
 def unreadable(monkeypatch: pytest.MonkeyPatch) -> FunctionType:
-    """A function whose annotations raise for whoever reads them, as Python 3.14 has them, on any Python."""
+    """A function whose annotations raise when read, as in Python 3.14, on any Python."""
 
     def add(a: Any, b: Any = 2) -> Any:
         """Adds."""

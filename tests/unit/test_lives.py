@@ -52,7 +52,7 @@ def test_the_nodes_report_of_a_death_is_final() -> None:
     lives.lost(A, AT, "closed by the peer")
     lives.take_effects()
     lives.node_says(A, Word.HERE)
-    lives.node_says(A, Word.GONE, "killed")  # it says so again when that changes
+    lives.node_says(A, Word.GONE, "killed")  # it reports again when that changes
     lives.node_says(A, Word.GONE, "killed")
     assert lives.take_effects() == [TryAgain(A), Died(A, AT, "killed")]
     lives.lost(A, AT, "refused", refused=True)
@@ -117,7 +117,7 @@ def test_messages_that_a_reply_acknowledges_are_not_resent() -> None:
     outbox.tell("b")
     outbox.asked()
     outbox.tell("c")
-    assert outbox.again() == ["a", "b", "c"]  # the questions are asked anew
+    assert outbox.again() == ["a", "b", "c"]  # the requests are resent
     outbox.asked()
     outbox.tell("d")
     outbox.answered()

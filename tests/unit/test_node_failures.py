@@ -18,7 +18,7 @@ STEP_MS = 10
 
 
 class Run:
-    """Each node has one CPU. `fails(number, node)` says whether a task fails there, which takes one step."""
+    """Each node has one CPU. `fails(number, node)` is whether a task fails there, which takes one step."""
 
     def __init__(self, fails, work_ms=200, retries=3, mro=("builtins.OSError",)):
         self.dispatcher = dispatcher = TaskDispatcher(256, 100, 4000.0)

@@ -258,7 +258,7 @@ def test_a_later_attempt_replaces_the_sealed_object_of_an_earlier_one() -> None:
     assert table.create(X, P, A, OWNER, True, 1) == Exists(0, 3 * P)
     table.release(X, B)
     table.check()
-    # Who looks into the older bytes keeps them.
+    # A reader of the older bytes keeps them.
     assert table.pin(X, b"c") == Place(0, 3 * P)
     assert isinstance(table.create(X, P, A, OWNER, True, 2), Full)
     assert table.pin(X, b"d") is None
@@ -361,7 +361,7 @@ def test_a_dead_client_leaves_nothing_behind() -> None:
     table.release(X, B)
     assert used(table) == P
     table.check()
-    # Somebody else makes it after all.
+    # Another client creates it after all.
     table.create(Z, P, B, OWNER)
     table.seal(Z, B)
     assert table.pin(Z, B) is not None

@@ -178,7 +178,7 @@ def test_promises_count_that_were_given_now_by_voters() -> None:
     assert elections._promises == set()
     tell(host, others[0], m.PreVote(term, attempt, True), m.PreVote(term, attempt, True))
     assert elections._promises == {others[0].disk.replica_id} and host.engine.term == term
-    # A leader that is heard makes them void, and so does a later term.
+    # Contact with a leader voids them, and so does a later term.
     tell(host, others[1], m.Ping(term, 0))
     assert elections._promises is None
     elections._promises, elections._asked_term = set(), term
@@ -209,7 +209,7 @@ def test_a_term_that_was_missed_is_taken_over_by_those_without_a_leader_only() -
 
 
 def questions(world: World, ms: float) -> list[str]:
-    """Who asks for promises meanwhile."""
+    """The heads that request pre-votes meanwhile."""
     asks: list[str] = []
     send = Host.send
 
@@ -229,7 +229,7 @@ def test_no_pre_votes_are_requested_while_there_is_a_leader() -> None:
 
 
 def test_a_learner_votes_when_asked_and_never_campaigns() -> None:
-    """Who asks may know that it has become a voter."""
+    """The requester may know that it has become a voter."""
     world = made()
     host = learner_of(world)
     leader = world.leader()

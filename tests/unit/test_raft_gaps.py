@@ -204,7 +204,7 @@ def without(world: World, host: Host) -> bytes:
 
 
 def test_a_head_that_sees_its_removal_committed_stops() -> None:
-    """Also if nobody tells it: it had the entry, was away, and finds it committed on its disk."""
+    """Even without a message: it had the entry, was offline, and finds it committed on its disk."""
     world = made()
     host = followers(world)[0]
     assert host.replica is not None
@@ -302,7 +302,7 @@ def test_the_state_of_a_removed_head_is_forgotten() -> None:
     )
 
 
-# --- who asks ---------------------------------------------------------------------------------------------------------
+# --- pending requests -------------------------------------------------------------------------------------------------
 
 
 def test_a_failing_callback_affects_no_other(caplog: pytest.LogCaptureFixture) -> None:

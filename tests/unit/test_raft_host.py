@@ -22,7 +22,7 @@ from ftray.wire.handshake import cluster_id_of
 
 @pytest.fixture
 def short_logs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was compacted is gone from memory, too: who was away gets a snapshot."""
+    """Compacted entries are gone from memory too, so a head that was offline gets a snapshot."""
     monkeypatch.setattr(raft_log, "KEEP_ENTRIES", 0)
     monkeypatch.setattr(raft_log, "KEEP_BYTES", 0)
 
@@ -125,7 +125,7 @@ def test_a_client_that_waits_for_nothing_leaves_a_frozen_leader_too(world: Heads
 
 
 def test_a_stale_leader_answers_no_read(world: HeadsWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When it is thawed, it hears what a client asks, and of the other heads nothing."""
+    """When it is thawed, it receives a client's request, but nothing from the other heads."""
     world.start()
     leader = world.leader()
     stuck = world.client()
@@ -178,7 +178,7 @@ def test_leadership_is_transferred_and_clients_follow(world: HeadsWorld) -> None
     assert client.endpoints[0] == follower.endpoint
     assert follower.host is not None
     server = follower.host.server
-    world.until(lambda: NODE in server._nodes)  # what its managers have to tell the raylet reaches it
+    world.until(lambda: NODE in server._nodes)  # its managers' messages reach the raylet
     node = follower.host.replica.state.node(NODE)
     assert node is not None and node.state is NodeState.ALIVE
 
@@ -192,7 +192,7 @@ def test_a_watch_resumes_at_a_head_that_got_its_state_as_a_snapshot(world: Heads
     watcher.watch([Table.KV], None, told.append)
     assert world.run(client, put(b"a")).ok
     world.until(lambda: told)
-    world.client_reactors.remove(watcher.reactor)  # it hears nothing for a while
+    world.client_reactors.remove(watcher.reactor)  # it receives nothing for a while
     first = world.leader().host
     assert first is not None
     next(link for link in first.server._links if link.peer.client_id == watcher.client_id).close("cut off")

@@ -42,7 +42,7 @@ def elected(world: World, host: Host, voters: int) -> None:
 
 
 def test_a_new_leader_confirms_no_read_before_its_own_term_is_applied() -> None:
-    """Whoever answers has not got its entries yet, and what was acknowledged before may not be applied here."""
+    """The heads that answer lack its entries, and earlier acknowledged writes may not be applied here."""
     world = made()
     host = followers(world)[0]
     elected(world, host, 1)
@@ -284,7 +284,7 @@ def test_a_follower_refuses_to_transfer_leadership() -> None:
 
 
 def test_a_head_that_does_not_take_over_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It freezes at that moment. The leader goes on, and later it can be another one."""
+    """It freezes at that moment. The leader stays, and can later transfer to another head."""
     world = made()
     steps: list[str] = []
     ask, end = Engine.transfer_leadership, LeadershipTransfer._end
@@ -303,7 +303,7 @@ def test_a_head_that_does_not_take_over_is_given_up(monkeypatch: pytest.MonkeyPa
     assert again[0].code is Code.NOT_LEADER
     assert steps[-1] == "given up" and steps.count("asked") > 1
     assert leader.leads and world.write(b"k") is leader
-    # It wakes up and finds what it was asked. Whoever leads then, all goes on.
+    # It wakes up and finds the old request. The cluster continues under either leader.
     target.thaw()
     world.run(500)
     world.write(b"l")
@@ -322,7 +322,9 @@ def test_a_head_that_has_given_the_lead_away_can_have_it_again() -> None:
     world = made()
     former, results = world.leader(), list[Result]()
     assert former.replica is not None
-    former.replica.remove_head(former.disk.replica_id, results.append)  # it hands over first; nobody asks again
+    former.replica.remove_head(
+        former.disk.replica_id, results.append
+    )  # it transfers leadership first; the request is not retried
     former.turn()
     world.run_until(lambda: any(host.leads and host is not former for host in world.hosts.values()))
     assert results[0].code is Code.NOT_LEADER
@@ -388,7 +390,7 @@ def test_a_command_that_an_older_head_cannot_read_is_refused_until_all_are_upgra
     assert refused.code is Code.UNAVAILABLE and second.endpoint in refused.message and "newer ftray" in refused.message
     assert first.endpoint not in refused.message and not any(world.has(host, b"a") for host in (leader, first, second))
     second.crash()
-    assert put(b"b").code is Code.UNAVAILABLE  # what it can read is what it has said last
+    assert put(b"b").code is Code.UNAVAILABLE  # its latest hello determines the editions that it can read
     second.start()
     world.run(300)
     assert put(b"c").ok

@@ -108,7 +108,7 @@ def test_each_replica_has_its_own_clock() -> None:
     term = leader.engine.term
     world.run(5000)
     assert world.leader() is leader and leader.engine.term == term
-    # What comes from a peer is handled at this head's time, too: it puts the election off, from now on.
+    # A peer's message is handled on this head's clock too: it postpones the election from now.
     for host in followers(world):
         tell(host, leader, m.Ping(term, 0))
         now_ms = world.now_ms + host.skew_ms

@@ -33,7 +33,7 @@ def test_a_head_with_a_full_disk_acknowledges_nothing() -> None:
     results = world.put(leader, b"k")
     world.run(150)
     assert results == []
-    # What comes meanwhile is not kept.
+    # Entries that arrive meanwhile are not kept.
     world.run(2000)
     assert full.replica is not None and len(full.replica._inbound) < 10
     full.disk.full = False
@@ -82,7 +82,7 @@ def test_a_snapshot_that_the_disk_cannot_hold_is_requested_again(monkeypatch: py
 
 
 def test_a_snapshot_that_the_disk_cannot_hold_commits_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is here may be what another leader did not get through; a restart would apply it."""
+    """The local entries may be another leader's uncommitted ones; a restart would apply them."""
     log = raft_log(5)
     log.setRaftCommitIndex(2)
     log.sync()
@@ -194,7 +194,7 @@ def test_a_follower_that_went_another_way_goes_back_in_one_step() -> None:
     assert (log.first_of_term(39), log.first_of_term(15)) == (20, 4)
     log.setRaftCommitIndex(10)
     assert log.first_of_term(15) == 11
-    # And so the replica says it.
+    # The replica reports the same.
     world = made()
     leader, follower = world.leader(), followers(world)[0]
     world.cut(follower.endpoint)

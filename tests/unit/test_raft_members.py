@@ -244,7 +244,7 @@ def test_one_change_at_a_time() -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_changes_under_faults(seed: int) -> None:
-    """A replacement goes on under the next leader, whatever crashes meanwhile."""
+    """A replacement continues under the next leader, despite any crashes."""
     world = made(3, seed)
     victim = next(host for host in world.hosts.values() if not host.leads)
     victim.crash()

@@ -21,7 +21,7 @@ NEW = Member(b"n" * 16, "c:1", voter=False, replaces=b"c" * 16)
 
 
 class Owner:
-    """Takes everything, does nothing but note what it was told."""
+    """Records every callback, and does nothing else."""
 
     def __init__(self) -> None:
         self.told: list[tuple[Any, ...]] = []

@@ -462,7 +462,7 @@ def test_a_replica_that_has_diverged_stops() -> None:
 
 
 def test_commit_advances_only_over_matching_entries() -> None:
-    """A message may say that more is committed than it shows to agree; what else is here may be another leader's."""
+    """A message's commit index may exceed the entries that it matches; the rest may be another leader's."""
     world = made()
     leader, follower = world.leader(), followers(world)[0]
     world.run(100)
@@ -514,7 +514,7 @@ def test_a_head_far_behind_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> N
         world.write(b"k%d" % number)
     world.converge()
     assert resets == [True] and world.has(late, b"k0")
-    # What it was sent is durable.
+    # The entries that it received are durable.
     late.crash()
     late.start()
     assert world.has(late, b"k0")

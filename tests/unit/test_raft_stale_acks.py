@@ -52,7 +52,7 @@ NAMES = "ABCDE"
 
 
 class Wires:
-    """A queue for each direction between two nodes; the script says when what is in it arrives."""
+    """A queue for each direction between two nodes; the script decides when its messages arrive."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -67,11 +67,11 @@ class Wires:
 
     @property
     def lossless(self) -> bool:
-        """All that was sent has arrived, or is under way still. (The order is that of the queues.)"""
+        """Each sent message has arrived or is still in flight, in queue order."""
         return self.sent == self.delivered + sum(map(len, self.queues.values()))
 
     def deliver(self, a: str, b: str) -> bool:
-        """All that is under way from a to b arrives. Returns whether there was anything."""
+        """Delivers all messages in flight from a to b. Returns whether there were any."""
         queue = self.queues[(a, b)]
         found = bool(queue)
         for _ in range(len(queue)):
@@ -88,8 +88,8 @@ class Wires:
                 return
 
     def elect(self, name: str, names: str, but: tuple[str, ...] = ()) -> None:
-        """The election timeout of a node passes, and these nodes hear each other."""
-        self.now_s += 0.3  # nobody has heard a leader lately
+        """The election timeout of a node passes, and these nodes exchange messages."""
+        self.now_s += 0.3  # no node has had recent contact with a leader
         self.nodes[name].time_out()
         self.nodes[name].tick()
         self.pump(names, but)
@@ -230,7 +230,7 @@ def history(wires: Wires) -> list[bytes]:
     wires.beat("A")
     wires.pump("AD")
     assert not acknowledged and not lost, "two of five are no majority"
-    # 4. What E has said long ago arrives.
+    # 4. E's old message arrives.
     wires.deliver("E", "A")
     wires.beat("A")
     wires.pump("AD")
@@ -239,13 +239,13 @@ def history(wires: Wires) -> list[bytes]:
 
 
 def after_the_crash(wires: Wires) -> BareNode | OurNode:
-    """5. A and D are gone, and what they had sent and nobody has received with them. Returns the next leader."""
+    """5. A and D are gone, with their undelivered messages. Returns the next leader."""
     for a in "AD":
         for b in NAMES:
             if a != b:
                 wires.queues[(a, b)].clear()
     wires.now_s += 0.5
-    wires.beat("B")  # which may lead still in its old term, and has heard nobody
+    wires.beat("B")  # which may still lead in its old term, and has received nothing
     wires.elect("C", "BCE")
     for _ in range(3):
         wires.beat("C")

@@ -35,7 +35,7 @@ def table() -> ReferenceTable:
 
 
 def effects(table: ReferenceTable) -> list[Effect]:
-    """What the table wants done; it must not contradict itself when this is asked."""
+    """The table's effects; it must be consistent at this point."""
     table.check()
     return table.take_effects()
 

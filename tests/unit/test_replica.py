@@ -39,7 +39,7 @@ def opened(directory: Path, **more: Any) -> SingleReplica:
 
 
 def crash(replica: SingleReplica) -> None:
-    """Lets go of the files as a kill would."""
+    """Releases the files as a kill would."""
     journal = replica._journal
     assert journal is not None
     journal._release()
@@ -296,6 +296,6 @@ def test_a_journal_with_content_that_is_not_understood_is_refused(tmp_path: Path
         journal.append([record])
         journal.sync()
         journal.close()
-        for _ in range(2):  # The lock is let go of each time.
+        for _ in range(2):  # The lock is released each time.
             with pytest.raises(error):
                 opened(directory)

@@ -31,7 +31,7 @@ SHORT = Options(seconds=1.0, clients=3)
 
 
 class Kept:
-    """A listener that keeps what it is told, and stops after so many seeds."""
+    """A listener that records its events, and stops after that many seeds."""
 
     def __init__(self, seeds_max: int = 1000, interrupt: bool = False) -> None:
         self.running: list[int] = []

@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Kept:
-    """A listener that keeps what it is told."""
+    """A listener that records its events."""
 
     def __init__(self) -> None:
         self.outcomes: list[Outcome] = []
@@ -90,7 +90,7 @@ def test_an_order_that_comes_from_a_set_is_noticed(monkeypatch: pytest.MonkeyPat
     run_batch([1, 2], HeadSearch(options), kept, jobs=2, twice=True)
     assert [each.kind for each in kept.outcomes] == [NONDETERMINISM] * 2
     assert "two runs differ" in kept.outcomes[0].message
-    with a_set_decides():  # which nobody can see within one process
+    with a_set_decides():  # which is undetectable within one process
         assert run_twice(1, options).ok
 
 

@@ -17,7 +17,7 @@ def fault(number: int, kind: str, target: int) -> Fault:
 
 
 class _Watched(World):
-    """Notes what clients were told by heads that did not lead: in the middle of the faults, and when they end."""
+    """Records the replies that clients got from followers: during the faults, and when they end."""
 
     def _fault(self, fault: Fault) -> None:
         super()._fault(fault)

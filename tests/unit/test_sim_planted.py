@@ -119,7 +119,7 @@ class _StaleTail(_Led):
 
 
 class _LateSnapshot(_Led):
-    """Who watches at a follower, when that lacks so much that it is sent a snapshot."""
+    """A watcher at a follower that lags so far that it is sent a snapshot."""
 
     def run(self) -> str:
         with _tuned(self.tuning):
@@ -148,7 +148,7 @@ def _between(one: Process, *others: Process) -> list[tuple[str, str]]:
 
 
 class _KilledInSync(_Led):
-    """A follower is killed in a sync, comes back, and says what it has read. Then its machine loses power."""
+    """A follower is killed in a sync, restarts, and acknowledges its replayed entries. Then it loses power."""
 
     def run(self) -> str:
         with _tuned(self.tuning):

@@ -39,7 +39,7 @@ Rule = Callable[[Options, list[Fault]], str]
 
 
 def shrinker(monkeypatch: pytest.MonkeyPatch, rule: Rule, **limits: Any) -> tuple[Shrinker, list[str]]:
-    """With runs that are not run: `rule` has the message of the failure, if it is one. And the progress it tells."""
+    """With fake runs: `rule` returns the failure message, if any. Also returns the progress lines."""
 
     def run(seed: int, options: Options, *rest: Any) -> Outcome:
         outcome = outcome_of(seed, options, "", SAFETY)

@@ -531,7 +531,7 @@ def test_holders_that_keep_or_do_not_answer_are_waited_for_once() -> None:
     (answer,) = world.settle()
     assert isinstance(answer.results[0], FilePlace)
     world.release("x")
-    # Soon after that in vain they are not asked at all, and later again.
+    # Soon after a futile request they are not asked at all, and later again.
     (answer,) = world.pin("x", B)
     assert isinstance(answer.results[0], FilePlace)
     world.release("x")

@@ -46,7 +46,7 @@ class Network:
         self.free_ms: dict[tuple[bytes, bool], float] = {}
         """When each link is free, by direction."""
         self.waiting: dict[bytes, list[Callable[[], None]]] = {}
-        """Who waits for more of what a node has."""
+        """The nodes that wait for more bytes from a node."""
         self.events: list[tuple[float, int, Callable[[], None]]] = []
         self.numbers = count()
         self.lost_bytes = 0
@@ -126,7 +126,7 @@ class Network:
             self.lost_bytes += length
 
     def kill(self, name: bytes) -> None:
-        """Whom it feeds, and nobody else, has to look elsewhere."""
+        """Only the nodes that it feeds need another source."""
         dead = self.nodes.pop(name)
         self.takers.sends -= dead.source == ORIGIN and not dead.arrival.whole
         for other, node in self.nodes.items():
