@@ -27,8 +27,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HeadsWorl
     made.close()
 
 
-def ask(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> Any:
-    """That head's reply: the decoded JSON, or the error."""
+def query(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> tuple[ToolReply, Any]:
+    """That head's reply, and its payload."""
     reactor = make_reactor(name="tool")
     world.client_reactors.append(reactor)
     recorder = Recorder()
@@ -38,7 +38,20 @@ def ask(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> Any:
     message, payload = recorder.messages[0], recorder.payloads[0]
     assert isinstance(message, ToolReply)
     link.close("done")
+    return message, payload
+
+
+def ask(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> Any:
+    """That head's reply: the decoded JSON, or the error."""
+    message, payload = query(world, head, what, **arguments)
     return message.error or json.loads(payload)
+
+
+def test_errors_that_the_cli_retries_have_a_code(world: HeadsWorld) -> None:
+    world.start()
+    follower = next(head for head in world.heads if not head.leads)
+    assert query(world, follower, "transfer")[0].code == "not_leader"
+    assert query(world, world.leader(), "add", endpoint="tcp:nowhere:1")[0].code == "no_candidate"
 
 
 def test_a_head_reports_its_status_before_the_cluster_forms(world: HeadsWorld) -> None:
