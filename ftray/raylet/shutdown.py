@@ -99,7 +99,7 @@ class Shutdown:
     async def _watch_lifeline(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                await self._services.wait_readable(0)
+                await trio.lowlevel.wait_readable(0)
                 if not system.read(0, 4096):
                     break
         self._stop("the program that had begun the session is gone")

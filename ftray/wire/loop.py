@@ -1,13 +1,16 @@
 """The trio task that drives a reactor, and the thread that runs it in drivers and workers.
 
-Role: shell. `Poller` awaits the reactor's gate or next timer, then polls in a burst: trio wakes a task three times
-slower than epoll wakes a thread, so the replies that follow an event bypass it. Handlers stay synchronous. A node runs
-the task in its main thread (`raylet/base/services.py`); `Background` runs it beside user code.
+Role: shell. `Poller` awaits the reactor's gate or next timer, then handles events in a burst. A pass through trio's
+scheduler costs several times as much as a message, so a burst lasts until trio has other work: a runnable task, a
+deadline, or an event on its own epoll object. It therefore delays no task. Handlers stay synchronous. A node runs the
+task in its main thread (`raylet/base/services.py`); `Background` runs it beside user code.
 
-Rules: a new earliest timer wakes the task, unless it is polling: it computes its timeout just before it sleeps. Outside
-the main thread trio installs no signal handler and no wakeup descriptor, so those remain the user's.
+Rules: the task waits on the gate, and holds `reader` only while it handles events, so a user thread that blocks can
+take over at once. A new earliest timer wakes it. Outside the main thread trio installs no signal handler and no wakeup
+descriptor, so those remain the user's.
 
-Rejected: a task per connection (see `reactor.py`); trio's guest mode (it needs a second thread for each wait).
+Rejected: a task per connection (see `reactor.py`); bursts of a fixed millisecond (each heartbeat then passes through
+trio, which doubles an idle node's CPU time); trio's guest mode (it needs a second thread for each wait).
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import contextlib
 import select
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
 import trio
 
@@ -23,20 +27,38 @@ from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
 
-LINGER_S = 0.001
-"""How long a burst waits for another event."""
-BURST_S = 0.004
-"""After this time a burst ends, so that other tasks run."""
+BURST_MAX_S = 1.0
 STOP_TIMEOUT_S = 5.0
 
 
-class Poller:
-    """Drives a reactor from a trio task. `poll(timeout_s)` handles events and timers, and returns whether there were
-    events. `must_yield()` ends a burst early."""
+class _RunnableTasks(trio.abc.Instrument):
+    """Trio's statistics omit the tasks of the current batch."""
 
-    def __init__(self, reactor: Reactor, poll: Callable[[float], bool], must_yield: Callable[[], object]) -> None:
-        self._reactor = reactor
-        self._poll, self._must_yield = poll, must_yield
+    def __init__(self) -> None:
+        self.tasks: set[trio.lowlevel.Task] = set()
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        self.tasks.add(task)
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self.tasks.discard(task)
+
+
+def scheduler_fd() -> int | None:
+    """The epoll descriptor of this trio run. Trio has no public name for it, so a future release may give None; the
+    poller then returns to trio after each poll."""
+    task: Any = trio.lowlevel.current_task()
+    try:
+        return int(task._runner.io_manager._epoll.fileno())
+    except AttributeError:
+        return None
+
+
+class Poller:
+    """Drives a reactor from a trio task whenever no other thread does. Calls `after_poll` without the lock."""
+
+    def __init__(self, reactor: Reactor, after_poll: Callable[[], None] | None = None) -> None:
+        self._reactor, self._after_poll = reactor, after_poll
         self._polling = False
         self._sleep = trio.CancelScope()
         self._thread = 0
@@ -44,35 +66,59 @@ class Poller:
         self._callbacks: deque[Callable[[], object]] = deque()
 
     async def run(self) -> None:
-        """Runs until it is cancelled. Propagates the reactor's exceptions."""
-        reactor, gate = self._reactor, self._reactor.fileno()
+        """Runs until it is cancelled or the reactor is closed. Propagates the reactor's exceptions."""
+        reactor, gate, trio_fd = self._reactor, self._reactor.fileno(), scheduler_fd()
+        runnable, descriptors = _RunnableTasks(), system.poll()
+        descriptors.register(gate, select.POLLIN)
+        if trio_fd is not None:
+            descriptors.register(trio_fd, select.POLLIN)
+        trio.lowlevel.add_instrument(runnable)
         self._thread, self._token = system.get_ident(), trio.lowlevel.current_trio_token()
         reactor.on_earlier_timer = self._on_earlier_timer
         try:
             self._wake()
-            while True:
-                self._polling = False
+            while not reactor.closed:
                 with trio.CancelScope(deadline=trio.current_time() + reactor.next_timer_s()) as self._sleep:
                     await trio.lowlevel.wait_readable(gate)
-                self._polling = True
-                if self._sleep.cancelled_caught:
-                    self._poll(0.0)  # Runs the timers. The burst handles what they send to this process.
-                self._burst()
+                self._poll()
+                while trio_fd is not None and self._burst(descriptors, runnable.tasks):
+                    await trio.lowlevel.checkpoint()
         finally:
             reactor.on_earlier_timer = self._token = None
+            trio.lowlevel.remove_instrument(runnable)
 
-    def _burst(self) -> None:
-        poll, must_yield, next_timer_s = self._poll, self._must_yield, self._reactor.next_timer_s
-        end = system.monotonic() + BURST_S
-        until = timeout_s = 0.0
-        while True:
-            active = poll(timeout_s)
-            now = system.monotonic()
-            if active:
-                until = min(now + LINGER_S, end)
-            if now >= until or must_yield():
-                return
-            timeout_s = min(until - now, LINGER_S, next_timer_s())
+    def _burst(self, descriptors: system.poll, runnable: set[trio.lowlevel.Task]) -> bool:
+        """Returns True when trio has other work, and False after `BURST_MAX_S` without any."""
+        reactor = self._reactor
+        if runnable or reactor.closed:
+            self._poll()
+            return not reactor.closed
+        gate_only = [(reactor.fileno(), select.POLLIN)]
+        deadline_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
+        end = system.monotonic() + min(BURST_MAX_S, deadline_s)
+        while (left_s := end - system.monotonic()) > 0:
+            events = descriptors.poll(min(left_s, reactor.next_timer_s()) * 1000.0)
+            self._poll()
+            if runnable or (events and events != gate_only):
+                return True
+        return deadline_s <= BURST_MAX_S
+
+    def _poll(self) -> None:
+        reactor = self._reactor
+        if reactor.closed:
+            return
+        if reactor.reader.acquire(blocking=False):
+            self._polling = True
+            try:
+                reactor.poll(0)
+            finally:
+                self._polling = False
+                reactor.reader.release()
+        elif reactor.next_timer_s() == 0.0:
+            with reactor.lock:
+                reactor.run_timers()
+        if self._after_poll is not None:
+            self._after_poll()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Runs a callback in the task's thread, without a lock. Safe in any thread, signal handler or finaliser."""
@@ -80,7 +126,7 @@ class Poller:
         self._wake_soon()
 
     def _on_earlier_timer(self) -> None:
-        if self._polling:
+        if self._polling:  # The next timeout is computed afterwards.
             return
         if system.get_ident() == self._thread:
             self._sleep.cancel()
@@ -102,10 +148,7 @@ class Background:
     """A trio run in a daemon thread that drives the reactor whenever no other thread does, from `start` to `stop`."""
 
     def __init__(self, reactor: Reactor) -> None:
-        self._reactor = reactor
-        self._poller = Poller(reactor, self._poll, lambda: self._stopped)
-        self._gate = system.poll()
-        self._gate.register(reactor.fileno(), select.POLLIN)
+        self._poller = Poller(reactor)
         self._scope = trio.CancelScope()
         self._running = self._stopped = False
         self._started: system.SimpleQueue[OSError | None] = system.SimpleQueue()
@@ -144,17 +187,3 @@ class Background:
         self._started.put(None)
         with self._scope:
             await self._poller.run()
-
-    def _poll(self, timeout_s: float) -> bool:
-        """Waits on the gate, not in the reactor: a user thread that blocks must be able to take over at once."""
-        reactor = self._reactor
-        woken = bool(timeout_s and self._gate.poll(timeout_s * 1000.0))
-        if (woken or not timeout_s) and reactor.reader.acquire(blocking=False):
-            try:
-                return reactor.poll(0) or woken
-            finally:
-                reactor.reader.release()
-        if reactor.next_timer_s() == 0.0:
-            with reactor.lock:
-                reactor.run_timers()
-        return woken

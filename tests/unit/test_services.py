@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 import trio
-import trio.testing
 from wire_hosts import make_reactor
 
 from ftray.raylet.base import services as services_module
@@ -42,6 +41,7 @@ def run(services: Services, body: Callable[[], Awaitable[None]]) -> None:
         with trio.fail_after(20):
             async with services.running():
                 await body()
+                await trio.lowlevel.checkpoint()
 
     trio.run(main)
 
@@ -55,7 +55,7 @@ def test_timers_of_tasks_and_of_other_threads_wake_the_poller(reactor: Reactor, 
 
     async def body() -> None:
         for count, start in enumerate((set_timer, threading.Thread(target=set_timer).start), 1):
-            await trio.testing.wait_all_tasks_blocked()
+            await trio.sleep(0.001)
             start()
             await services.wait_until(lambda count=count: len(ran) == count)
         assert not await services.wait_until(bool, 1)
@@ -66,27 +66,40 @@ def test_timers_of_tasks_and_of_other_threads_wake_the_poller(reactor: Reactor, 
     assert os.listdir("/proc/self/fd") == before
 
 
-def test_tasks_run_while_the_reactor_is_never_idle(reactor: Reactor, services: Services, always_readable: int) -> None:
-    events: list[int] = []
-    reactor.watch(always_readable, lambda: events.append(1))
-
-    async def body() -> None:
-        while not events:
-            await trio.sleep(0.001)
-
-    run(services, body)
-
-
-def test_a_woken_task_ends_a_burst(
-    services: Services, always_readable: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("busy", [False, True])
+def test_a_burst_ends_for_all_other_work(
+    reactor: Reactor, services: Services, always_readable: int, monkeypatch: pytest.MonkeyPatch, busy: bool
 ) -> None:
-    monkeypatch.setattr(loop, "BURST_S", 30.0)
+    """Each kind of wait would otherwise last as long as the test may."""
+    monkeypatch.setattr(loop, "BURST_MAX_S", 60.0)
+    if busy:
+        reactor.watch(always_readable, lambda: None)
+    descriptor = os.eventfd(0)
 
     async def body() -> None:
-        for _ in range(30):  # Trio runs the tasks of a batch in either order.
-            await services.wait_readable(always_readable)
+        assert loop.scheduler_fd() is not None
+        for _ in range(10):  # Trio runs the tasks of a batch in either order.
+            reactor.call_later(0, (event := trio.Event()).set)
+            await event.wait()
+            reactor.call_later(0, lambda: None)
+            await trio.lowlevel.checkpoint()
+            await trio.sleep(0.001)
+            reactor.call_later(0, lambda: os.eventfd_write(descriptor, 1))
+            await trio.lowlevel.wait_readable(descriptor)
+            os.eventfd_read(descriptor)
+            reactor.call_later(0, (called := threading.Event()).set)
+            await services.in_thread(called.wait)
 
     run(services, body)
+    os.close(descriptor)
+
+
+def test_the_poller_works_without_the_descriptor_of_trio(
+    reactor: Reactor, services: Services, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop, "scheduler_fd", lambda: None)
+    reactor.call_later(1, (called := threading.Event()).set)
+    run(services, lambda: services.in_thread(called.wait))
 
 
 def test_an_error_ends_only_its_task_and_not_periodic_work(reactor: Reactor, services: Services) -> None:

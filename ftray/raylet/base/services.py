@@ -4,10 +4,7 @@ Role: shell. All tasks and all message handlers run in the node's main thread, s
 
 Rules: a task touches reactor state only inside `with services.locked():`, which has no `await` in it. A task awaits at
 least every few milliseconds, and leaves blocking calls to `in_thread`. An exception ends only its own task, and is
-recorded like a handler's. The waits of this class end the poller's burst at once. A task in one of trio's own waits
-may wake a burst late, unless it is `urgent`.
-
-Rejected: asking trio whether tasks are runnable (its statistics omit those of the current batch).
+recorded like a handler's.
 """
 
 from __future__ import annotations
@@ -43,32 +40,29 @@ class Services:
         """Tasks that were started before the nursery opened."""
         self._conditions: dict[trio.Event, Callable[[], object]] = {}
         self._threads: set[trio.CancelScope] = set()
-        self._urgent: set[object] = set()
-        """A marker for each task that is about to run or inside `urgent`. The poller's bursts yield to these."""
         self.stopping = False
         """The tasks have been cancelled. Any thread may read it."""
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Drives the reactor and runs the tasks during the block, then cancels them and waits for them."""
-        with self._reactor.reader:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
-                nursery.start_soon(Poller(self._reactor, self._poll, lambda: self._urgent).run)
-                while self._queued:
-                    nursery.start_soon(self._run_task, *self._queued.pop(0))
-                try:
-                    yield
-                finally:
-                    self._nursery, self.stopping = None, True
-                    for scope in self._threads:
-                        scope.deadline = trio.current_time() + THREADS_STOP_S
-                    nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(Poller(self._reactor, self._check_conditions).run)
+            while self._queued:
+                nursery.start_soon(self._run_task, *self._queued.pop(0))
+            try:
+                yield
+            finally:
+                self._nursery, self.stopping = None, True
+                for scope in self._threads:
+                    scope.deadline = trio.current_time() + THREADS_STOP_S
+                nursery.cancel_scope.cancel()
 
     def start(self, task: Callable[..., Awaitable[object]], *args: object) -> trio.CancelScope:
         """Runs `task(*args)` until it returns, the returned scope is cancelled or the node stops. Constructors and
         handlers may call it."""
-        self._urgent.add(scope := trio.CancelScope())
+        scope = trio.CancelScope()
         if self._nursery is None:
             self._queued.append((scope, task, args))
         else:
@@ -96,15 +90,6 @@ class Services:
                 self._reactor.flush_dirty()
         self._check_conditions()
 
-    @contextlib.contextmanager
-    def urgent(self) -> Iterator[None]:
-        """Suspends the poller's bursts, so that trio notices I/O and finished threads at once."""
-        self._urgent.add(marker := object())
-        try:
-            yield
-        finally:
-            self._urgent.remove(marker)
-
     async def wait_until(self, condition: Callable[[], object], timeout_ms: float = math.inf) -> bool:
         """Waits until handlers, timers or `locked` blocks have made a cheap condition true. False on timeout."""
         with trio.move_on_after(timeout_ms / 1000.0):
@@ -115,18 +100,7 @@ class Services:
                     await event.wait()
                 finally:
                     del self._conditions[event]
-                    self._urgent.discard(event)
         return bool(condition())
-
-    async def wait_readable(self, fd: int) -> None:
-        """Waits for a descriptor through the reactor: for long waits that must end promptly."""
-        event = trio.Event()
-        self._reactor.watch(fd, lambda: self._wake(event))
-        try:
-            await event.wait()
-        finally:
-            self._reactor.unwatch(fd)
-            self._urgent.discard(event)
 
     async def in_thread(self, function: Callable[..., T], *args: object) -> T:
         """Calls a blocking function in a thread. Cancellation waits for it, so a long one should poll `stopping`.
@@ -140,7 +114,7 @@ class Services:
 
         await trio.lowlevel.checkpoint_if_cancelled()
         deadline = trio.current_time() + THREADS_STOP_S if self.stopping else math.inf
-        with trio.CancelScope(deadline=deadline, shield=True) as scope, self.urgent():
+        with trio.CancelScope(deadline=deadline, shield=True) as scope:
             self._threads.add(scope)
             try:
                 return await trio.to_thread.run_sync(call, abandon_on_cancel=True, thread_name="ftray-blocking")
@@ -164,7 +138,6 @@ class Services:
             await trio.sleep(THREAD_RETRY_S)
 
     async def _run_task(self, scope: trio.CancelScope, task: Callable[..., Awaitable[object]], args: Any) -> None:
-        self._urgent.remove(scope)
         with self.recording_errors(), scope:
             await task(*args)
 
@@ -176,16 +149,7 @@ class Services:
             log.exception("%s: a service task failed", self._reactor.name)
             self._reactor.handler_errors.append(repr(error))
 
-    def _poll(self, timeout_s: float) -> bool:
-        active = self._reactor.poll(timeout_s)
-        self._check_conditions()
-        return active
-
     def _check_conditions(self) -> None:
         for event, condition in self._conditions.items():
             if condition():
-                self._wake(event)
-
-    def _wake(self, event: trio.Event) -> None:
-        self._urgent.add(event)
-        event.set()
+                event.set()

@@ -23,8 +23,8 @@ SILENCE_S = 10.0
 """A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
 _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
 """Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
-YIELD_BYTES = 2 << 20
-"""A transfer lets other tasks run after so many bytes, which take about a millisecond."""
+YIELD_BYTES = 4 << 20
+"""A transfer lets other tasks run after so many bytes, which take one or two milliseconds."""
 SOCKET_BYTES = 4 << 20
 """The requested socket buffer size; the system may cap it."""
 

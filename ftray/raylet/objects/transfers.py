@@ -35,7 +35,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.objects import chunk_protocol
 from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
 from ftray.raylet.objects.partial_object import Arriving, Fetch
-from ftray.raylet.objects.socket_stream import YIELD_BYTES, Stream, connect, is_here, tune
+from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, Neighbour, Place, place_in
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
@@ -43,6 +43,8 @@ from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
+COPY_BYTES = 8 << 20
+"""Bytes copied from memory to memory before yielding to other tasks."""
 IDLE_S = 30.0
 IDLE_MAX = 8
 """The idle connections kept per node. `IDLE_S` is how long the server keeps one open."""
@@ -200,8 +202,7 @@ class Transfers:
         number = arriving.fetch.number
         done = _cancelled(number)
         try:
-            with self._services.urgent():
-                done = await self._bring(arriving)
+            done = await self._bring(arriving)
         except Exception as error:  # a bug here fails only this object
             log.exception("a fetch failed")
             done = Fetched(number, error=repr(error))
@@ -308,7 +309,7 @@ class Transfers:
                 return False
         plan = arriving.plan
         while not plan.whole:
-            count = min(YIELD_BYTES, plan.size - plan.have)
+            count = min(COPY_BYTES, plan.size - plan.have)
             neighbour.read_into(arriving.next_view(count), place.offset + plan.have)
             arriving.grew(count)
             await trio.lowlevel.checkpoint()
@@ -344,15 +345,13 @@ class Transfers:
         stream = Stream(sock)
         try:
             tune(sock)
-            with self._services.urgent():
-                node_id = await stream.take(NODE_ID_BYTES)
+            node_id = await stream.take(NODE_ID_BYTES)
             while True:
                 with trio.move_on_after(IDLE_S) as idle:
-                    await self._services.wait_readable(sock.fileno())
+                    await trio.lowlevel.wait_readable(sock)
                 if idle.cancelled_caught:
                     return
-                with self._services.urgent():
-                    await self._answer(stream, await chunk_protocol.asked(stream), node_id)
+                await self._answer(stream, await chunk_protocol.asked(stream), node_id)
         except OSError:
             pass  # the requester sees the failure
         except Exception:
