@@ -72,7 +72,7 @@ class GcsEvents:
         elif self._membership.registered and not is_sole_head(self._spec):
             log.warning("this node is fenced: %s; it rejoins as a new incarnation", reason)
             self._subscriber.on_fenced(reason)
-            self._membership.begin_anew()
+            self._membership.rejoin()
         else:
             self._exit.failure, self._exit.code = f"this node is fenced: {reason}", 1
             self._exit.stop(self._exit.failure)

@@ -146,7 +146,7 @@ class Node:
         )
         self._shutdown = Shutdown(
             reactor, services, spec, info, status, exit_state, hosting, membership, raylet.processes,
-            raylet.client_server, raylet.draining,
+            raylet.client_server, raylet.drain,
         )  # fmt: skip
         gcs.on_heads = events.on_heads
         membership.on_registered = raylet.on_registered

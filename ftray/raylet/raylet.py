@@ -117,7 +117,7 @@ class Raylet:
             reactor, status, clients, processes, setups, leases, actors, groups, successors, demand.view
         )
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, successors)
-        self.draining = NodeDrain(reactor, services, status, control, clients, demand, (self.eviction, self.migration))
+        self.drain = NodeDrain(reactor, services, status, control, clients, demand, (self.eviction, self.migration))
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, successors)
         self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand)
@@ -244,8 +244,8 @@ class Raylet:
                 "list": state.on_list,
                 "logs": partial(on_logs, self.logs.directory),
                 "log_tail": partial(on_log_tail, self.logs.directory),
-                "drain": self.draining.on_drain_query,
-                "drain_watch": self.draining.on_watch_query,
+                "drain": self.drain.on_drain_query,
+                "drain_watch": self.drain.on_watch_query,
                 "memory": processes.on_memory,
                 "pending": processes.on_pending,
                 "stack": processes.on_stack,
@@ -300,9 +300,9 @@ class Raylet:
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
         successors.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
         successors.on_abandoned.subscribe(self.liveness.on_death)
-        self.draining.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
-        self.migration.on_refused.subscribe(self.draining.on_object_refused)
-        self.query_server.on_disconnected.subscribe(self.draining.on_watcher_gone)
+        self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
+        self.migration.on_refused.subscribe(self.drain.on_object_refused)
+        self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone)
 
     def _subscribe_to_peer_events(self) -> None:
         peers, server, relay, leases, demand = self.peers, self.peer_server, self.relay, self.leases, self.demand
@@ -314,7 +314,7 @@ class Raylet:
             demand.on_connected, lambda peer: self.prefetches.linked(peer.node_id), relay.on_connected
         )
         peers.on_disconnected.subscribe(
-            demand.on_disconnected, self.draining.on_disconnected, relay.on_unreachable, *stop_waiting
+            demand.on_disconnected, self.drain.on_disconnected, relay.on_unreachable, *stop_waiting
         )
         peers.on_suspects_changed.subscribe(relay.on_suspects_changed)
         peers.on_suspect.subscribe(

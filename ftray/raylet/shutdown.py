@@ -115,7 +115,7 @@ class Shutdown:
                 log.info("leaving: %s", reason)
                 self._draining.begin(
                     reason, limit_ms * TASKS_SHARE, limit_ms, lambda error: self._exit.stop(reason) if error else None,
-                    programs=False,
+                    wait_for_drivers=False,
                 )  # fmt: skip
         if drains:
             await trio.sleep(limit_ms / 1000.0)

@@ -25,7 +25,7 @@ def test_a_spread_task_leaves_a_node_whose_lent_cpu_an_actor_has_taken(cluster):
     late = [run.remote(gate) for _ in range(4)]
     blocked = run.remote([late[-1]])  # It keeps its lease, and lends its CPU.
     time.sleep(0.5)
-    (node,) = (x for x in cluster.nodes if x.node.raylet.leases.given and any(map(_is_blocked, _cores(cluster, x))))
+    (node,) = (x for x in cluster.nodes if x.node.raylet.leases.by_id and any(map(_is_blocked, _cores(cluster, x))))
     hog = Hog.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(node), soft=False)).remote()
     assert ftray.get(hog.ping.remote())
     assert ftray.get(blocked) != id_of(node)

@@ -31,7 +31,7 @@ class Node:
         self.ended: list[tuple[str, int, str]] = []
         self.scheduler = LeaseScheduler({"CPU": 2.0})
         self.leases: Any = SimpleNamespace(
-            scheduler=self.scheduler, dispatch_soon=lambda: None, given={},
+            scheduler=self.scheduler, dispatch_soon=lambda: None, by_id={},
             revoke=lambda lease, reason: self.ended.append(("task", lease.lease_id, reason)),
         )  # fmt: skip
         reactor: Any = SimpleNamespace(now_ms=lambda: self.now_ms, call_later=lambda *timer: self.timers.append(timer))
@@ -110,7 +110,7 @@ def test_tasks_and_actors_in_it_are_ended_before_a_bundle_is_returned() -> None:
     name = group_resource("CPU", GROUP)
     node.scheduler.set_demand(b"owner", 1, 1, {name: 0.5})
     (task,) = node.settle()
-    node.leases.given[task] = SimpleNamespace(lease_id=task, client_id=b"owner", worker_id=b"worker")
+    node.leases.by_id[task] = SimpleNamespace(lease_id=task, client_id=b"owner", worker_id=b"worker")
     asked: list[Any] = []
     node.clients.by_id[b"owner"] = SimpleNamespace(link=SimpleNamespace(send=asked.append))
     node.scheduler.allocate_dedicated(("actor", 0), {name: 0.5}, 0.0)

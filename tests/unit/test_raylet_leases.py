@@ -71,4 +71,4 @@ def test_a_lease_in_setup_survives_a_reconnect_of_its_owners_node() -> None:
     setups.on_ready(worker, m.EnvironmentReady(""))
     assert [each.lease_id for each in sent if isinstance(each, m.LeaseGranted)] == [lease_id]
     leases.on_hello(link, {b"owner": ()})  # now the grant was lost
-    assert found.state is State.IDLE and not leases.given
+    assert found.state is State.IDLE and not leases.by_id

@@ -118,7 +118,7 @@ class LocalStatus:
         return rows
 
     def _lease_row(self, row: Any) -> dict[str, Any]:
-        lease = self._leases.given.get(row.lease_id)
+        lease = self._leases.by_id.get(row.lease_id)
         return {
             "lease_id": row.lease_id,
             "owner": row.client.hex(),

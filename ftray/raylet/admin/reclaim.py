@@ -33,7 +33,7 @@ class Reclaimer:
 
     def reclaim(self, requester: bytes, exit_wait_ms: float, done: Callable[[], None]) -> None:
         """Calls `done` once the resources are reclaimed. Earlier messages of the client `requester` come first."""
-        owners = {lease.client_id for lease in self._leases.given.values()} | {requester}
+        owners = {lease.client_id for lease in self._leases.by_id.values()} | {requester}
         clients = [client for owner in sorted(owners) if (client := self._clients.by_id.get(owner)) is not None]
         deadline_ms = self._reactor.now_ms() + OWNERS_WAIT_MS + exit_wait_ms
 

@@ -46,7 +46,7 @@ class Membership:
         self.registered = False
         """It has registered at least once."""
         self.incarnation = incarnation
-        """A node draws a new id at each start, so only `begin_anew` increments this."""
+        """A node draws a new id at each start, so only `rejoin` increments this."""
         self.on_registered: Callable[[bool], None] = lambda first: None
         self.on_refused: Callable[[str], None] = lambda reason: None
         self.on_fenced: Callable[[str], None] = lambda reason: None
@@ -96,7 +96,7 @@ class Membership:
             self._lost = True
             log.warning("the connection to the GCS is lost; tasks and actors on this node keep running")
 
-    def begin_anew(self) -> None:
+    def rejoin(self) -> None:
         """Rejoins as a new incarnation, since other nodes have taken over its work."""
         self.incarnation += 1
         self.register()

@@ -84,7 +84,7 @@ class NodeDrain:
         self.on_started: Event[[]] = Event()
         self.progress = DrainProgress()
         self._planner: d.Drain | None = None
-        self._waits_for_drivers = True
+        self._wait_for_drivers = True
         self._watchers: dict[Link, Query | None] = {}
         """Watching CLI clients, each with its pending query, if any."""
 
@@ -93,17 +93,18 @@ class NodeDrain:
         return self._demand.has_staying_peer() and bool(self._contents(with_drivers=False).left())
 
     def begin(
-        self, reason: str, tasks_ms: float, limit_ms: float, done: Callable[[str], None], programs: bool = True
-    ) -> None:
+        self, reason: str, tasks_ms: float, limit_ms: float, done: Callable[[str], None],
+        wait_for_drivers: bool = True,
+    ) -> None:  # fmt: skip
         """Drains the node within these times from now, and stops it. `done` gets an error, or '' once the drain runs.
 
-        A running drain adopts the new deadlines. With `programs` it waits for local drivers.
+        A running drain adopts the new deadlines.
         """
         now_ms = self._reactor.now_ms()
 
         def adopt_deadlines(planner: d.Drain) -> None:
             planner.tasks_ms = self._status.task_deadline_ms = now_ms + tasks_ms
-            planner.limit_ms, self._waits_for_drivers = now_ms + limit_ms, programs
+            planner.limit_ms, self._wait_for_drivers = now_ms + limit_ms, wait_for_drivers
 
         def on_declared(result: Result) -> None:
             if not result.ok:
@@ -118,7 +119,7 @@ class NodeDrain:
                 self._services.start(self._run, self._planner, self._poll(self._planner))
                 done("")
             else:
-                self.begin(reason, tasks_ms, limit_ms, done, programs)
+                self.begin(reason, tasks_ms, limit_ms, done, wait_for_drivers)
 
         if self._planner is not None:
             adopt_deadlines(self._planner)
@@ -147,7 +148,7 @@ class NodeDrain:
 
     def _poll(self, planner: d.Drain) -> float:
         """Returns the time until the next poll, in ms."""
-        progress, here = self.progress, self._contents(self._waits_for_drivers)
+        progress, here = self.progress, self._contents(self._wait_for_drivers)
         before = progress.left, progress.staying
         effects = planner.plan(here, self._demand.view.staying(), self._reactor.now_ms())
         for part in self._parts:

@@ -68,7 +68,7 @@ class WorkerEviction:
             if not client.driver and client.job_id not in ending_jobs and self._is_exiting(client)
         }  # fmt: skip
         return here._replace(
-            tasks=[lease.lease_id for lease in self._leases.given.values() if lease.job_id not in ending_jobs],
+            tasks=[lease.lease_id for lease in self._leases.by_id.values() if lease.job_id not in ending_jobs],
             actors=actors,
             bundles={d.Bundles(*token): busy for token, busy in self._groups.bundles.in_use().items()},
             owners=sorted(owners | self._successors.pending()),
@@ -144,7 +144,7 @@ class WorkerEviction:
             self._processes.kill(client.worker_id, why)
 
     def _reclaim(self, lease_id: int) -> None:
-        lease = self._leases.given[lease_id]
+        lease = self._leases.by_id[lease_id]
         worker = self._clients.by_id.get(lease.worker_id)
         if worker is None or self._setups.is_under_way(worker):
             self._leases.revoke(lease, self._why)  # its owner does not have it yet
@@ -152,7 +152,7 @@ class WorkerEviction:
             self._clients.send(lease.client_id, LeaseReclaim(lease_id))
 
     def _end_task(self, lease_id: int, progress: DrainProgress) -> None:
-        lease = self._leases.given[lease_id]
+        lease = self._leases.by_id[lease_id]
         self._marked.add(lease.worker_id)
         if not lease.retriable and self._clients.owner(lease.client_id) is not None:
             progress.not_moved.append(f"a task in worker {short(lease.worker_id)}, which may not be retried")

@@ -99,8 +99,8 @@ class ClusterDemand:
                 if peer is not None:
                     away.append((lease_id, peer))
         if own:
-            given = self._leases.given
-            keys = [(client.worker_id, given[lease_id].class_id) for lease_id in own if lease_id in given]
+            local = self._leases.by_id
+            keys = [(client.worker_id, local[lease_id].class_id) for lease_id in own if lease_id in local]
             self._leases.end_returned(client, tuple(own))
             for key in keys:
                 self._demands.ended_here(key)

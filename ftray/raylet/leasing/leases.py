@@ -54,7 +54,7 @@ class Leases:
         self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
         self.on_lease_lost: Event[[TaskLease]] = Event()
         """A lease has ended without being returned."""
-        self.given: dict[int, TaskLease] = {}
+        self.by_id: dict[int, TaskLease] = {}
         """Task leases; actor leases are in `actors.py`."""
         self._gone_owners: dict[bytes, set[bytes]] = {}
         """Worker -> the owners whose tasks it drops since `OwnerGone`. A successor has its predecessor's id."""
@@ -120,7 +120,7 @@ class Leases:
 
     def reclaim_all(self) -> None:
         """Asks the owners to return each lease when its running task has ended."""
-        for lease in list(self.given.values()):
+        for lease in list(self.by_id.values()):
             if lease.worker_id:
                 self._clients.send(lease.client_id, m.LeaseReclaim(lease.lease_id))
             else:
@@ -137,23 +137,23 @@ class Leases:
 
     def on_hello(self, link: Link, held: dict[bytes, tuple[int, ...]]) -> None:
         """Ends the leases that a connecting node's clients no longer hold, and reports those that have ended here."""
-        for lease in list(self.given.values()):
+        for lease in list(self.by_id.values()):
             worker = self._clients.by_id.get(lease.worker_id)
             granted = worker is not None and not self._setups.is_under_way(worker)  # else its owner cannot know it yet
             if granted and lease.client_id in held and lease.client_id in self._clients.remote:
                 if lease.lease_id not in held[lease.client_id]:
                     self._end(lease)
-        if ended := tuple(x for ids in held.values() for x in ids if x not in self.given):
+        if ended := tuple(x for ids in held.values() for x in ids if x not in self.by_id):
             link.send(LeasesOver(ended))
 
     def _is_waiting(self, lease_id: int) -> bool:
-        lease = self.given.get(lease_id)
+        lease = self.by_id.get(lease_id)
         worker = self.pool.workers.get(lease.worker_id) if lease is not None else None
         return worker is not None and worker.blocked
 
     def end_returned(self, client: Client, lease_ids: tuple[int, ...]) -> None:
         for lease_id in lease_ids:
-            lease = self.given.get(lease_id)
+            lease = self.by_id.get(lease_id)
             if lease is None:
                 continue  # its worker died, which the owner did not know yet
             if lease.client_id != client.worker_id:
@@ -168,7 +168,7 @@ class Leases:
         job_is_running = job is not None and not job.ended
         self._suspended.resume(client.worker_id, with_demand=False)
         for lease_id in self.scheduler.drop_client(client.worker_id):
-            lease = self.given.get(lease_id)
+            lease = self.by_id.get(lease_id)
             if lease is None:
                 continue
             worker = self._clients.by_id.get(lease.worker_id) if job_is_running else None
@@ -185,12 +185,12 @@ class Leases:
 
     def on_worker_free(self, client: Client, message: m.WorkerFree) -> None:
         """A worker has stopped running a dead owner's tasks."""
-        lease = self.given.get(client.lease_id)
+        lease = self.by_id.get(client.lease_id)
         if lease is not None and self._clients.owner(lease.client_id) is None:
             self._end(lease)
 
     def _on_free_timeout(self, lease: TaskLease) -> None:
-        if self.given.get(lease.lease_id) is lease and not self._status.stopping:
+        if self.by_id.get(lease.lease_id) is lease and not self._status.stopping:
             self.revoke(lease, OWNER_GONE)
 
     def revoke(self, lease: TaskLease, reason: str) -> None:
@@ -218,8 +218,8 @@ class Leases:
 
     def on_worker_keeps(self, client: Client, message: m.WorkerKeeps) -> None:
         """Ends the lease of a worker that stays only as an owner."""
-        if client.lease_id in self.given:
-            self._detach(self.given[client.lease_id], client)
+        if client.lease_id in self.by_id:
+            self._detach(self.by_id[client.lease_id], client)
         client.running = KEEPING
         surplus = self.pool.keep(client.worker_id, self._reactor.now_ms(), message.spare)
         if surplus is not None:
@@ -230,7 +230,7 @@ class Leases:
 
     def holder_of(self, worker: Client) -> bytes:
         """The client that has leased this worker, or b''."""
-        lease = self.given.get(worker.lease_id)
+        lease = self.by_id.get(worker.lease_id)
         return lease.client_id if lease is not None else b""
 
     def _excluded(self, client_id: bytes) -> tuple[bytes, ...]:
@@ -252,7 +252,7 @@ class Leases:
 
     def task_name(self, worker: Client) -> str:
         """The worker's task name, according to its lease."""
-        lease = self.given.get(worker.lease_id)
+        lease = self.by_id.get(worker.lease_id)
         owner = self._clients.owner(lease.client_id) if lease is not None else None
         return owner.class_names.get(lease.class_id, "") if owner is not None and lease is not None else ""
 
@@ -263,7 +263,7 @@ class Leases:
         failing = self.pool.gone(worker_id, self._reactor.now_ms())
         self._gone_owners.pop(worker_id, None)
         if client is not None and client.lease_id:
-            lease = self.given.pop(client.lease_id, None)
+            lease = self.by_id.pop(client.lease_id, None)
             if lease is not None:
                 self.on_lease_lost.emit(lease)
             self.scheduler.end_lease(client.lease_id)
@@ -330,14 +330,14 @@ class Leases:
         owner = self._clients.owner(grant.client)
         retriable = owner is None or grant.class_id not in owner.not_retriable
         lease = TaskLease(grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable)
-        self.given[grant.lease_id] = lease
+        self.by_id[grant.lease_id] = lease
         lease.num_cpus, lease.gpus = grant.resources.get("CPU", 0.0), grant.gpus
         lease.environment = self._setups.of_class(owner, grant.class_id)
         key = pool_key(lease.environment, grant.gpus)
         self.pool.request(grant.lease_id, grant.job_id, environment=key, excluded=self._excluded(grant.client))
 
     def on_worker_found(self, lease_id: int, worker: Worker, client: Client) -> None:
-        lease = self.given[lease_id]
+        lease = self.by_id[lease_id]
         owner = self._clients.owner(lease.client_id)
         assert owner is not None  # its requests end with it
         lease.worker_id = worker.worker_id
@@ -366,12 +366,12 @@ class Leases:
             self.withdraw(lease.client_id, lease.class_id)
             if owner is not None:
                 self._setups.fail(owner, lease.class_id, error)
-        elif owner is not None and self.given.get(lease.lease_id) is lease:
+        elif owner is not None and self.by_id.get(lease.lease_id) is lease:
             self._grant(lease, client, owner)
 
     def _detach(self, lease: TaskLease, client: Client) -> None:
         """Frees a lease's resources while its worker continues, as an owner or applying its environment."""
-        del self.given[lease.lease_id]
+        del self.by_id[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
         self.on_lease_lost.emit(lease)
         client.lease_id = 0
@@ -391,13 +391,13 @@ class Leases:
     def withdraw(self, client_id: bytes, class_id: int) -> None:
         """Stops granting this class until new demand arrives."""
         self.scheduler.set_demand(client_id, class_id, 0)
-        for lease in list(self.given.values()):
+        for lease in list(self.by_id.values()):
             if not lease.worker_id and (lease.client_id, lease.class_id) == (client_id, class_id):
                 self._end(lease)
         self.dispatch_soon()
 
     def _end(self, lease: TaskLease) -> None:
-        del self.given[lease.lease_id]
+        del self.by_id[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
         if lease.worker_id:
             worker = self._clients.by_id.get(lease.worker_id)

@@ -100,7 +100,7 @@ class MemoryMonitor:
             if client is None:
                 continue
             actor = self._actors.in_worker(worker.worker_id)
-            lease = self._leases.given.get(client.lease_id)
+            lease = self._leases.by_id.get(client.lease_id)
             idle = worker.state is not State.BUSY
             retriable = actor.restartable if actor is not None else lease is not None and lease.retriable
             found.append(

@@ -108,13 +108,13 @@ class PlacementGroups:
 
     def _end_lease(self, lease_id: int, reason: str, preempted: bool) -> None:
         leases = self._leases
-        lease = leases.given.get(lease_id)
+        lease = leases.by_id.get(lease_id)
         if lease is None:
             self._actors.revoke_lease(lease_id, reason)
             return
 
         def end() -> None:
-            if leases.given.get(lease_id) is lease:
+            if leases.by_id.get(lease_id) is lease:
                 leases.revoke(lease, reason)
 
         holder = self._clients.owner(lease.client_id)

@@ -154,7 +154,7 @@ class Injector:
         """A delayed drain counts as a death, unless the node reports that it has moved everything."""
         return [
             node.info.node_id.hex() for node, machine in self._delayed.items()
-            if node.raylet.draining.progress.lost != {} or machine in self._may_die
+            if node.raylet.drain.progress.lost != {} or machine in self._may_die
         ]  # fmt: skip
 
     def _disturb(self, duration_ms: float) -> None:
