@@ -56,11 +56,13 @@ class PoolMachine(RuleBasedStateMachine):
         job=st.sampled_from([b"J", b"K"]), environment=st.sampled_from(["", "E"]), dedicated=st.booleans(),
         matched=st.booleans(), used=st.booleans(), excluded=st.lists(st.integers(0, 20), max_size=2),
     )  # fmt: skip
-    def ask(self, job: bytes, environment: str, dedicated: bool, matched: bool, used: bool, but: list[int]) -> None:
+    def ask(
+        self, job: bytes, environment: str, dedicated: bool, matched: bool, used: bool, excluded: list[int]
+    ) -> None:
         """Often somebody is served at once, and has done in a moment."""
         self.asked += 1
         self.wanted[self.asked] = (job, environment)
-        self.refused[self.asked] = tuple(self.pick(number) for number in but)
+        self.refused[self.asked] = tuple(self.pick(number) for number in excluded)
         self.pool.request(self.asked, job, dedicated, environment, self.refused[self.asked])
         if matched:
             self.match()
@@ -109,7 +111,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 20))
     def die(self, number: int) -> None:
-        self.pool.on_exited(self.pick(number), self.now_ms)
+        self.pool.gone(self.pick(number), self.now_ms)
 
     @rule()
     def expire(self) -> None:
