@@ -16,7 +16,7 @@ from ftray.gcs import codec
 from ftray.gcs.raft import messages as raft_messages
 from ftray.raylet.objects import chunk_protocol as p
 from ftray.raylet.objects import transfers as t
-from ftray.raylet.objects.partial_object import Arriving
+from ftray.raylet.objects.partial_object import PartialObject
 from ftray.store.same_machine import PLACE
 from ftray.wire import frames as f
 from ftray.wire import handshake as h
@@ -25,7 +25,7 @@ from ftray.wire.handover import Arrivals
 from ftray.wire.process_endpoints import place_of
 
 
-def pieces(data: bytes, sizes: bytes) -> Iterator[bytes]:
+def chunks(data: bytes, sizes: bytes) -> Iterator[bytes]:
     """The data as it may arrive: cut into pieces of these sizes, again and again."""
     at = turn = 0
     while at < len(data):
@@ -59,7 +59,7 @@ def frames(data: bytes) -> None:
     try:
         sizes, stream = data[:4], data[4:]
         whole = _decoded(iter([stream]))
-        assert _decoded(pieces(stream, sizes)) == whole
+        assert _decoded(chunks(stream, sizes)) == whole
         found, error, pending = whole
         taken = b"".join(f.encode_frame(header, len(payload)) + payload for header, payload in found)
         assert stream.startswith(taken) and (error or len(taken) + pending == len(stream))
@@ -80,7 +80,7 @@ TOKEN, CLUSTER, PROCESS = b"token", b"c" * 16, b"p" * 16
 def _told(side: h.ClientHandshake | h.ServerHandshake, data: bytes, sizes: bytes) -> bytes | None:
     """What a side answers; None if it refuses."""
     try:
-        return b"".join([side.receive(piece) for piece in pieces(data, sizes)])
+        return b"".join([side.receive(chunk) for chunk in chunks(data, sizes)])
     except FtrayError:
         return None
 
@@ -227,26 +227,26 @@ class _Arena:
 
 
 class _Stream:
-    """What another node sends, as `raylet/objects/socket_stream.py` would give it."""
+    """What another node sends, as `raylet/objects/socket_stream.py` would send_all it."""
 
     def __init__(self, data: bytes) -> None:
         self.sock = self
         self.closed = False
         self._data, self._at = data, 0
 
-    async def fill(self, view: memoryview) -> None:
+    async def receive_into(self, view: memoryview) -> None:
         part = self._data[self._at : self._at + view.nbytes]
         if len(part) < view.nbytes:
             raise OSError("the connection was closed")
         view[:] = part
         self._at += len(part)
 
-    async def take(self, count: int) -> bytes:
+    async def receive_exactly(self, count: int) -> bytes:
         data = bytearray(count)
-        await self.fill(memoryview(data))
+        await self.receive_into(memoryview(data))
         return bytes(data)
 
-    async def give(self, data: bytes) -> None:
+    async def send_all(self, data: bytes) -> None:
         pass
 
     def close(self) -> None:
@@ -254,12 +254,12 @@ class _Stream:
 
 
 class _Transfers(t.Transfers):
-    """Without its thread, and without a look at the memory of other processes."""
+    """Without a reactor, and without access to the memory of other processes."""
 
     def __init__(self, arena: Any, copies: bool) -> None:
         self._arena, self._copies, self._idle = arena, copies, {}
 
-    async def _copy(self, place: Any, address: str, arriving: Arriving) -> bool:
+    async def _copy(self, place: Any, address: str, arriving: PartialObject) -> bool:
         return self._copies
 
 
@@ -271,8 +271,8 @@ def transfers(data: bytes) -> None:
     so."""
     arena, stream = _Arena(SIZE + 8), _Stream(_summed(data[1:]))
     moving: Any = _Transfers(arena, data[:1] == b"\1")
-    arriving = Arriving(t.Fetch(1, "tcp:h:1", b"o" * 20, SIZE, 4, node_id=b"h" * 16), arena)  # type: ignore[arg-type]
-    asking = moving._over(stream, "tcp:h:1", arriving)
+    arriving = PartialObject(t.Fetch(1, "tcp:h:1", b"o" * 20, SIZE, 4, node_id=b"h" * 16), arena, None)  # type: ignore[arg-type]
+    asking = moving._fetch_over(stream, "tcp:h:1", arriving)
     try:
         asking.send(None)
     except StopIteration as end:
@@ -281,7 +281,7 @@ def transfers(data: bytes) -> None:
             assert arriving.plan.whole or moving._copies
         else:
             assert arriving.plan.asks != arriving.plan.origin
-    except (OSError, t._UselessError):
+    except (OSError, t._UnusableDataError):
         pass
     else:
         raise AssertionError("it waits for something")
@@ -296,31 +296,31 @@ def _summed(data: bytes) -> bytes:
     out, at = bytearray(data), p.ANSWER.size
     if data[:1] == bytes([p.SHARED]):
         at += PLACE.size
-    while at + p.PIECE.size <= len(data):
-        length, checksum = p.PIECE.unpack_from(data, at)
-        body = data[at + p.PIECE.size : at + p.PIECE.size + length]
+    while at + p.CHUNK.size <= len(data):
+        length, checksum = p.CHUNK.unpack_from(data, at)
+        body = data[at + p.CHUNK.size : at + p.CHUNK.size + length]
         if not checksum:
-            p.PIECE.pack_into(out, at, length, xxh3_64_intdigest(body))
-        at += p.PIECE.size + length
+            p.CHUNK.pack_into(out, at, length, xxh3_64_intdigest(body))
+        at += p.CHUNK.size + length
     return bytes(out)
 
 
 def _body(data: bytes) -> bytes:
     """What the pieces of an answer have in them, together."""
     at, body = p.ANSWER.size + (PLACE.size if data[0] == p.SHARED else 0), b""
-    while at + p.PIECE.size <= len(data) and len(body) < SIZE:
-        length, _ = p.PIECE.unpack_from(data, at)
-        at += p.PIECE.size
+    while at + p.CHUNK.size <= len(data) and len(body) < SIZE:
+        length, _ = p.CHUNK.unpack_from(data, at)
+        at += p.CHUNK.size
         body += data[at : at + length]
         at += length
     return body
 
 
 def transfers_seeds() -> list[bytes]:
-    pieces = b"".join(p.PIECE.pack(length, 0) + b"x" * length for length in (10, 14))
+    chunks = b"".join(p.CHUNK.pack(length, 0) + b"x" * length for length in (10, 14))
     present, shared = p.ANSWER.pack(p.PRESENT, SIZE, 1), p.ANSWER.pack(p.SHARED, SIZE, 1) + bytes(PLACE.size)
     return [
-        b"\0" + present + pieces + b"\1", b"\0" + present + pieces + b"\0", b"\0" + present + pieces[:-1],
+        b"\0" + present + chunks + b"\1", b"\0" + present + chunks + b"\0", b"\0" + present + chunks[:-1],
         b"\0" + p.ANSWER.pack(p.ABSENT, 0, 0), b"\0" + p.ANSWER.pack(p.OTHER, SIZE, 0),
-        b"\0" + p.ANSWER.pack(p.ELSEWHERE, SIZE, 2) + b"n" * 16, b"\1" + shared, b"\0" + shared + pieces + b"\1",
+        b"\0" + p.ANSWER.pack(p.ELSEWHERE, SIZE, 2) + b"n" * 16, b"\1" + shared, b"\0" + shared + chunks + b"\1",
     ]  # fmt: skip

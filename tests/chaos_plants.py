@@ -96,9 +96,9 @@ def what_running_generators_lose_is_lost(_: str) -> None:
 
 def frees_are_not_passed_on(_: str) -> None:
     """Objects on other nodes stay until their owner ends."""
-    from ftray.raylet.objects.pull_manager import Pulls
+    from ftray.raylet.objects.pull_manager import PullManager
 
-    _patch(Pulls, "_tell_freed", lambda *arguments: None)
+    _patch(PullManager, "_forward_free", lambda *arguments: None)
 
 
 def buffers_of_dead_workers_are_kept(_: str) -> None:

@@ -18,7 +18,7 @@ from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.runner import Report, run_scenario
@@ -153,26 +153,28 @@ def restarted_actor_keeps_its_former_placement_group():
 
 @defect("without a pin", 30, calls=15)
 def memory_is_unpinned_while_it_is_sent():
-    @wrap(Pulls, "_found")
+    @wrap(PullManager, "_on_pinned")
     def found(original, pulls, message, *args):
         original(pulls, message, *args)
         if getattr(message, "request", None) in pulls._sending:
             sent(pulls, Sent(message.request))
 
-    sent = Pulls._sent
-    wrap(Pulls, "_sent")(lambda original, pulls, done: done.number in pulls._sending and original(pulls, done))
+    sent = PullManager._on_sent
+    wrap(PullManager, "_on_sent")(lambda original, pulls, done: done.number in pulls._sending and original(pulls, done))
 
 
 @defect("length:checksum|raised SerializationError", 160, "crash", calls=10)
 def interrupted_fetch_is_sealed():
-    @wrap(Pulls, "_fetched")
+    @wrap(PullManager, "_on_fetched")
     def fetched(original, pulls, done):
         original(pulls, Fetched(done.number) if done.error and not done.cancelled else done)
 
 
 @defect("never released: objects", 30, calls=6)
 def copies_are_not_freed_with_their_object():
-    wrap(Pulls, "_tell_freed")(lambda original, pulls, owner, by_node, object_ids: original(pulls, owner, by_node, ()))
+    wrap(PullManager, "_forward_free")(
+        lambda original, pulls, owner, by_node, object_ids: original(pulls, owner, by_node, ())
+    )
 
 
 # --- fencing ----------------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from ftray.gcs.client import GcsClient
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.membership import Membership
-from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
 from ftray.session.spec import NodeSpec
 from ftray.wire.endpoints import split_address
@@ -42,7 +42,7 @@ class GcsEvents:
 
     def __init__(
         self, reactor: Reactor, spec: NodeSpec, info: NodeInfo, status: NodeStatus, exit_state: ExitState,
-        gcs: GcsClient, hosting: Hosting | None, membership: Membership, clients: Clients, subscriber: GcsSubscriber,
+        gcs: GcsClient, hosting: GcsHost | None, membership: Membership, clients: Clients, subscriber: GcsSubscriber,
         announce: Callable[[], None],
     ) -> None:  # fmt: skip
         self._reactor, self._spec, self._info, self._status, self._exit = reactor, spec, info, status, exit_state

@@ -57,7 +57,7 @@ class _FormerHead:
         """Clients have no state here."""
 
 
-class Hosting:
+class GcsHost:
     """A head's replica and listeners. `cleanups` collects cleanup callbacks; `on_failed` gets the error if the head
     stops by itself.
 

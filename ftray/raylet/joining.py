@@ -23,7 +23,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.admission import Admission, reachability_warning
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
 from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
 from ftray.session.spec import NodeSpec, SpecError
@@ -69,7 +69,7 @@ class Joiner:
 
     def __init__(
         self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, exit_state: ExitState,
-        gcs: GcsClient, hosting: Hosting | None, membership: Membership, peers: PeerNodes, bind: str, accept: Accept,
+        gcs: GcsClient, hosting: GcsHost | None, membership: Membership, peers: PeerNodes, bind: str, accept: Accept,
     ) -> None:  # fmt: skip
         self._reactor, self._services, self._spec, self._info, self._exit = reactor, services, spec, info, exit_state
         self._gcs, self._hosting, self._membership, self._peers = gcs, hosting, membership, peers

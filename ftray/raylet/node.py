@@ -28,8 +28,8 @@ from ftray.gcs.state.tables import Result
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.raylet.gcs_host import Hosting, is_sole_head
-from ftray.raylet.workers.fork_client import TemplateSpec, fork_template
+from ftray.raylet.gcs_host import GcsHost, is_sole_head
+from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
 from ftray.session import dir_lock
 from ftray.session.gpus import Gpus
 from ftray.session.node_storage import LocalStorage, NodeStorage
@@ -81,8 +81,8 @@ class Node:
         arena = Arena.create(size)
         cleanups.append(arena.close)
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
-        template_spec = TemplateSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)
-        template = fork_template(template_spec)
+        fork_server_spec = ForkServerSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)
+        fork_server = start_by_fork(fork_server_spec)
         # Imported after the fork, since the fork server does not need them.
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.gcs_events import GcsEvents
@@ -107,14 +107,14 @@ class Node:
         bind, hosting = bind_address(spec), None
         address = tcp_endpoint(LOOPBACK, 0)  # `Joiner` chooses it, once the other members are known.
         if spec.head:
-            hosting = Hosting(
+            hosting = GcsHost(
                 spec, reactor, session_dir, self._storage.files, cleanups, lambda error: events.on_head_failed(error),
                 partial(listen_tcp, reactor, spec, bind), self._accept,
             )  # fmt: skip
             address, endpoints = hosting.listens, hosting.endpoints
             if spec.gcs_dir is not None:
                 self._storage.keep(spec.gcs_dir)  # the journal of an idle cluster is old, and needed
-        self.hosting: Hosting | None = hosting
+        self.hosting: GcsHost | None = hosting
         gcs = self.gcs = GcsClient(
             reactor, endpoints, node_id, node_id, on_other=lambda message, payload: events.on_message(message, payload),
             on_connected=lambda connected: events.on_connected(connected),
@@ -130,7 +130,9 @@ class Node:
 
         store = StoreService(reactor, services, arena, node_id, os.path.join(session_dir, "spill"))
         transfers = Transfers(reactor, services, arena, node_id)
-        raylet = self.raylet = Raylet(reactor, services, self, info, gcs, store, transfers, template, template_spec)
+        raylet = self.raylet = Raylet(
+            reactor, services, self, info, gcs, store, transfers, fork_server, fork_server_spec
+        )
         cleanups += (transfers.close, raylet.handover.close, raylet.close)
         reactor.listen(info.raylet_endpoint, self._accept)
 

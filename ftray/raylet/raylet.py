@@ -45,13 +45,13 @@ from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.prefetches import Prefetches
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Transfers
 from ftray.raylet.runtime_envs.environments import Environments
 from ftray.raylet.workers.exit_records import ExitRecords
-from ftray.raylet.workers.fork_client import TemplateProcess, TemplateSpec
+from ftray.raylet.workers.fork_client import ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.liveness import Liveness
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
@@ -73,7 +73,7 @@ class Raylet:
 
     def __init__(
         self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
-        store: StoreService, transfers: Transfers, template: TemplateProcess, template_spec: TemplateSpec,
+        store: StoreService, transfers: Transfers, template: ForkServerProcess, fork_server_spec: ForkServerSpec,
     ) -> None:  # fmt: skip
         self.reactor, self.services, self.info, self.gcs, self.store = reactor, services, info, gcs, store
         config, node_id = reactor.config, info.node_id
@@ -84,7 +84,7 @@ class Raylet:
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
-        processes = Processes(reactor, services, info, template, template_spec, clients, logs, self._actor_owner)
+        processes = Processes(reactor, services, info, template, fork_server_spec, clients, logs, self._actor_owner)
         self.processes = processes
 
         peers = self.peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress)
@@ -94,10 +94,10 @@ class Raylet:
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store)
 
         copies = self.copies = RemoteCopies(reactor, node_id, clients, peers, store)
-        pulls = self.pulls = Pulls(
+        pulls = self.pulls = PullManager(
             reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease
         )
-        self.prefetches = Prefetches(node_id, clients, peers, pulls.ahead)
+        self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
         scheduler = LeaseScheduler(info.resources, lease_base(node_id) if info.address else 0)
@@ -184,8 +184,8 @@ class Raylet:
         local.register(m.PinObjects, pulls.pin)
         local.register(m.FreeObjects, pulls.free)
         local.register(m.FindCopies, pulls.find)
-        local.register(SpareCopies, pulls.spare)
-        local.register(PrefetchObjects, self.prefetches.wanted)
+        local.register(SpareCopies, pulls.fetch_spares)
+        local.register(PrefetchObjects, self.prefetches.on_request)
         local.register(m.MoveSeen, relay.on_move_seen)
         local.register(m.AskLife, relay.on_ask_life)
         local.register(n.AvoidNode, self.quarantine.on_report)
@@ -195,7 +195,7 @@ class Raylet:
         local.register_with_payload(m.ClientAnswer, self.worker_queries.on_reply)
         remote.register(m.LeaseDemand, leases.demand)
         remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
-        remote.register(PrefetchObjects, pulls.ahead)
+        remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.MoveSeen, self.migration.on_move_seen)
         remote.register(m.AskLife, self.liveness.on_ask_life)
         remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
@@ -215,7 +215,7 @@ class Raylet:
         requests.register(n.FindObjects, self.copies.on_find)
         requests.register(n.KeepCopies, self.copies.on_keep)
         requests.register(n.DropCopies, lambda link, message: self.store.drop_copies(message.object_ids))
-        requests.register(n.CopiesFreed, lambda link, x: self.pulls.freed(x.owner, x.object_ids, x.attempt))
+        requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
         requests.register(n.TakeObjects, self.migration.on_take)
         requests.register_with_payload(n.HostOwner, self.successors.on_host_request)
         requests.register(n.OwnerHere, self.successors.on_announcement)
@@ -311,28 +311,28 @@ class Raylet:
         peers.on_record.subscribe(demand.on_record)
         peers.on_joined.subscribe(demand.on_joined)
         peers.on_connected.subscribe(
-            demand.on_connected, lambda peer: self.prefetches.linked(peer.node_id), relay.on_connected
+            demand.on_connected, lambda peer: self.prefetches.on_connected(peer.node_id), relay.on_connected
         )
         peers.on_disconnected.subscribe(
             demand.on_disconnected, self.drain.on_disconnected, relay.on_unreachable, *stop_waiting
         )
         peers.on_suspects_changed.subscribe(relay.on_suspects_changed)
         peers.on_suspect.subscribe(
-            leases.on_suspect, demand.on_suspect, lambda peer: transfers.node_died(peer.address), relay.on_unreachable,
-            copies.on_unreachable,
+            leases.on_suspect, demand.on_suspect, lambda peer: transfers.abandon_node(peer.address),
+            relay.on_unreachable, copies.on_unreachable,
         )  # fmt: skip
         peers.on_recovered.subscribe(leases.on_recovered)
         peers.on_checked.subscribe(demand.on_checked)
-        peers.on_listed_dead.subscribe(self.prefetches.node_died)
+        peers.on_listed_dead.subscribe(self.prefetches.on_node_death)
         peers.on_node_death.subscribe(
-            lambda peer: transfers.node_died(peer.address), demand.on_node_death, copies.on_node_death,
+            lambda peer: transfers.abandon_node(peer.address), demand.on_node_death, copies.on_node_death,
             relay.on_node_death, lambda peer: server.release_node(peer.node_id), self.successors.on_node_death,
             self.migration.on_node_death, *stop_waiting,
         )  # fmt: skip
         server.on_hello.subscribe(leases.on_hello, self.loads.on_hello)
-        server.on_client_gone.subscribe(self.pulls.client_gone, leases.on_owner_gone)
+        server.on_client_gone.subscribe(self.pulls.on_client_gone, leases.on_owner_gone)
         server.on_owner_gone.subscribe(self.successors.on_owner_gone)
-        relay.on_prefetched.subscribe(self.prefetches.answered)
+        relay.on_prefetched.subscribe(self.prefetches.on_reply)
         self.loads.on_received.subscribe(demand.on_load)
 
     def _on_client_gone(self, client: Client, reason: str) -> None:
@@ -350,9 +350,9 @@ class Raylet:
         else:
             self.supervisor.on_worker_gone(client, activity, has_successor)
         self.leases.on_owner_gone(client)
-        self.pulls.client_gone(client)
-        self.prefetches.client_gone(client)
-        self.store.client_gone(client, has_successor)
+        self.pulls.on_client_gone(client)
+        self.prefetches.on_client_gone(client)
+        self.store.on_client_gone(client, has_successor)
         self.copies.on_client_gone(client)
 
     def _on_quarantine(self, reason: str) -> None:

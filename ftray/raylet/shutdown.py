@@ -24,7 +24,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.drain.draining import NodeDrain
-from ftray.raylet.gcs_host import Hosting, is_sole_head
+from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.workers.fork_server import Terminating
 from ftray.raylet.workers.processes import Processes
 from ftray.session.spec import NodeSpec
@@ -65,7 +65,7 @@ class Shutdown:
 
     def __init__(
         self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, status: NodeStatus,
-        exit_state: ExitState, hosting: Hosting | None, membership: Membership, processes: Processes,
+        exit_state: ExitState, hosting: GcsHost | None, membership: Membership, processes: Processes,
         client_server: ClientServer, draining: NodeDrain,
     ) -> None:  # fmt: skip
         self._reactor, self._services, self._spec, self._info, self._status = reactor, services, spec, info, status

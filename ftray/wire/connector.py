@@ -1,6 +1,6 @@
 """Opens a TCP connection without blocking: resolves the name, tries every address, and retries lost SYNs quickly.
 
-Role: shell, independent of the event loop. The reactor, the transfer thread and the CLI all drive a `Connector`.
+Role: shell, independent of the event loop. The reactor, transfer tasks and the CLI all drive a `Connector`.
 
 Rules: a new attempt starts every `ATTEMPT_INTERVAL_S` beside the earlier ones, because the kernel's own SYN backoff
 would add seconds to each outage. The first to connect wins. The oldest attempt for each address is kept, so any

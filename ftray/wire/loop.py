@@ -3,7 +3,7 @@
 Role: shell. `Poller` awaits the reactor's gate or next timer, then handles events in a burst. A pass through trio's
 scheduler costs several times as much as a message, so a burst lasts until trio has other work: a runnable task, a
 deadline, or an event on its own epoll object. It therefore delays no task. Handlers stay synchronous. A node runs the
-task in its main thread (`raylet/base/services.py`); `Background` runs it beside user code.
+task in its main thread (`raylet/base/services.py`); `BackgroundLoop` runs it beside user code.
 
 Rules: the task waits on the gate, and holds `reader` only while it handles events, so a user thread that blocks can
 take over at once. A new earliest timer wakes it. Outside the main thread trio installs no signal handler and no wakeup
@@ -144,7 +144,7 @@ class Poller:
             self._callbacks.popleft()()
 
 
-class Background:
+class BackgroundLoop:
     """A trio run in a daemon thread that drives the reactor whenever no other thread does, from `start` to `stop`."""
 
     def __init__(self, reactor: Reactor) -> None:

@@ -15,35 +15,35 @@ PIPE_BYTES: Final = 65_536
 """The capacity of a pipe."""
 
 
-class Bell:
-    """`fileno` is readable from the first `ring` until `heard` clears it. Raises OSError without free descriptors."""
+class Wakeup:
+    """`fileno` is readable from the first `set` until `clear` clears it. Raises OSError without free descriptors."""
 
-    __slots__ = ("_fd", "_rope")
+    __slots__ = ("_fd", "_write_fd")
 
     def __init__(self) -> None:
-        self._rope = -1
+        self._write_fd = -1
         """The write end, if a pipe is used."""
         try:
             self._fd = system.eventfd()
         except (AttributeError, OSError):
-            self._fd, self._rope = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            self._fd, self._write_fd = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def fileno(self) -> int:
         return self._fd
 
-    def ring(self) -> None:
-        if self._rope < 0:
+    def set(self) -> None:
+        if self._write_fd < 0:
             system.eventfd_write(self._fd, 1)
             return
         try:
-            system.write(self._rope, b"\0")
+            system.write(self._write_fd, b"\0")
         except BlockingIOError:
             pass  # a wakeup is already pending
 
-    def heard(self) -> bool:
+    def clear(self) -> bool:
         """Clears the wakeup. Returns whether one was pending."""
         try:
-            if self._rope < 0:
+            if self._write_fd < 0:
                 system.eventfd_read(self._fd)
             else:
                 system.read(self._fd, PIPE_BYTES)
@@ -54,5 +54,5 @@ class Bell:
     def close(self) -> None:
         """Call only when no thread can ring any more."""
         system.close(self._fd)
-        if self._rope >= 0:
-            system.close(self._rope)
+        if self._write_fd >= 0:
+            system.close(self._write_fd)

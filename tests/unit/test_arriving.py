@@ -10,12 +10,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 from xxhash import xxh3_64_intdigest
 
-from ftray.raylet.objects.chunk_protocol import PIECE
-from ftray.raylet.objects.partial_object import Arriving, Fetch
+from ftray.raylet.objects.chunk_protocol import CHUNK
+from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.store.arena import Arena
 
-PIECES = [bytes([number]) * 4096 for number in range(1, 21)]
-SIZE = sum(map(len, PIECES))
+CHUNKS = [bytes([number]) * 4096 for number in range(1, 21)]
+SIZE = sum(map(len, CHUNKS))
 
 
 class Source:
@@ -23,13 +23,13 @@ class Source:
 
     def __init__(self, events: list[str]) -> None:
         self.events = events
-        self.pieces = list(PIECES)
+        self.chunks = list(CHUNKS)
 
-    async def take(self, count: int) -> bytes:
-        return PIECE.pack(len(self.pieces[0]), xxh3_64_intdigest(self.pieces[0]))
+    async def receive_exactly(self, count: int) -> bytes:
+        return CHUNK.pack(len(self.chunks[0]), xxh3_64_intdigest(self.chunks[0]))
 
-    async def fill(self, view: memoryview) -> None:
-        view[:] = self.pieces.pop(0)
+    async def receive_into(self, view: memoryview) -> None:
+        view[:] = self.chunks.pop(0)
         self.events.append("in")
 
 
@@ -39,7 +39,7 @@ class Sink:
     def __init__(self, events: list[str]) -> None:
         self.events = events
 
-    async def give(self, data: bytes) -> None:
+    async def send_all(self, data: bytes) -> None:
         pass
 
     async def copy(self, fd: int, offset: int, count: int) -> None:
@@ -53,11 +53,11 @@ def arena() -> Iterator[Arena]:
     made.close()
 
 
-def arriving_at(arena: Arena) -> Arriving:
-    return Arriving(Fetch(1, "tcp:there:1", b"o" * 20, SIZE, 4096, node_id=b"t" * 16), arena, None)
+def arriving_at(arena: Arena) -> PartialObject:
+    return PartialObject(Fetch(1, "tcp:there:1", b"o" * 20, SIZE, 4096, node_id=b"t" * 16), arena, None)
 
 
-def test_each_piece_is_sent_on_before_many_more_are_taken(arena: Arena) -> None:
+def test_each_chunk_is_forwarded_promptly(arena: Arena) -> None:
     """However fast they come: else each node of a chain would wait for the whole object."""
     events: list[str] = []
     source: Any = Source(events)
@@ -72,13 +72,13 @@ def test_each_piece_is_sent_on_before_many_more_are_taken(arena: Arena) -> None:
             arriving.end(whole=True)
 
     trio.run(main)
-    assert events.count("out") == len(PIECES)
+    assert events.count("out") == len(CHUNKS)
     behind = [events[:at].count("in") - events[:at].count("out") for at in range(len(events))]
     assert max(behind) <= 2
 
 
 @pytest.mark.parametrize("start", [0, SIZE])
-def test_who_waits_is_let_go_when_it_does_not_come(arena: Arena, start: int) -> None:
+def test_forwarding_fails_with_the_transfer(arena: Arena, start: int) -> None:
     """Also who has all its bytes: they may be those of a damaged file."""
     events: list[str] = []
     source: Any = Source(events)

@@ -23,7 +23,7 @@ from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
 from ftray.gcs.replica import JOURNAL_NAME, Request, SingleReplica
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenError
-from ftray.raylet.gcs_host import Hosting
+from ftray.raylet.gcs_host import GcsHost
 from ftray.session.spec import NodeSpec
 
 CLUSTER = b"c" * 16
@@ -334,7 +334,7 @@ def test_a_single_head_does_not_reuse_a_multi_head_directory(tmp_path: Path) -> 
     made(OneOfSeveral, tmp_path)
     spec = NodeSpec(gcs_dir=str(tmp_path))
     with pytest.raises(GcsError, match="one of several heads.*--heads"):
-        Hosting(spec, None, str(tmp_path), OsFiles(), [], None, None, None)
+        GcsHost(spec, None, str(tmp_path), OsFiles(), [], None, None, None)
     assert not (tmp_path / JOURNAL_NAME).exists()
 
 

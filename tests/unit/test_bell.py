@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ftray.wire.wakeup import PIPE_BYTES, Bell
+from ftray.wire.wakeup import PIPE_BYTES, Wakeup
 
 
 def refused(*_: object) -> int:
@@ -16,42 +16,42 @@ def refused(*_: object) -> int:
 
 
 @pytest.fixture(params=["eventfd", "refused", "missing"])
-def bell(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bell]:
+def wakeup(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wakeup]:
     before = len(os.listdir("/proc/self/fd"))
     if request.param == "refused":
         monkeypatch.setattr(os, "eventfd", refused)
     elif request.param == "missing":
         monkeypatch.delattr(os, "eventfd")
-    made = Bell()
+    made = Wakeup()
     yield made
     made.close()
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def is_readable(bell: Bell) -> bool:
+def is_readable(wakeup: Wakeup) -> bool:
     poll = select.poll()
-    poll.register(bell, select.POLLIN)
+    poll.register(wakeup, select.POLLIN)
     return bool(poll.poll(0))
 
 
-def test_it_is_heard_once_however_often_it_was_rung(bell: Bell) -> None:
-    assert not is_readable(bell)
-    assert not bell.heard()
+def test_repeated_wakeups_coalesce(wakeup: Wakeup) -> None:
+    assert not is_readable(wakeup)
+    assert not wakeup.clear()
     for _ in range(3):
-        bell.ring()
-        bell.ring()
-        assert is_readable(bell)
-        assert bell.heard()
-        assert not is_readable(bell)
-        assert not bell.heard()
+        wakeup.set()
+        wakeup.set()
+        assert is_readable(wakeup)
+        assert wakeup.clear()
+        assert not is_readable(wakeup)
+        assert not wakeup.clear()
 
 
-def test_nobody_waits_to_ring_it(bell: Bell) -> None:
+def test_setting_never_blocks(wakeup: Wakeup) -> None:
     for _ in range(PIPE_BYTES + 10):
-        bell.ring()
-    assert bell.heard()
-    assert not is_readable(bell)
+        wakeup.set()
+    assert wakeup.clear()
+    assert not is_readable(wakeup)
 
 
-def test_its_descriptors_are_not_inherited(bell: Bell) -> None:
-    assert not os.get_inheritable(bell.fileno())
+def test_its_descriptors_are_not_inherited(wakeup: Wakeup) -> None:
+    assert not os.get_inheritable(wakeup.fileno())

@@ -27,7 +27,7 @@ from ftray.cli.tables import amount, size
 from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, ProtocolError
 from ftray.session import folders as session_module
-from ftray.wire.loop import Background
+from ftray.wire.loop import BackgroundLoop
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link
 
@@ -359,7 +359,7 @@ def node(tmp_path: Path) -> Any:
     """A served endpoint: the tool client blocks, so the other side needs a thread of its own."""
     reactor = make_reactor()
     endpoint = reactor.listen(f"unix:{tmp_path}/node", lambda link: Tools())
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     loop.start()
     yield endpoint
     loop.stop()

@@ -14,7 +14,7 @@ import pytest
 import trio
 from wire_hosts import make_reactor
 
-from ftray.wire.loop import Background
+from ftray.wire.loop import BackgroundLoop
 from ftray.wire.reactor import Reactor
 
 
@@ -37,7 +37,7 @@ def descriptors() -> list[str]:
 
 def test_the_thread_serves_timers_and_descriptors_and_leaves_nothing(reactor: Reactor) -> None:
     before = descriptors()
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     loop.start()
     for delay_ms in (0, 1):
         ran = threading.Event()
@@ -66,7 +66,7 @@ def test_the_thread_serves_timers_and_descriptors_and_leaves_nothing(reactor: Re
 
 
 def test_timers_run_while_a_user_thread_reads(reactor: Reactor) -> None:
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     loop.start()
     ran = threading.Event()
     with reactor.reader:
@@ -77,11 +77,9 @@ def test_timers_run_while_a_user_thread_reads(reactor: Reactor) -> None:
     loop.stop()
 
 
-def test_a_system_without_threads_is_told_and_nothing_is_left(
-    reactor: Reactor, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_lack_of_threads_is_raised_and_leaks_nothing(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
     before = descriptors()
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
 
     def refused() -> None:
         raise RuntimeError("can't start new thread")
@@ -94,8 +92,8 @@ def test_a_system_without_threads_is_told_and_nothing_is_left(
     assert descriptors() == before
 
 
-def test_the_thread_takes_errands_whoever_reads(reactor: Reactor) -> None:
-    loop = Background(reactor)
+def test_callbacks_run_while_another_thread_reads(reactor: Reactor) -> None:
+    loop = BackgroundLoop(reactor)
     assert not loop.ask(print)
     loop.start()
     with reactor.reader, reactor.lock:
@@ -108,7 +106,7 @@ def test_the_thread_takes_errands_whoever_reads(reactor: Reactor) -> None:
 
 def test_the_thread_may_stop_itself(reactor: Reactor) -> None:
     before = descriptors()
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     loop.start()
     later(reactor, loop.stop)
     loop._thread.join(10)
@@ -127,7 +125,7 @@ def test_a_cancelled_timer_is_not_waited_for(reactor: Reactor) -> None:
 
 def test_the_loop_runs_trio_and_leaves_signals_to_the_program(reactor: Reactor) -> None:
     handler = signal.getsignal(signal.SIGINT)
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     loop.start()
     tasks: queue.SimpleQueue[object] = queue.SimpleQueue()
     later(reactor, lambda: tasks.put(trio.lowlevel.current_task()))
@@ -143,7 +141,7 @@ def test_a_lack_of_descriptors_is_raised_by_start(reactor: Reactor, monkeypatch:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(select, "epoll", refused)
-    loop = Background(reactor)
+    loop = BackgroundLoop(reactor)
     with pytest.raises(OSError, match="Too many open files"):
         loop.start()
     loop.stop()

@@ -15,10 +15,10 @@ class Node:
     """A node with a client, and what goes out of it."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
+        self.replies: list[Any] = []
         self.passed: list[PrefetchObjects] = []
         self.fetched: list[PrefetchObjects] = []
-        self.client: Any = SimpleNamespace(worker_id=b"w", link=SimpleNamespace(send=self.told.append))
+        self.client: Any = SimpleNamespace(worker_id=b"w", link=SimpleNamespace(send=self.replies.append))
         self.peers: Any = SimpleNamespace(
             dead={}, alive={THERE: "other"}, forward=lambda peer, client, message: self.passed.append(message)
         )
@@ -26,45 +26,45 @@ class Node:
         self.prefetches = Prefetches(HERE, clients, self.peers, lambda client, message: self.fetched.append(message))
 
 
-def test_what_was_not_answered_is_asked_again_and_answered_once() -> None:
+def test_unanswered_requests_are_resent_and_answered_once() -> None:
     node = Node()
     first, second = PrefetchObjects(1, {}, THERE), PrefetchObjects(2, {}, THERE)
-    node.prefetches.wanted(node.client, first)
-    node.prefetches.wanted(node.client, second)
+    node.prefetches.on_request(node.client, first)
+    node.prefetches.on_request(node.client, second)
     assert node.passed == [first, second]
-    node.prefetches.answered(THERE, node.client, ObjectsPrefetched(1))
-    node.prefetches.linked(THERE)
+    node.prefetches.on_reply(THERE, node.client, ObjectsPrefetched(1))
+    node.prefetches.on_connected(THERE)
     assert node.passed == [first, second, second]
     for _ in range(2):
-        node.prefetches.answered(THERE, node.client, ObjectsPrefetched(2))
-    assert node.told == [ObjectsPrefetched(1), ObjectsPrefetched(2)]
+        node.prefetches.on_reply(THERE, node.client, ObjectsPrefetched(2))
+    assert node.replies == [ObjectsPrefetched(1), ObjectsPrefetched(2)]
 
 
-def test_a_dead_node_is_answered_for() -> None:
+def test_requests_to_a_dead_node_fail() -> None:
     node = Node()
-    node.prefetches.wanted(node.client, PrefetchObjects(1, {}, THERE))
-    node.prefetches.node_died(THERE, "no power")
+    node.prefetches.on_request(node.client, PrefetchObjects(1, {}, THERE))
+    node.prefetches.on_node_death(THERE, "no power")
     node.peers.dead[THERE] = "no power"
-    node.prefetches.wanted(node.client, PrefetchObjects(2, {}, THERE))
-    assert node.told == [ObjectsPrefetched(1, gone="no power"), ObjectsPrefetched(2, gone="no power")]
+    node.prefetches.on_request(node.client, PrefetchObjects(2, {}, THERE))
+    assert node.replies == [ObjectsPrefetched(1, gone="no power"), ObjectsPrefetched(2, gone="no power")]
 
 
 def test_a_node_that_is_not_known_yet_is_asked_when_it_is() -> None:
     node = Node()
     other = node.peers.alive.pop(THERE)
     asked = PrefetchObjects(1, {}, THERE)
-    node.prefetches.wanted(node.client, asked)
-    assert not node.passed and not node.told
+    node.prefetches.on_request(node.client, asked)
+    assert not node.passed and not node.replies
     node.peers.alive[THERE] = other
-    node.prefetches.linked(THERE)
+    node.prefetches.on_connected(THERE)
     assert node.passed == [asked]
 
 
 def test_a_dead_client_is_forgotten_and_this_node_fetches_for_itself() -> None:
     node = Node()
-    node.prefetches.wanted(node.client, PrefetchObjects(1, {}, THERE))
-    node.prefetches.client_gone(node.client)
-    node.prefetches.node_died(THERE, "no power")
+    node.prefetches.on_request(node.client, PrefetchObjects(1, {}, THERE))
+    node.prefetches.on_client_gone(node.client)
+    node.prefetches.on_node_death(THERE, "no power")
     own = PrefetchObjects(2, {}, HERE)
-    node.prefetches.wanted(node.client, own)
-    assert node.fetched == [own] and not node.told
+    node.prefetches.on_request(node.client, own)
+    assert node.fetched == [own] and not node.replies

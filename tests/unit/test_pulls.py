@@ -1,4 +1,4 @@
-"""What a node makes of the news that its transfers bring; the bytes themselves are in `test_transfers.py`."""
+"""The pull manager, with scripted transfer events. The data path is tested in `test_transfers.py`."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.partial_object import Fetch
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source
+from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source
 from ftray.store.arena import Arena
 from ftray.store.broadcast import SPREAD_BYTES
 from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject
@@ -32,8 +32,8 @@ SIZE = 4096
 HERE, THERE, THIRD = b"h" * 16, b"t" * 16, b"3" * 16
 
 
-class Moved:
-    """Transfers whose news a test writes."""
+class FakeTransfers:
+    """Records calls; the test reports the events."""
 
     def __init__(self) -> None:
         self.fetches: list[Fetch] = []
@@ -62,12 +62,14 @@ class Node:
         self.arena = Arena.create(16 << 20)
         self.services = Services(self.reactor)
         store = StoreService(self.reactor, self.services, self.arena, HERE, spill)
-        self.store, self.moved = store, Moved()
+        self.store, self.transfers = store, FakeTransfers()
         others = {x: SimpleNamespace(node_id=x, address=f"tcp:{x[:1].decode()}:1", link=None) for x in (THERE, THIRD)}
         self.searches: list[Any] = []
         self.peers = SimpleNamespace(alive=others, dead={}, reachable=others.get)
         copies = SimpleNamespace(find=lambda ids, done: self.searches.append(lambda found: done(found, ())))
-        self.pulls = Pulls(self.reactor, HERE, NodeStatus(), Traces(HERE), self.peers, store, copies, self.moved, print)
+        self.pulls = PullManager(
+            self.reactor, HERE, NodeStatus(), Traces(HERE), self.peers, store, copies, self.transfers, print
+        )
 
     async def turn(self) -> None:
         """Waits until the timers that are due have run."""
@@ -76,18 +78,18 @@ class Node:
         await ran.wait()
 
     def client(self, name: bytes) -> tuple[Client, list[Any]]:
-        told: list[Any] = []
-        return Client(SimpleNamespace(send=told.append), RegisterClient(name, 1, "unix:/x", False)), told  # type: ignore[arg-type]
+        replies: list[Any] = []
+        return Client(SimpleNamespace(send=replies.append), RegisterClient(name, 1, "unix:/x", False)), replies  # type: ignore[arg-type]
 
     async def want(self, client: Client) -> None:
         place = Whereabouts(THERE, SIZE, b"owner", THERE)
         self.pulls.pin(client, PinObjects(1, (OBJECT,), {0: place}))
         await self.turn()
 
-    def hear(self, *events: Any) -> None:
+    def report(self, *events: Any) -> None:
         for event in events:
             with self.services.locked():
-                self.moved.on_event(event)
+                self.transfers.on_event(event)
 
 
 @pytest.fixture
@@ -115,96 +117,96 @@ def in_node(test: Any) -> Any:
 
 
 @in_node
-async def test_who_wants_what_was_just_given_up_gets_it(node: Node) -> None:
+async def test_a_cancelled_pull_restarts_for_a_new_client(node: Node) -> None:
     first, _ = node.client(b"first")
-    second, told = node.client(b"second")
+    second, replies = node.client(b"second")
     await node.want(first)
-    (begun,) = node.moved.fetches
-    node.pulls.client_gone(first)
-    assert node.moved.cancelled == [begun.number]
+    (begun,) = node.transfers.fetches
+    node.pulls.on_client_gone(first)
+    assert node.transfers.cancelled == [begun.number]
     await node.want(second)  # while the task still ends the fetch
-    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
-    assert told == [] and len(node.moved.fetches) == 2
-    node.hear(Fetched(node.moved.fetches[1].number))
-    (answer,) = told
+    node.report(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
+    assert replies == [] and len(node.transfers.fetches) == 2
+    node.report(Fetched(node.transfers.fetches[1].number))
+    (answer,) = replies
     assert isinstance(answer, ObjectsPinned) and answer.places[0][1] == SIZE and not answer.lost
 
 
 @in_node
 async def test_a_dead_node_is_the_reason_that_is_given(node: Node) -> None:
-    client, told = node.client(b"client")
+    client, replies = node.client(b"client")
     await node.want(client)
-    (begun,) = node.moved.fetches
+    (begun,) = node.transfers.fetches
     del node.peers.alive[THERE]
     node.peers.dead[THERE] = "its node is dead: no power"
-    node.hear(Fetched(begun.number, error="its node is dead"))
-    (answer,) = told
+    node.report(Fetched(begun.number, error="its node is dead"))
+    (answer,) = replies
     assert answer.lost == {0: "its node is dead: no power"}
 
 
 # --- objects that go to many nodes ------------------------------------------------------------------------------------
 
 
-def asked(number: int, node_id: bytes, origin: bytes = b"", near: bool = False) -> Asked:
-    return Asked(number, OBJECT, node_id, near, origin)
+def asked(number: int, node_id: bytes, origin: bytes = b"", near: bool = False) -> Requested:
+    return Requested(number, OBJECT, node_id, near, origin)
 
 
 @in_node
-async def test_one_machine_is_sent_to_and_the_next_to_the_one_before_it(node: Node) -> None:
+async def test_later_requesters_are_redirected_to_earlier_ones(node: Node) -> None:
     client, _ = node.client(b"client")
     node.store.create(client, CreateObject(1, OBJECT, SPREAD_BYTES, b"owner"))
     node.store.seal(client, SealObject(OBJECT))
-    node.hear(asked(1, THERE), asked(2, THIRD), asked(3, THIRD, near=True))
-    first, second, third = node.moved.sent
+    node.report(asked(1, THERE), asked(2, THIRD), asked(3, THIRD, near=True))
+    first, second, third = node.transfers.sent
     assert isinstance(first, Source) and first.place == 1
-    assert second == Elsewhere(SPREAD_BYTES, THERE, 2)
+    assert second == Redirect(SPREAD_BYTES, THERE, 2)
     assert isinstance(third, Source), "a neighbour copies it from here"
-    node.hear(Sent(1), asked(4, THIRD))
-    assert isinstance(node.moved.sent[3], Source), "nobody else is served"
+    node.report(Sent(1), asked(4, THIRD))
+    assert isinstance(node.transfers.sent[3], Source), "nobody else is served"
 
 
 @in_node
-async def test_what_is_on_its_way_is_sent_on_and_stays_until_that_is_done(node: Node) -> None:
+async def test_a_partial_object_is_held_until_it_has_been_forwarded(node: Node) -> None:
     client, _ = node.client(b"client")
-    node.hear(asked(1, THIRD, origin=THERE))
+    node.report(asked(1, THIRD, origin=THERE))
     await node.want(client)
-    (begun,) = node.moved.fetches
-    node.hear(asked(2, THIRD, origin=THERE), asked(3, THIRD, origin=THERE), Sent(3))
-    assert node.moved.sent == [None, Incoming(begun.number), Incoming(begun.number)]
-    node.hear(Fetched(begun.number))
-    node.pulls.client_gone(client)
-    node.store.client_gone(client)
+    (begun,) = node.transfers.fetches
+    node.report(asked(2, THIRD, origin=THERE), asked(3, THIRD, origin=THERE), Sent(3))
+    assert node.transfers.sent == [None, Incoming(begun.number), Incoming(begun.number)]
+    node.report(Fetched(begun.number))
+    node.pulls.on_client_gone(client)
+    node.store.on_client_gone(client)
     assert node.pulls._holds == {OBJECT: 1}
-    node.hear(Sent(2))
+    node.report(Sent(2))
     assert not node.pulls._holds and not node.pulls._arriving
 
 
 @in_node
-async def test_what_has_come_is_kept_when_another_node_has_the_rest(node: Node) -> None:
-    client, told = node.client(b"client")
+async def test_a_pull_resumes_from_another_copy(node: Node) -> None:
+    client, replies = node.client(b"client")
     await node.want(client)
-    (begun,) = node.moved.fetches
+    (begun,) = node.transfers.fetches
     lost = Fetched(begun.number, error="the connection was closed", kept=True)
-    node.hear(lost)
+    node.report(lost)
     node.searches.pop()({OBJECT: Copy(THIRD, None)})
-    assert node.moved.fetches[1] == begun._replace(address="tcp:3:1", node_id=THIRD)
-    node.hear(lost)
+    assert node.transfers.fetches[1] == begun._replace(address="tcp:3:1", node_id=THIRD)
+    node.report(lost)
     node.searches.pop()({})
-    assert node.moved.cancelled == [begun.number] and not told
-    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
-    assert node.moved.fetches[2].number != begun.number, "it begins anew"
+    assert node.transfers.cancelled == [begun.number] and not replies
+    node.report(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
+    assert node.transfers.fetches[2].number != begun.number, "it begins anew"
 
 
 @in_node
-async def test_a_search_for_what_nobody_wants_any_more_ends_in_nothing(node: Node) -> None:
+async def test_a_cancelled_pull_ignores_its_search_result(node: Node) -> None:
     client, _ = node.client(b"client")
     await node.want(client)
-    (begun,) = node.moved.fetches
-    node.hear(Fetched(begun.number, error="the connection was closed", kept=True))
-    node.pulls.client_gone(client)
-    node.hear(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
+    (begun,) = node.transfers.fetches
+    node.report(Fetched(begun.number, error="the connection was closed", kept=True))
+    node.pulls.on_client_gone(client)
+    node.report(Fetched(begun.number, error="the fetch was cancelled", cancelled=True))
     node.searches.pop()({OBJECT: Copy(THIRD, None)})
-    assert node.moved.fetches == [begun] and not node.pulls._fetching
+    assert node.transfers.fetches == [begun] and not node.pulls._fetching
 
 
 async def fetch_all(node, client, sizes):
@@ -213,33 +215,33 @@ async def fetch_all(node, client, sizes):
     node.pulls.pin(client, PinObjects(1, tuple(sizes), places))
     await node.turn()
     while node.pulls.usage()["fetching"]:
-        if node.moved.fetches:
-            fetch = node.moved.fetches.pop(0)
+        if node.transfers.fetches:
+            fetch = node.transfers.fetches.pop(0)
             if fetch.path:
                 Path(fetch.path).parent.mkdir(exist_ok=True)
                 Path(fetch.path).touch()
-            node.hear(Fetched(fetch.number))
+            node.report(Fetched(fetch.number))
         else:
-            await node.services.wait_until(lambda: node.moved.fetches)
+            await node.services.wait_until(lambda: node.transfers.fetches)
 
 
 @pytest.mark.parametrize("megabytes", [(6, 6, 6, 6), (40,), (40, 6, 40)])
 @in_node
 async def test_objects_that_exceed_the_store_are_all_readable(node, megabytes):
-    client, told = node.client(b"reader")
+    client, replies = node.client(b"reader")
     await fetch_all(node, client, {bytes([number]) * 20: size << 20 for number, size in enumerate(megabytes)})
-    assert [size >> 20 for _, size in told[-1].places] == list(megabytes)
+    assert [size >> 20 for _, size in replies[-1].places] == list(megabytes)
 
 
 @in_node
 async def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node):
     first, _ = node.client(b"first")
     await fetch_all(node, first, {OBJECT: 10 << 20})
-    node.store.client_gone(first)
-    second, told = node.client(b"second")
+    node.store.on_client_gone(first)
+    second, replies = node.client(b"second")
     await fetch_all(node, second, {OBJECT: 10 << 20, b"p" * 20: 10 << 20})
-    assert [size >> 20 for _, size in told[-1].places] == [10, 10]
-    node.store.client_gone(second)
+    assert [size >> 20 for _, size in replies[-1].places] == [10, 10]
+    node.store.on_client_gone(second)
     assert not any(row["pins"] for row in node.store.rows())
 
 
@@ -247,14 +249,14 @@ async def test_a_copy_is_not_evicted_for_another_object_of_the_same_request(node
 async def test_a_copy_in_a_file_is_not_deleted_while_its_reader_waits_for_free_space(node):
     holder, _ = node.client(b"holder")
     await fetch_all(node, holder, {OBJECT: 10 << 20})
-    reader, told = node.client(b"reader")
+    reader, replies = node.client(b"reader")
     place = Whereabouts(THERE, 10 << 20, b"owner", THERE)
     node.pulls.pin(reader, PinObjects(1, (b"p" * 20,), {0: place}))
-    while not node.moved.fetches:  # no space is freed, so it is fetched into a file
-        await node.services.wait_until(lambda: node.moved.fetches)
-    node.store.client_gone(holder)
+    while not node.transfers.fetches:  # no space is freed, so it is fetched into a file
+        await node.services.wait_until(lambda: node.transfers.fetches)
+    node.store.on_client_gone(holder)
     node.store.create(holder, CreateObject(2, b"q" * 20, 10 << 20, b"holder"))
     node.store.seal(holder, SealObject(b"q" * 20))
     node.store.release(holder, ReleaseObjects((b"q" * 20,)))  # this one can be spilled, which takes time
-    node.hear(Fetched(node.moved.fetches[0].number))
-    assert list(told[-1].files) == [0]
+    node.report(Fetched(node.transfers.fetches[0].number))
+    assert list(replies[-1].files) == [0]

@@ -1,4 +1,4 @@
-"""The template process: forks, kills, reaps, leaves nothing. Real processes, forked from an executed template."""
+"""The fork server: forks, kills, reaps, leaves nothing. Real processes, forked from an executed one."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ import msgspec
 import pytest
 from raylet_worker import Order
 
-from ftray.raylet.workers.fork_client import TemplateSpec, spawn_template
+from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_exec
 from ftray.raylet.workers.fork_server import (
     BEGIN_MS,
     End,
     Fork,
     Forked,
     ForkFailed,
+    ForkServer,
     Kill,
     Reaped,
     Report,
-    Template,
     decode_report,
     encode,
 )
@@ -39,8 +39,8 @@ class Harness:
 
     def __init__(self, log: Path) -> None:
         self.arena_fd = os.memfd_create("arena", os.MFD_CLOEXEC)
-        spec = TemplateSpec(self.arena_fd, str(log), "raylet_worker:obey", "raylet_worker:Order")
-        self.process = spawn_template(spec)
+        spec = ForkServerSpec(self.arena_fd, str(log), "raylet_worker:obey", "raylet_worker:Order")
+        self.process = start_by_exec(spec)
         self.process.sock.settimeout(20)
         self.log = log
 
@@ -140,7 +140,7 @@ assert os.listdir("/proc/self/fd") == ["0", "1", "2", "3", "50"], os.listdir("/p
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 
 
-def test_how_workers_end_is_told(harness: Harness) -> None:
+def test_exit_statuses_are_reported(harness: Harness) -> None:
     for name, what, argument, status in (
         (b"a", "exit", 0, 0),
         (b"b", "signal", signal.SIGSEGV, -signal.SIGSEGV),
@@ -176,7 +176,7 @@ def test_what_a_worker_leaves_behind_is_killed_and_reaped(harness: Harness) -> N
     wait_gone(int(text))
 
 
-def test_who_is_to_end_in_order_has_time_if_it_begins(harness: Harness) -> None:
+def test_a_graceful_exit_gets_time_once_it_has_begun(harness: Harness) -> None:
     """One ends at once, one takes longer than it may take to begin, and one does not begin at all."""
     pids = {}
     fds = []
@@ -199,7 +199,7 @@ def test_who_is_to_end_in_order_has_time_if_it_begins(harness: Harness) -> None:
     read_all(*fds)
 
 
-def test_a_kill_of_nobody_does_nothing(harness: Harness) -> None:
+def test_killing_an_unknown_worker_does_nothing(harness: Harness) -> None:
     harness.kill(b"nobody")
     fds = harness.fork(b"w1", "exit")
     assert isinstance(harness.report(), Forked)
@@ -207,7 +207,7 @@ def test_a_kill_of_nobody_does_nothing(harness: Harness) -> None:
     read_all(*fds)
 
 
-def test_workers_end_with_the_template(harness: Harness) -> None:
+def test_workers_exit_with_the_fork_server(harness: Harness) -> None:
     fds = [*harness.fork(b"w1", "sleep"), *harness.fork(b"w2", "family", -1)]
     pids = []
     for _ in range(2):
@@ -221,7 +221,7 @@ def test_workers_end_with_the_template(harness: Harness) -> None:
     read_all(*fds)
 
 
-def test_workers_end_when_the_template_is_killed(harness: Harness) -> None:
+def test_workers_exit_when_the_fork_server_is_killed(harness: Harness) -> None:
     fds = harness.fork(b"w1", "sleep")
     forked = harness.report()
     assert isinstance(forked, Forked)
@@ -232,7 +232,7 @@ def test_workers_end_when_the_template_is_killed(harness: Harness) -> None:
 
 def test_a_fork_that_fails_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    template = Template(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
+    template = ForkServer(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
 
     def no_fork() -> int:
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -250,7 +250,7 @@ def test_a_fork_that_fails_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_a_worker_that_is_killed_before_it_is_forked(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    template = Template(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
+    template = ForkServer(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
     read_end, write_end = os.pipe()
     socket.send_fds(ours, [encode(Fork(b"w1", b""))], [write_end])
     os.close(write_end)

@@ -50,7 +50,7 @@ def data() -> memoryview:
 
 
 @pytest.mark.parametrize("size", [1, 4096, CHUNK_BYTES, SIZE])
-def test_what_is_written_comes_back(tmp_path: Path, data: memoryview, size: int) -> None:
+def test_a_file_is_read_back_unchanged(tmp_path: Path, data: memoryview, size: int) -> None:
     path = str(tmp_path / "new" / "1")
     checksum = write_file(path, [data[:size]], never)
     back = bytearray(size)
@@ -63,7 +63,7 @@ def test_what_is_written_comes_back(tmp_path: Path, data: memoryview, size: int)
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL])
-def test_a_file_system_that_reserves_no_room_takes_files(
+def test_files_are_written_without_fallocate(
     tmp_path: Path, data: memoryview, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     def refused(fd: int, offset: int, size: int) -> None:
@@ -111,7 +111,7 @@ def test_a_file_in_the_place_of_another_is_found(tmp_path: Path, data: memoryvie
         read_file(str(tmp_path / "1"), first, memoryview(bytearray(SIZE)))
 
 
-def test_what_may_pass_is_not_called_damage(tmp_path: Path, data: memoryview, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transient_error_is_not_damage(tmp_path: Path, data: memoryview, monkeypatch: pytest.MonkeyPatch) -> None:
     checksum = write_file(str(tmp_path / "1"), [data], never)
 
     def no_descriptors(*args: Any) -> int:
@@ -122,7 +122,7 @@ def test_what_may_pass_is_not_called_damage(tmp_path: Path, data: memoryview, mo
         read_file(str(tmp_path / "1"), checksum, memoryview(bytearray(SIZE)))
 
 
-def test_a_file_that_cannot_be_whole_is_not_there(tmp_path: Path, data: memoryview) -> None:
+def test_an_incomplete_file_is_removed(tmp_path: Path, data: memoryview) -> None:
     with pytest.raises(SpillStoppedError):
         write_file(str(tmp_path / "1"), [data], lambda: True)
     # A limit on the size of files is met where a full disk would be.
@@ -179,7 +179,7 @@ def test_bytes_go_to_the_disk_and_back(files: SpillFiles, arena: Arena, data: me
     assert "has the checksum" in damaged.error
 
 
-def test_a_full_disk_and_other_failures_are_told(
+def test_a_full_disk_and_other_failures_are_reported(
     files: SpillFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = [OSError(errno.ENOSPC, "No space left on device"), PermissionError(errno.EACCES, "no"), ValueError("odd")]
@@ -222,7 +222,7 @@ def test_a_write_that_hangs_delays_neither_reads_nor_removals(
     assert [each.job.number for each in done(files)] == [3]
 
 
-def test_without_a_thread_it_is_said_and_tried_again(
+def test_without_a_thread_jobs_fail_and_removals_wait(
     files: SpillFiles, arena: Arena, data: memoryview, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_thread(*args: Any) -> None:
@@ -250,7 +250,7 @@ def test_without_a_thread_it_is_said_and_tried_again(
     assert sorted(os.listdir(os.path.dirname(files.path(0)))) == ["1", "3"]
 
 
-def test_the_end_comes_in_the_middle_of_a_write(files: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stop_interrupts_a_write(files: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     writing, real = threading.Event(), write_file
 
     def write(path: str, view: memoryview, is_stopped: Any) -> int:

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.raylet.objects.chunk_protocol import PIECE_BYTES
+from ftray.raylet.objects.chunk_protocol import CHUNK_BYTES
 from ftray.store.broadcast import Arrival, Takers
 
 SIZE = 100_000_000
@@ -108,7 +108,7 @@ class Network:
         if there == start:
             self.waiting.setdefault(source, []).append(lambda: self.send(source, name, number, start))
             return
-        length = min(PIECE_BYTES, there - start)
+        length = min(CHUNK_BYTES, there - start)
         ways = (source, True), (name, False)
         sent_ms = max(self.now_ms, *(self.free_ms.get(way, 0.0) for way in ways)) + length / BYTES_PER_MS
         self.free_ms.update(dict.fromkeys(ways, sent_ms))
@@ -159,4 +159,4 @@ def test_a_death_costs_only_the_missing_bytes(number: int, died_ms: float) -> No
     network = Network([0.0] * 16)
     network.at(died_ms, lambda: network.kill(b"node%d" % number))
     assert network.run() <= 1.2 * ALONE_MS
-    assert network.lost_bytes <= 4 * PIECE_BYTES
+    assert network.lost_bytes <= 4 * CHUNK_BYTES

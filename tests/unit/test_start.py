@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-DEAR = {"asyncio", "difflib", "zipfile"}
+SLOW = {"asyncio", "difflib", "zipfile"}
 """Modules of which each takes milliseconds, and that hardly any program needs before its first result."""
 LATER = {"msgspec", "shutil", "ssl", "trio", "typing", "urllib.parse"}
 """The program imports these while the node starts."""
@@ -16,13 +16,13 @@ LATER = {"msgspec", "shutil", "ssl", "trio", "typing", "urllib.parse"}
 @pytest.mark.parametrize(
     ("process", "modules", "absent"),
     [
-        ("the program, until the node's interpreter runs", "ftray.api.lifecycle", DEAR | LATER),
-        ("the program", "ftray.api.joining, ftray.api.objects, ftray.api.remote_function", DEAR),
-        ("a worker", "ftray.worker.main", DEAR),
-        ("the node, until it forks the template", "ftray.raylet.main, ftray.raylet.node", DEAR),
+        ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | LATER),
+        ("the program", "ftray.api.joining, ftray.api.objects, ftray.api.remote_function", SLOW),
+        ("a worker", "ftray.worker.main", SLOW),
+        ("the node, until it forks the fork server", "ftray.raylet.main, ftray.raylet.node", SLOW),
     ],
 )
-def test_nothing_dear_is_imported(process: str, modules: str, absent: set[str]) -> None:
+def test_no_slow_module_is_imported(process: str, modules: str, absent: set[str]) -> None:
     code = f"import sys; before = set(sys.modules); import {modules}; print(*(set(sys.modules) - before))"
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
     assert not absent.intersection(done.stdout.split()), process

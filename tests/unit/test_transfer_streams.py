@@ -23,7 +23,7 @@ def test_a_sender_waits_for_as_long_as_its_data_is_acknowledged() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trickle)
             with pytest.raises(OSError, match="nothing arrived"):
-                await Stream(sender).take(1)
+                await Stream(sender).receive_exactly(1)
             assert trio.current_time() > 3 * SILENCE_S
 
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:

@@ -21,9 +21,9 @@ from xxhash import xxh3_64_intdigest
 from ftray import system
 from ftray.config import Config
 from ftray.raylet.objects import transfers
-from ftray.raylet.objects.chunk_protocol import ANSWER, ELSEWHERE, PIECE, PRESENT, QUESTION, RECEIVED
+from ftray.raylet.objects.chunk_protocol import ANSWER, CHUNK, ELSEWHERE, PRESENT, RECEIVED, REQUEST
 from ftray.raylet.objects.partial_object import Fetch
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source, Transfers
+from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, Place
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
@@ -101,13 +101,13 @@ def bytes_of(number: int, size: int = SIZE) -> bytes:
     return bytes([number % 251 + 1]) * size
 
 
-def test_room_is_used_anew_only_when_the_other_end_has_all(here: Node, there: Node) -> None:
+def test_sent_is_reported_only_when_the_receiver_has_all_data(here: Node, there: Node) -> None:
     """The kernel sends from where the bytes lie, and may do so late."""
     for number in range(60):
         there.arena.write_view(0, SIZE)[:] = bytes_of(number)
         here.fetch(there)
         asked = there.next()
-        assert isinstance(asked, Asked) and asked.object_id == OBJECT and asked.node_id == here.transfers._node_id
+        assert isinstance(asked, Requested) and asked.object_id == OBJECT and asked.node_id == here.transfers._node_id
         there.transfers.send(asked.number, Source(SIZE))
         assert there.next() == Sent(asked.number)
         there.arena.write_view(0, SIZE)[:] = bytes(SIZE)
@@ -139,14 +139,14 @@ def test_neighbours_copy_from_memory_to_memory(here: Node) -> None:
         assert here.next() == Fetched(number + 1)
         assert here.arena.write_view(100 * number, SIZE) == bytes_of(number)
     assert here.transfers._neighbours
-    here.transfers.node_died(near.address)
+    here.transfers.abandon_node(near.address)
     here.fetch(near)
     near.transfers.send(near.next().number, None)
     assert "no copy" in here.next().error and not here.transfers._neighbours
     near.close()
 
 
-def test_a_neighbour_whose_memory_is_not_to_be_had_sends(here: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_neighbour_with_inaccessible_memory_uses_the_socket(here: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is in another container, say."""
     near = Node(host="127.0.0.1")
     real = transfers.place_in
@@ -204,7 +204,7 @@ def test_an_unreadable_file_is_reported_as_damaged(here: Node, there: Node, tmp_
     assert here.next().error
 
 
-def test_what_is_not_there_is_said_and_costs_no_connection(here: Node, there: Node) -> None:
+def test_an_absent_object_is_reported_and_keeps_the_connection(here: Node, there: Node) -> None:
     for _ in range(3):
         here.fetch(there)
         there.transfers.send(there.next().number, None)
@@ -237,7 +237,7 @@ def test_a_damaged_file_is_no_copy(here: Node, there: Node, tmp_path: Path) -> N
     assert "damaged" in news.error
 
 
-def test_a_fetch_that_nobody_wants_ends(here: Node, there: Node) -> None:
+def test_a_cancelled_fetch_ends(here: Node, there: Node) -> None:
     here.fetch(there)
     asked = there.next()
     here.transfers.cancel(1)
@@ -251,11 +251,11 @@ def test_connections_to_a_dead_node_are_closed(here: Node, there: Node) -> None:
     there.transfers.send(there.next().number, None)
     assert "no copy" in here.next().error
     (kept,) = here.transfers._idle[there.address]
-    here.transfers.node_died(there.address)
+    here.transfers.abandon_node(there.address)
     assert kept.sock.fileno() == -1 and there.address not in here.transfers._idle
 
 
-def test_a_fetch_that_is_given_up_before_it_has_begun_ends_once(here: Node, there: Node) -> None:
+def test_a_fetch_cancelled_before_it_starts_ends_once(here: Node, there: Node) -> None:
     real, here.numbers = here.transfers.component, 1
     here.loop.call(
         lambda: (real.fetch(Fetch(1, there.address, OBJECT, SIZE, 0, node_id=there.node_id)), real.cancel(1))
@@ -266,9 +266,9 @@ def test_a_fetch_that_is_given_up_before_it_has_begun_ends_once(here: Node, ther
     assert here.next().number == 2
 
 
-def piece(data: bytes, length: int | None = None, checksum: int | None = None) -> bytes:
+def chunk(data: bytes, length: int | None = None, checksum: int | None = None) -> bytes:
     return (
-        PIECE.pack(len(data) if length is None else length, xxh3_64_intdigest(data) if checksum is None else checksum)
+        CHUNK.pack(len(data) if length is None else length, xxh3_64_intdigest(data) if checksum is None else checksum)
         + data
     )
 
@@ -278,18 +278,18 @@ def piece(data: bytes, length: int | None = None, checksum: int | None = None) -
     [
         (b"", "closed"),
         (ANSWER.pack(PRESENT, 99, 0), "99 bytes instead of 10"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"12345")[:-1], "closed"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"1234567890a"), "a chunk of 11 bytes where 10 are missing"),
+        (ANSWER.pack(PRESENT, 10, 0) + chunk(b"12345")[:-1], "closed"),
+        (ANSWER.pack(PRESENT, 10, 0) + chunk(b"1234567890a"), "a chunk of 11 bytes where 10 are missing"),
         (ANSWER.pack(ELSEWHERE, 10, 1) + bytes(16), "it was redirected to a node that it had already tried"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"", 0), "a chunk of 0 bytes"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, 1 << 31), "a chunk of 2,147,483,648 bytes where 10"),
-        (ANSWER.pack(PRESENT, 10, 0) + piece(b"x" * 10, checksum=5), "damaged"),
+        (ANSWER.pack(PRESENT, 10, 0) + chunk(b"", 0), "a chunk of 0 bytes"),
+        (ANSWER.pack(PRESENT, 10, 0) + chunk(b"x" * 10, 1 << 31), "a chunk of 2,147,483,648 bytes where 10"),
+        (ANSWER.pack(PRESENT, 10, 0) + chunk(b"x" * 10, checksum=5), "damaged"),
     ],
 )
-def test_a_peer_that_sends_nonsense_is_given_up(here: Node, answer: bytes, said: str) -> None:
+def test_a_malformed_reply_fails_the_fetch(here: Node, answer: bytes, said: str) -> None:
     def talk(sock: socket.socket) -> None:
         with sock, contextlib.suppress(OSError):
-            sock.recv(16 + QUESTION.size, socket.MSG_WAITALL)  # who asks, and for what
+            sock.recv(16 + REQUEST.size, socket.MSG_WAITALL)  # who asks, and for what
             sock.sendall(answer)
             sock.shutdown(socket.SHUT_WR)
             sock.recv(1)
@@ -305,7 +305,7 @@ def test_a_peer_that_sends_nonsense_is_given_up(here: Node, answer: bytes, said:
 # --- sources that are lost, and others that have a part ---------------------------------------------------------------
 
 
-class Teller:
+class ScriptedSource:
     """A node that has all of an object, and says as much of it as the test wants, on one connection after another."""
 
     def __init__(self, value: bytes) -> None:
@@ -315,7 +315,7 @@ class Teller:
 
     def talk(self, sock: socket.socket) -> None:
         sock.recv(16, socket.MSG_WAITALL)
-        self.asked.put((sock, QUESTION.unpack(sock.recv(QUESTION.size, socket.MSG_WAITALL))))
+        self.asked.put((sock, REQUEST.unpack(sock.recv(REQUEST.size, socket.MSG_WAITALL))))
 
     def answer(self) -> tuple[socket.socket, int]:
         """The next connection, and from where on it wants the object."""
@@ -327,14 +327,14 @@ class Teller:
 
     def send_rest(self, sock: socket.socket, start: int) -> None:
         for at in range(start, SIZE, HALF):
-            sock.sendall(piece(self.value[at : at + HALF]))
+            sock.sendall(chunk(self.value[at : at + HALF]))
         sock.sendall(b"\1")
         assert sock.recv(1) == RECEIVED
 
 
 @pytest.fixture
-def teller() -> Iterator[Teller]:
-    made = Teller(os.urandom(SIZE))
+def scripted() -> Iterator[ScriptedSource]:
+    made = ScriptedSource(os.urandom(SIZE))
     yield made
     made.node.close()
 
@@ -343,53 +343,53 @@ HALF = 1_000_000
 
 
 @pytest.mark.parametrize("into_file", [False, True])
-def test_a_broken_connection_costs_what_had_not_come(
-    here: Node, teller: Teller, tmp_path: Path, into_file: bool
+def test_a_fetch_resumes_after_a_broken_connection(
+    here: Node, scripted: ScriptedSource, tmp_path: Path, into_file: bool
 ) -> None:
     path = tmp_path / "new"
-    here.fetch(teller.node, offset=4096, path=str(path) if into_file else "")
-    sock, start = teller.answer()
+    here.fetch(scripted.node, offset=4096, path=str(path) if into_file else "")
+    sock, start = scripted.answer()
     assert start == 0
     with sock:
-        sock.sendall(piece(teller.value[:HALF]) + piece(teller.value[HALF : 2 * HALF])[:99])
-    sock, start = teller.answer()
+        sock.sendall(chunk(scripted.value[:HALF]) + chunk(scripted.value[HALF : 2 * HALF])[:99])
+    sock, start = scripted.answer()
     assert start == HALF
     with sock:
-        teller.send_rest(sock, start)
-    assert here.next() == Fetched(1, zlib.crc32(teller.value) if into_file else 0)
-    assert (path.read_bytes() if into_file else here.arena.write_view(4096, SIZE)) == teller.value
+        scripted.send_rest(sock, start)
+    assert here.next() == Fetched(1, zlib.crc32(scripted.value) if into_file else 0)
+    assert (path.read_bytes() if into_file else here.arena.write_view(4096, SIZE)) == scripted.value
 
 
 @pytest.mark.parametrize("same", [True, False])
 def test_another_node_has_the_rest_if_it_has_the_same_value(
-    here: Node, there: Node, teller: Teller, same: bool
+    here: Node, there: Node, scripted: ScriptedSource, same: bool
 ) -> None:
-    here.fetch(teller.node)
+    here.fetch(scripted.node)
     for _ in range(2):
-        sock, start = teller.answer()
+        sock, start = scripted.answer()
         with sock:
             if not start:
-                sock.sendall(piece(teller.value[:HALF]))
+                sock.sendall(chunk(scripted.value[:HALF]))
     lost = here.next()
     assert lost.kept and "closed" in lost.error
-    there.arena.write_view(0, SIZE)[:] = teller.value if same else bytes(SIZE)
+    there.arena.write_view(0, SIZE)[:] = scripted.value if same else bytes(SIZE)
     here.transfers.fetch(Fetch(1, there.address, OBJECT, SIZE, 0, node_id=there.node_id))
     there.transfers.send(there.next().number, Source(SIZE))
     assert there.next() == Sent(1)
     news = here.next()
     if same:
-        assert news == Fetched(1) and here.arena.write_view(0, SIZE) == teller.value
+        assert news == Fetched(1) and here.arena.write_view(0, SIZE) == scripted.value
     else:
         assert news.cancelled and "another value" in news.error
 
 
-def test_what_was_kept_and_given_up_is_not_written_to_any_more(here: Node, there: Node, teller: Teller) -> None:
-    here.fetch(teller.node)
+def test_a_paused_fetch_does_not_resume_after_cancellation(here: Node, there: Node, scripted: ScriptedSource) -> None:
+    here.fetch(scripted.node)
     for _ in range(2):
-        sock, start = teller.answer()
+        sock, start = scripted.answer()
         with sock:
             if not start:
-                sock.sendall(piece(teller.value[:HALF]))
+                sock.sendall(chunk(scripted.value[:HALF]))
     assert here.next().kept
     here.transfers.cancel(1)
     here.transfers.fetch(Fetch(1, there.address, OBJECT, SIZE, 0, node_id=there.node_id))
@@ -399,24 +399,24 @@ def test_what_was_kept_and_given_up_is_not_written_to_any_more(here: Node, there
 
 
 @pytest.mark.parametrize("comes", [True, False])
-def test_what_is_on_its_way_is_sent_on(here: Node, there: Node, teller: Teller, comes: bool) -> None:
+def test_a_partial_object_is_forwarded(here: Node, there: Node, scripted: ScriptedSource, comes: bool) -> None:
     """`there` has a part, and `here` is sent to it; then the rest comes, or never does."""
-    there.fetch(teller.node)
-    sock, _ = teller.answer()
-    sock.sendall(piece(teller.value[:HALF]))
+    there.fetch(scripted.node)
+    sock, _ = scripted.answer()
+    sock.sendall(chunk(scripted.value[:HALF]))
     origin = Node()
     here.transfers.component.address_of = {there.node_id: there.address}.get
     here.fetch(origin)
-    origin.transfers.send(origin.next().number, Elsewhere(SIZE, there.node_id, 2))
+    origin.transfers.send(origin.next().number, Redirect(SIZE, there.node_id, 2))
     asked = there.next()
     assert asked.origin == origin.node_id
     there.transfers.send(asked.number, Incoming(1))
     if comes:
         with sock:
-            teller.send_rest(sock, HALF)
+            scripted.send_rest(sock, HALF)
         assert {there.next(), there.next()} == {Fetched(1), Sent(asked.number)}
         assert here.next() == Fetched(1)
-        assert here.arena.write_view(0, SIZE) == teller.value
+        assert here.arena.write_view(0, SIZE) == scripted.value
     else:
         there.transfers.cancel(1)
         assert {type(news) for news in (there.next(), there.next())} == {Fetched, Sent}
@@ -428,15 +428,15 @@ def test_what_is_on_its_way_is_sent_on(here: Node, there: Node, teller: Teller, 
     origin.close()
 
 
-def test_a_dead_node_is_not_waited_for(here: Node, teller: Teller) -> None:
+def test_a_dead_node_is_not_waited_for(here: Node, scripted: ScriptedSource) -> None:
     """Its machine has lost its power, and nobody has closed the connection."""
-    here.fetch(teller.node)
-    with teller.answer()[0]:
-        here.transfers.node_died(teller.node.address)
+    here.fetch(scripted.node)
+    with scripted.answer()[0]:
+        here.transfers.abandon_node(scripted.node.address)
         assert here.next().error == "its node is dead"
 
 
-def test_nobody_there(here: Node, there: Node) -> None:
+def test_a_refused_connection_fails_the_fetch(here: Node, there: Node) -> None:
     there.listener.shutdown(socket.SHUT_RDWR)
     here.fetch(there)
     assert "refused" in here.next().error.lower()
@@ -458,7 +458,7 @@ def test_a_file_is_sent_without_a_thread_to_read_it(
     assert here.arena.write_view(0, SIZE) == bytes_of(5)
 
 
-def test_a_mistake_of_ours_costs_one_object(here: Node, there: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_fails_only_one_fetch(here: Node, there: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(*args: Any) -> None:
         raise ValueError("odd")
 

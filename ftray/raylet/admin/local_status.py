@@ -13,7 +13,7 @@ from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.bundles import BundleToken
@@ -21,8 +21,9 @@ from ftray.scheduling.bundles import BundleToken
 
 class LocalStatus:
     def __init__(
-        self, info: NodeInfo, gcs: GcsClient, clients: Clients, processes: Processes, store: StoreService, pulls: Pulls,
-        leases: Leases, actors: Actors, groups: PlacementGroups, demand: ClusterDemand, supervisor: WorkerSupervisor,
+        self, info: NodeInfo, gcs: GcsClient, clients: Clients, processes: Processes, store: StoreService,
+        pulls: PullManager, leases: Leases, actors: Actors, groups: PlacementGroups, demand: ClusterDemand,
+        supervisor: WorkerSupervisor,
     ) -> None:  # fmt: skip
         self._info, self._gcs, self._clients, self._processes = info, gcs, clients, processes
         self._store, self._pulls, self._leases, self._actors = store, pulls, leases, actors

@@ -19,7 +19,7 @@ from ftray.raylet.base.events import Event
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.drain.draining import DrainProgress
 from ftray.raylet.drain.successors import Successors
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling import draining as d
@@ -38,8 +38,8 @@ class ObjectMigration:
     """A `Drainable`."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService, pulls: Pulls,
-        copies: RemoteCopies, successors: Successors,
+        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService,
+        pulls: PullManager, copies: RemoteCopies, successors: Successors,
     ) -> None:  # fmt: skip
         self._reactor, self._node_id, self._clients, self._peers = reactor, node_id, clients, peers
         self._store, self._pulls, self._copies, self._successors = store, pulls, copies, successors
@@ -51,7 +51,7 @@ class ObjectMigration:
 
     def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
         objects = {
-            object_id: d.Primary(size, self._pulls.asked_for(object_id))
+            object_id: d.Primary(size, self._pulls.requesters_of(object_id))
             for object_id, size, owner in self._store.primaries()
             if owner not in self._clients.by_id and not self._successors.is_pending(owner)  # its new node is unknown
         }

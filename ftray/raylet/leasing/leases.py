@@ -19,7 +19,7 @@ from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.suspended_owners import SuspendedOwners
 from ftray.raylet.leasing.task_lease import TaskLease, pool_key
 from ftray.raylet.leasing.worker_setup import WorkerSetups
-from ftray.raylet.objects.pull_manager import Pulls
+from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.runtime_envs.environments import Environment
 from ftray.raylet.workers.pool import State, Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
@@ -45,7 +45,7 @@ class Leases:
 
     def __init__(
         self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces,
-        processes: Processes, pool: WorkerPool, scheduler: LeaseScheduler, pulls: Pulls, setups: WorkerSetups,
+        processes: Processes, pool: WorkerPool, scheduler: LeaseScheduler, pulls: PullManager, setups: WorkerSetups,
     ) -> None:  # fmt: skip
         self._reactor, self._info, self._status, self._clients, self._traces = reactor, info, status, clients, traces
         self._processes, self._pulls, self._setups = processes, pulls, setups
@@ -71,7 +71,7 @@ class Leases:
             raise ProtocolError(f"client {short(client.worker_id)} asks for leases before it belongs to a job")
         if client.node_id:
             self._suspended.resume(client.worker_id, with_demand=not self._status.draining)
-        if (message.arguments or self._pulls.bringing) and self._pulls.bring(client, message):
+        if (message.arguments or self._pulls.deferred_demands) and self._pulls.fetch_arguments(client, message):
             return  # called again when the arguments are here
         if message.last:
             self._forget(client, class_id)
@@ -296,7 +296,7 @@ class Leases:
         process = self._processes.by_id.get(worker.worker_id)
         if process is not None and process.logs is not None:
             process.logs.job_id = worker.job_id
-        meaning = environment.meaning if environment is not None else ""
+        meaning = environment.resolved if environment is not None else ""
         assigned = m.WorkerAssigned(worker.job_id, environment=meaning, num_cpus=num_cpus)
         if job is not None:
             assigned.sys_path, assigned.cwd, assigned.namespace = job.sys_path, job.cwd, job.namespace

@@ -101,7 +101,7 @@ class WorkerSetups:
         before = known.held
         if before is not None and demand.resources is None:
             demand.resources = before.resources
-        if known.environment.meaning:
+        if known.environment.resolved:
             known.held = None
             return True
         known.held = demand
@@ -139,7 +139,7 @@ class WorkerSetups:
 
         Worker deaths call `done` only after `DEATHS_MAX` of them, and never for an actor (`lease` is None).
         """
-        self._environments.hold_again(environment)
+        self._environments.retain(environment)
         self._applied[worker] = environment
         setup = self._setups[worker.worker_id] = Setup(worker.worker_id, environment, done, lease)
         if environment.timeout_ms != float("inf"):

@@ -40,13 +40,13 @@ from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
 
-QUESTION = Struct(f"<{OBJECT_ID_BYTES}sQQ{NODE_ID_BYTES}sQB")
+REQUEST = Struct(f"<{OBJECT_ID_BYTES}sQQ{NODE_ID_BYTES}sQB")
 ANSWER = Struct("<BQQ")
 ABSENT, PRESENT, SHARED, ELSEWHERE, OTHER = range(5)
-PIECE = Struct("<IQ")
+CHUNK = Struct("<IQ")
 RECEIVED = b"\1"
-PIECE_BYTES = 512 << 10
-PIECE_BYTES_MAX = 1 << 20
+CHUNK_BYTES = 512 << 10
+CHUNK_BYTES_MAX = 1 << 20
 """Longer chunks are rejected."""
 
 
@@ -67,7 +67,7 @@ async def on_disk(services: Services, function: Callable[..., T], *args: object)
         raise failure from error
 
 
-class Question(NamedTuple):
+class Request(NamedTuple):
     """A request for an object's bytes from `start` on."""
 
     object_id: bytes
@@ -78,19 +78,19 @@ class Question(NamedTuple):
     tried: tuple[bytes, ...]
 
 
-async def ask(stream: Stream, question: Question) -> tuple[int, int, int]:
+async def send_request(stream: Stream, request: Request) -> tuple[int, int, int]:
     """Sends a request. Returns the reply kind, the size and the position. Raises OSError."""
-    *fixed, tried = question
-    await stream.give(QUESTION.pack(*fixed, len(tried)) + b"".join(tried))
-    what, size, place = ANSWER.unpack(await stream.take(ANSWER.size))
+    *fixed, tried = request
+    await stream.send_all(REQUEST.pack(*fixed, len(tried)) + b"".join(tried))
+    what, size, place = ANSWER.unpack(await stream.receive_exactly(ANSWER.size))
     return what, size, place
 
 
-async def asked(stream: Stream) -> Question:
+async def receive_request(stream: Stream) -> Request:
     """Receives the next request. Raises OSError."""
-    object_id, start, digest, origin, place, count = QUESTION.unpack(await stream.take(QUESTION.size))
-    tried = tuple([await stream.take(NODE_ID_BYTES) for _ in range(count)])
-    return Question(object_id, start, digest, origin, place, tried)
+    object_id, start, digest, origin, place, count = REQUEST.unpack(await stream.receive_exactly(REQUEST.size))
+    tried = tuple([await stream.receive_exactly(NODE_ID_BYTES) for _ in range(count)])
+    return Request(object_id, start, digest, origin, place, tried)
 
 
 async def digest_of(view: memoryview) -> int:
@@ -105,14 +105,14 @@ async def digest_of(view: memoryview) -> int:
 async def send_memory(stream: Stream, arena: Arena, offset: int, start: int, end: int) -> None:
     """Sends part of the object stored at `offset` in the arena. Raises OSError."""
     view = arena.write_view(offset, end, fresh=True)
-    for at in range(start, end, PIECE_BYTES):
-        piece = view[at : min(at + PIECE_BYTES, end)]
-        await send_piece(stream, arena, offset + at, piece.nbytes, xxh3_64_intdigest(piece))
+    for at in range(start, end, CHUNK_BYTES):
+        chunk = view[at : min(at + CHUNK_BYTES, end)]
+        await send_chunk(stream, arena, offset + at, chunk.nbytes, xxh3_64_intdigest(chunk))
 
 
-async def send_piece(stream: Stream, arena: Arena, offset: int, length: int, checksum: int) -> None:
+async def send_chunk(stream: Stream, arena: Arena, offset: int, length: int, checksum: int) -> None:
     """Sends one chunk from the arena. Raises OSError."""
-    await stream.give(PIECE.pack(length, checksum))
+    await stream.send_all(CHUNK.pack(length, checksum))
     await stream.copy(arena.fd, offset, length)
 
 
@@ -139,18 +139,18 @@ class SpilledObject:
     async def send(self, stream: Stream) -> None:
         """Sends the rest of it."""
         while self._at < self._size:
-            piece = await on_disk(self._services, self._read, self._size)
-            await stream.give(PIECE.pack(len(piece), xxh3_64_intdigest(piece)))
-            await stream.give(piece)
+            chunk = await on_disk(self._services, self._read, self._size)
+            await stream.send_all(CHUNK.pack(len(chunk), xxh3_64_intdigest(chunk)))
+            await stream.send_all(chunk)
 
     def _read(self, end: int) -> bytes:
-        count = min(PIECE_BYTES_MAX, end - self._at)
-        piece = system.pread(self._fd, count, self._at)
-        if len(piece) < count:
+        count = min(CHUNK_BYTES_MAX, end - self._at)
+        chunk = system.pread(self._fd, count, self._at)
+        if len(chunk) < count:
             raise OSError("the file is truncated")
-        self.checksum = crc32(piece, self.checksum)
+        self.checksum = crc32(chunk, self.checksum)
         self._at += count
-        return piece
+        return chunk
 
     def close(self) -> None:
         system.close(self._fd)

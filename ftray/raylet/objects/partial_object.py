@@ -20,7 +20,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ftray import system
 from ftray.raylet.base.services import Services
-from ftray.raylet.objects.chunk_protocol import PIECE, PIECE_BYTES, PIECE_BYTES_MAX, digest_of, on_disk, send_piece
+from ftray.raylet.objects.chunk_protocol import CHUNK, CHUNK_BYTES, CHUNK_BYTES_MAX, digest_of, on_disk, send_chunk
 from ftray.raylet.objects.socket_stream import Stream
 from ftray.store.arena import POPULATE_BYTES, Arena
 from ftray.store.broadcast import Arrival
@@ -40,7 +40,7 @@ class Fetch(NamedTuple):
     node_id: bytes = b""
 
 
-class Arriving:
+class PartialObject:
     """Receives one object and forwards its chunks."""
 
     def __init__(self, fetch: Fetch, arena: Arena, services: Services) -> None:
@@ -83,19 +83,19 @@ class Arriving:
         if fetch.path and self._file is None:
             self._file = await on_disk(self._services, _NewFile, fetch.path)
         while not plan.whole:
-            length, checksum = PIECE.unpack(await stream.take(PIECE.size))
+            length, checksum = CHUNK.unpack(await stream.receive_exactly(CHUNK.size))
             missing = plan.size - plan.have
-            if not 0 < length <= min(missing, PIECE_BYTES_MAX):
+            if not 0 < length <= min(missing, CHUNK_BYTES_MAX):
                 raise OSError(f"a chunk of {length:,} bytes where {missing:,} are missing")
-            piece = memoryview(bytearray(length)) if fetch.path else self.next_view(length)
-            await stream.fill(piece)
-            if xxh3_64_intdigest(piece) != checksum:
+            chunk = memoryview(bytearray(length)) if fetch.path else self.next_view(length)
+            await stream.receive_into(chunk)
+            if xxh3_64_intdigest(chunk) != checksum:
                 raise OSError("a chunk was damaged in transit")
             if self._file is not None:
-                await on_disk(self._services, self._file.write, piece, plan.have)
+                await on_disk(self._services, self._file.write, chunk, plan.have)
             else:
                 self._checksums[plan.have] = length, checksum
-            self.grew(length)
+            self.add_received(length)
             if self._fed:  # forward it now, even if more is ready to read
                 await trio.lowlevel.checkpoint()
 
@@ -105,7 +105,7 @@ class Arriving:
         ahead = min(max(count, POPULATE_BYTES), plan.size - plan.have)
         return self._arena.write_view(self.fetch.offset + plan.have, ahead)[:count]
 
-    def grew(self, count: int) -> None:
+    def add_received(self, count: int) -> None:
         """Records `count` more stored bytes."""
         self.plan.received(count)
         self._changed.unpark_all()
@@ -145,9 +145,9 @@ class Arriving:
             self._check()
             length, checksum = self._checksums.get(at, (0, 0))
             if not length:
-                length = min(PIECE_BYTES, plan.have - at)
+                length = min(CHUNK_BYTES, plan.have - at)
                 checksum = xxh3_64_intdigest(self._arena.write_view(offset + at, length, fresh=True))
-            await send_piece(stream, self._arena, offset + at, length, checksum)
+            await send_chunk(stream, self._arena, offset + at, length, checksum)
             at += length
             await trio.lowlevel.checkpoint()
 
@@ -166,12 +166,12 @@ class _NewFile:
         self.checksum = 0
         self.digest = xxh3_64()
 
-    def write(self, piece: memoryview, at: int) -> None:
-        left = piece
+    def write(self, chunk: memoryview, at: int) -> None:
+        left = chunk
         while left:
-            left = left[system.pwrite(self._fd, left, at + piece.nbytes - left.nbytes) :]
-        self.checksum = crc32(piece, self.checksum)
-        self.digest.update(piece)
+            left = left[system.pwrite(self._fd, left, at + chunk.nbytes - left.nbytes) :]
+        self.checksum = crc32(chunk, self.checksum)
+        self.digest.update(chunk)
 
     def close(self, keep: bool) -> None:
         system.close(self._fd)

@@ -1,7 +1,7 @@
 """Forwards local clients' prefetch requests to other nodes.
 
-Role: shell, under the reactor's lock. Each node fetches for itself (`Pulls.ahead`); this module sends the requests and
-tracks the unanswered ones.
+Role: shell, under the reactor's lock. Each node fetches for itself (`PullManager.prefetch`); this module sends the
+requests and tracks the unanswered ones.
 
 Rules
 - A client gets exactly one reply per node, even if the node or its link fails. Unanswered requests are resent after a
@@ -30,7 +30,7 @@ class Prefetches:
         self._open: dict[bytes, dict[tuple[bytes, int], PrefetchObjects]] = {}
         """Unanswered requests, by node, then by local client and request number."""
 
-    def wanted(self, client: Client, message: PrefetchObjects) -> None:
+    def on_request(self, client: Client, message: PrefetchObjects) -> None:
         """Handles a local client's prefetch request."""
         node_id, peers = message.node_id, self._peers
         if node_id == self._node_id:
@@ -39,27 +39,27 @@ class Prefetches:
             client.link.send(ObjectsPrefetched(message.request, gone=peers.dead[node_id]))
         else:
             self._open.setdefault(node_id, {})[client.worker_id, message.request] = message
-            other = peers.alive.get(node_id)
-            if other is not None:
-                peers.forward(other, client, message)
+            peer = peers.alive.get(node_id)
+            if peer is not None:
+                peers.forward(peer, client, message)
 
-    def linked(self, node_id: bytes) -> None:
+    def on_connected(self, node_id: bytes) -> None:
         """Resends pending requests on a new connection to a node."""
-        other = self._peers.alive[node_id]
+        peer = self._peers.alive[node_id]
         for (worker_id, _), message in self._open.get(node_id, {}).items():
-            self._peers.forward(other, self._clients.by_id[worker_id], message)
+            self._peers.forward(peer, self._clients.by_id[worker_id], message)
 
-    def answered(self, node_id: bytes, client: Client, message: ObjectsPrefetched) -> None:
+    def on_reply(self, node_id: bytes, client: Client, message: ObjectsPrefetched) -> None:
         """Passes a node's success or failure on to the client."""
         if self._open.get(node_id, {}).pop((client.worker_id, message.request), None) is not None:
             client.link.send(message)
 
-    def node_died(self, node_id: bytes, why: str) -> None:
+    def on_node_death(self, node_id: bytes, why: str) -> None:
         """Fails the dead node's pending requests."""
         for worker_id, request in self._open.pop(node_id, {}):
             self._clients.by_id[worker_id].link.send(ObjectsPrefetched(request, gone=why))
 
-    def client_gone(self, client: Client) -> None:
+    def on_client_gone(self, client: Client) -> None:
         """Drops a dead client's requests. Other nodes drop theirs when they learn of the death."""
         for waiting in self._open.values():
             for key in [key for key in waiting if key[0] == client.worker_id]:

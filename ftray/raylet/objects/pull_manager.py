@@ -38,7 +38,7 @@ from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import PullFailure, StoreService
-from ftray.raylet.objects.transfers import Asked, Elsewhere, Fetched, Incoming, Sent, Source, Transfers
+from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.broadcast import SPREAD_BYTES, Takers
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
@@ -79,17 +79,17 @@ SENT_MAX = 10_000
 """At this many sent objects on record, those no longer in the store are pruned."""
 
 
-class _Own:
-    """An internal store client, whose replies go to `told`."""
+class _InternalClient:
+    """An internal store client, whose replies go to `on_reply`."""
 
     closed = False
     job_id = b""
 
-    def __init__(self, name: bytes, told: Any) -> None:
+    def __init__(self, name: bytes, on_reply: Any) -> None:
         self.worker_id = name
         self.pid = system.getpid()
         self.link: Any = self
-        self.send = told
+        self.send = on_reply
 
 
 class _Request:
@@ -106,7 +106,7 @@ class _Request:
         self.lost: dict[bytes, PullFailure] = {}
 
 
-class _Arriving:
+class _Receiving:
     """An object being received into memory, which `readers` nodes read meanwhile. `held`: it is complete, and stays
     until they finish."""
 
@@ -121,17 +121,17 @@ class _Arriving:
 class _Sending:
     """An object being sent to another node. `arriving`: it is still being received here."""
 
-    __slots__ = ("arriving", "near", "object_id", "takers")
+    __slots__ = ("arriving", "near", "object_id", "requesters")
 
-    def __init__(self, object_id: bytes, takers: Takers, near: bool, arriving: _Arriving | None = None) -> None:
+    def __init__(self, object_id: bytes, requesters: Takers, near: bool, arriving: _Receiving | None = None) -> None:
         self.object_id = object_id
-        self.takers = takers
+        self.requesters = requesters
         self.near = near
         self.arriving = arriving
-        takers.sends += not near
+        requesters.sends += not near
 
 
-class Pulls:
+class PullManager:
     """This node's incoming and outgoing object transfers. `demand` gets a lease demand whose arguments are here."""
 
     def __init__(
@@ -149,20 +149,20 @@ class Pulls:
         self._numbers: dict[bytes, int] = {}
         self._disk_failed_ms: dict[bytes, float] = {}
         """By object, when writing its file first failed."""
-        self.bringing: dict[tuple[bytes, int], _Request] = {}
+        self.deferred_demands: dict[tuple[bytes, int], _Request] = {}
         """Lease demands that wait for arguments, by client and class."""
         self._holds: dict[bytes, int] = {}
         """The number of holds on each fetched object."""
         self._number = 0
-        self._beginning = False
-        self._fetcher: Any = _Own(b"fetched", self._room)
-        self._sender: Any = _Own(b"sent", self._found)
-        self._asked: dict[int, Asked] = {}
+        self._starting = False
+        self._fetcher: Any = _InternalClient(b"fetched", self._on_created)
+        self._sender: Any = _InternalClient(b"sent", self._on_pinned)
+        self._requested: dict[int, Requested] = {}
         self._sending: dict[int, _Sending] = {}
-        self._takers: dict[bytes, Takers] = {}
+        self._requesters: dict[bytes, Takers] = {}
         """Object -> the nodes that have requested it here."""
-        self._takers_max = SENT_MAX
-        self._arriving: dict[bytes, _Arriving] = {}
+        self._requesters_max = SENT_MAX
+        self._arriving: dict[bytes, _Receiving] = {}
         self.transfers = transfers
         transfers.address_of = self._address_of
         transfers.on_event = self._on_event
@@ -187,28 +187,28 @@ class Pulls:
         if not self._wait(request, wanted, ARGUMENT if message.arguments else GET):
             self._store.pin(client, message)
 
-    def bring(self, client: Client, message: LeaseDemand) -> bool:
+    def fetch_arguments(self, client: Client, message: LeaseDemand) -> bool:
         """Fetches a lease demand's arguments, and defers the demand until they arrive. False if there is no wait. A
         later demand for the same class replaces it."""
         key = (client.worker_id, message.class_id)
-        former = self.bringing.pop(key, None)
+        former = self.deferred_demands.pop(key, None)
         waits = False
         # Arguments that exceed the store would not stay until the task starts: its worker fetches them.
         if message.want and sum(place.size for place in message.arguments.values()) <= self._store.arena.size_bytes:
 
             def done(lost: dict[bytes, PullFailure]) -> None:
-                del self.bringing[key]
+                del self.deferred_demands[key]
                 self._demand(client, replace(message, arguments={}))
 
             request = _Request(client, done)
             waits = self._wait(request, message.arguments, ARGUMENT)
             if waits:
-                self.bringing[key] = request
+                self.deferred_demands[key] = request
         if former is not None:
-            self._give_up(former)
+            self._cancel(former)
         return waits
 
-    def ahead(self, client: Client, message: PrefetchObjects) -> None:
+    def prefetch(self, client: Client, message: PrefetchObjects) -> None:
         """Prefetches objects to this node for a local or remote client."""
 
         def done(lost: dict[bytes, PullFailure]) -> None:
@@ -219,7 +219,7 @@ class Pulls:
         if not self._wait(_Request(client, done), message.objects, AHEAD):
             done({})
 
-    def spare(self, client: Client, message: SpareCopies) -> None:
+    def fetch_spares(self, client: Client, message: SpareCopies) -> None:
         """Fetches spare copies for a local owner, unless that would cause spilling."""
         share = self._reactor.config.spill_threshold_percent / 100 - self._store.used_share
         if sum(place.size for place in message.objects.values()) <= share * self._store.arena.size_bytes:
@@ -235,14 +235,14 @@ class Pulls:
         for object_id in tuple(request.missing):
             place = self._places.setdefault(object_id, wanted[object_id])
             self._queue.want(object_id, place.size, urgency, request)
-        self._reactor.call_later(0, self._begin)  # not before the caller knows that it waits
+        self._reactor.call_later(0, self._start_pulls)  # not before the caller knows that it waits
         return True
 
     def take_over(self, objects: Mapping[bytes, Whereabouts], done: Callable[[bytes, str], None]) -> None:
         """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
-            why = lost[object_id].why if lost else "that node is drained too" if self._status.draining else ""
+            why = lost[object_id].why if lost else "that node is draining too" if self._status.draining else ""
             done(object_id, why if why or self._store.promote(object_id) else "it was freed")
 
         for object_id, place in objects.items():
@@ -250,24 +250,24 @@ class Pulls:
             if not self._wait(request, {object_id: place}, AHEAD):
                 taken(object_id, {})
 
-    def asked_for(self, object_id: bytes) -> Collection[bytes]:
+    def requesters_of(self, object_id: bytes) -> Collection[bytes]:
         """Nodes that may have a copy from here."""
-        takers = self._takers.get(object_id)
-        return takers.everybody() if takers is not None else ()
+        requesters = self._requesters.get(object_id)
+        return requesters.everybody() if requesters is not None else ()
 
-    def client_gone(self, client: Client) -> None:
+    def on_client_gone(self, client: Client) -> None:
         """Cancels a dead client's pulls, unless others want them too."""
         for request in list(self._requests.get(client.worker_id, ())):
-            self._give_up(request)
-        for key in [key for key in self.bringing if key[0] == client.worker_id]:
-            del self.bringing[key]
+            self._cancel(request)
+        for key in [key for key in self.deferred_demands if key[0] == client.worker_id]:
+            del self.deferred_demands[key]
 
-    def _give_up(self, request: _Request) -> None:
+    def _cancel(self, request: _Request) -> None:
         if self._forget(request):
             for object_id in request.missing:
                 if self._queue.give_up(object_id, request):
                     self.transfers.cancel(self._numbers.get(object_id, 0))
-            self._let_go(request)
+            self._release_holds(request)
 
     def _forget(self, request: _Request) -> bool:
         requests = self._requests.get(request.client.worker_id, [])
@@ -281,9 +281,9 @@ class Pulls:
     def free(self, client: Client, message: FreeObjects) -> None:
         """Frees objects for their local owner."""
         if message.attempt >= 0:
-            self._free_run(client.worker_id, message)
+            self._free_attempt(client.worker_id, message)
             return
-        self._note_freed(message.object_ids)
+        self._trace_freed(message.object_ids)
         self._store.free(client.worker_id, message.object_ids)
         by_node: dict[bytes, list[bytes]] = {}
         others = self._peers.alive
@@ -291,34 +291,34 @@ class Pulls:
             for each in others if node_id == EVERYWHERE else (node_id,):
                 by_node.setdefault(each, []).append(message.object_ids[position])
         self._copies.drop([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
-        self._tell_freed(client.worker_id, by_node, message.object_ids)
+        self._forward_free(client.worker_id, by_node, message.object_ids)
 
-    def _free_run(self, owner: bytes, message: FreeObjects) -> None:
+    def _free_attempt(self, owner: bytes, message: FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
             if position not in message.nodes:
                 self._store.free(owner, (object_id,), message.attempt)
             else:
                 self._peers.send(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
-    def freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
+    def on_freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
         """Frees objects of a remote owner, as reported by a peer."""
         if attempt >= 0:
             self._store.free(owner, object_ids, attempt)
             return
-        self._note_freed(object_ids)
+        self._trace_freed(object_ids)
         self._store.free(owner, object_ids)
-        self._tell_freed(owner, {}, object_ids)
+        self._forward_free(owner, {}, object_ids)
 
-    def _note_freed(self, object_ids: Iterable[bytes]) -> None:
+    def _trace_freed(self, object_ids: Iterable[bytes]) -> None:
         if self._traces.jobs:
             for object_id in object_ids:
                 self._traces.freed(object_id)
 
-    def _tell_freed(self, owner: bytes, by_node: dict[bytes, list[bytes]], object_ids: Iterable[bytes]) -> None:
-        if self._takers:
+    def _forward_free(self, owner: bytes, by_node: dict[bytes, list[bytes]], object_ids: Iterable[bytes]) -> None:
+        if self._requesters:
             for object_id in object_ids:
-                takers = self._takers.pop(object_id, None)
-                for node_id in sorted(takers.everybody()) if takers is not None else ():
+                requesters = self._requesters.pop(object_id, None)
+                for node_id in sorted(requesters.everybody()) if requesters is not None else ():
                     by_node.setdefault(node_id, []).append(object_id)
         for node_id, ids in by_node.items():
             self._peers.send(node_id, CopiesFreed(owner, tuple(ids)))
@@ -348,18 +348,18 @@ class Pulls:
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
-        if self._beginning:
+    def _start_pulls(self) -> None:
+        if self._starting:
             return  # pulls from an unreachable node end at once, and thousands of them must not recurse
-        self._beginning = True
+        self._starting = True
         try:
             while pulls := self._queue.begin():
                 for pull in pulls:
-                    self._ask_for_room(pull)
+                    self._allocate(pull)
         finally:
-            self._beginning = False
+            self._starting = False
 
-    def _ask_for_room(self, pull: Pull, waited_ms: float = 0.0) -> None:
+    def _allocate(self, pull: Pull, waited_ms: float = 0.0) -> None:
         object_id = pull.object_id
         place = self._places[object_id]
         self._number += 1
@@ -374,7 +374,7 @@ class Pulls:
             primary=False,
         )
 
-    def _room(self, message: Message, payload: bytes = b"") -> None:
+    def _on_created(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to an allocation."""
         if isinstance(message, StorePressure):
             self._store.release(self._fetcher, ReleaseObjects((), message.request))
@@ -394,12 +394,12 @@ class Pulls:
             if other is None:
                 self._failed(number, self._unreachable(place.node_id))
                 return
-            self._note(object_id, "object_wanted", place)
+            self._trace(object_id, "object_wanted", place)
             fetch = Fetch(
                 number, other.address, object_id, place.size, max(message.offset, 0), message.path, place.node_id
             )
             if not message.path:
-                self._arriving[object_id] = _Arriving(fetch)
+                self._arriving[object_id] = _Receiving(fetch)
             self.transfers.fetch(fetch)
 
     def _unreachable(self, node_id: bytes) -> PullFailure:
@@ -409,28 +409,28 @@ class Pulls:
         other = self._peers.reachable(node_id)
         return other.address if other is not None else None
 
-    def _fetched(self, done: Fetched) -> None:
+    def _on_fetched(self, done: Fetched) -> None:
         object_id = self._fetching[done.number]
         if done.cancelled and self._queue.pulls[object_id].wanted_by:
-            self._begin_anew(done.number)
+            self._restart(done.number)
         elif done.disk_errno:
-            self._begin_anew(done.number, done.error, done.disk_errno in FULL_ERRORS)
+            self._restart(done.number, done.error, done.disk_errno in FULL_ERRORS)
         elif done.kept:
-            self._copies.find((object_id,), lambda found, unanswered: self._go_on(done.number, found))
+            self._copies.find((object_id,), lambda found, unanswered: self._resume(done.number, found))
         elif done.error:
             node_id = self._places[object_id].node_id
             failure = PullFailure(UNREACHABLE if done.unreachable else NO_COPY, done.error)
             self._failed(done.number, failure if self._peers.reachable(node_id) else self._unreachable(node_id))
         else:
             self._store.seal(self._fetcher, SealObject(object_id, done.checksum))
-            self._note(object_id, "object_fetched", self._places[object_id])
-            arriving = self._no_more_comes(done.number)
+            self._trace(object_id, "object_fetched", self._places[object_id])
+            arriving = self._stop_forwarding(done.number)
             if arriving is not None and arriving.readers:
                 arriving.held = True
                 self._holds[object_id] = self._holds.get(object_id, 0) + arriving.readers
             self._end(done.number, None, held=True)
 
-    def _go_on(self, number: int, found: Mapping[bytes, Copy]) -> None:
+    def _resume(self, number: int, found: Mapping[bytes, Copy]) -> None:
         """Resumes a pull whose source is lost, from the node in `found`."""
         object_id = self._fetching.get(number)
         if object_id is None:
@@ -443,24 +443,24 @@ class Pulls:
         self._places[object_id] = Whereabouts(other.node_id, place.size, place.owner, place.owner_node)
         self.transfers.fetch(self._arriving[object_id].fetch._replace(address=other.address, node_id=other.node_id))
 
-    def _no_more_comes(self, number: int) -> _Arriving | None:
+    def _stop_forwarding(self, number: int) -> _Receiving | None:
         """Stops offering a finished fetch to other nodes."""
         self.transfers.forget(number)
         return self._arriving.pop(self._fetching[number], None)
 
-    def _begin_anew(self, number: int, disk_error: str = "", disk_full: bool = False) -> None:
+    def _restart(self, number: int, disk_error: str = "", disk_full: bool = False) -> None:
         """Restarts a pull that was cancelled and is wanted again, received another value, or could not write its file.
         After a `disk_error` the store waits for free space as it does for any writer, and then refuses."""
-        self._no_more_comes(number)
+        self._stop_forwarding(number)
         object_id = self._fetching.pop(number)
         self._store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
         waited_ms, now_ms = 0.0, self._reactor.now_ms()
         if disk_error:
             waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
-        self._ask_for_room(self._queue.pulls[object_id], waited_ms)
+        self._allocate(self._queue.pulls[object_id], waited_ms)
 
     def _failed(self, number: int, failure: PullFailure) -> None:
-        self._no_more_comes(number)
+        self._stop_forwarding(number)
         self._store.abort(self._fetcher, AbortObject(self._fetching[number]))
         self._end(number, failure)
 
@@ -484,10 +484,10 @@ class Pulls:
             elif self._hold(object_id):
                 request.fetched.append(object_id)
         if held:
-            self._hold_no_more(object_id)
-        self._begin()
+            self._release_hold(object_id)
+        self._start_pulls()
 
-    def _note(self, object_id: bytes, event: str, place: Whereabouts) -> None:
+    def _trace(self, object_id: bytes, event: str, place: Whereabouts) -> None:
         """Records a trace event for each waiting job that is traced."""
         traces = self._traces
         if traces.jobs:
@@ -497,7 +497,7 @@ class Pulls:
                 traces.note(job_id, event, object=short_object(object_id), **facts)
 
     def _hold(self, object_id: bytes) -> bool:
-        """Keeps a copy that is here from being evicted, until `_hold_no_more`. False if there is none."""
+        """Keeps a copy that is here from being evicted, until `_release_hold`. False if there is none."""
         if not self._store.has(object_id):
             return False
         if object_id not in self._holds and not self._store.hold_copy(self._fetcher, object_id):
@@ -505,20 +505,20 @@ class Pulls:
         self._holds[object_id] = self._holds.get(object_id, 0) + 1
         return True
 
-    def _hold_no_more(self, object_id: bytes) -> None:
+    def _release_hold(self, object_id: bytes) -> None:
         self._holds[object_id] -= 1
         if not self._holds[object_id]:
             del self._holds[object_id]
             self._store.release(self._fetcher, ReleaseObjects((object_id,)))
 
-    def _let_go(self, request: _Request) -> None:
+    def _release_holds(self, request: _Request) -> None:
         while request.fetched:
-            self._hold_no_more(request.fetched.pop())
+            self._release_hold(request.fetched.pop())
 
     def _answer(self, request: _Request) -> None:
         if self._forget(request):
             request.done(request.lost)
-            self._let_go(request)
+            self._release_holds(request)
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
@@ -539,78 +539,78 @@ class Pulls:
             self._reactor.detach(link)
             self.transfers.serve(link.sock)
 
-    def _on_event(self, event: Fetched | Asked | Sent) -> None:
+    def _on_event(self, event: Fetched | Requested | Sent) -> None:
         if isinstance(event, Fetched):
-            self._fetched(event)
-        elif isinstance(event, Asked):
-            self._wanted_there(event)
+            self._on_fetched(event)
+        elif isinstance(event, Requested):
+            self._on_requested(event)
         else:
-            self._sent(event)
+            self._on_sent(event)
 
-    def _wanted_there(self, asked: Asked) -> None:
+    def _on_requested(self, request: Requested) -> None:
         """Handles another node's request for an object."""
-        object_id = asked.object_id
-        arriving = self._arriving.get(object_id) if asked.origin else None
+        object_id = request.object_id
+        arriving = self._arriving.get(object_id) if request.origin else None
         if arriving is not None:
-            takers = self._takers_of(object_id)
-            takers.copied.add(asked.node_id)
+            requesters = self._requesters_of(object_id)
+            requesters.copied.add(request.node_id)
             arriving.readers += 1
-            self._sending[asked.number] = _Sending(object_id, takers, False, arriving)
-            self.transfers.send(asked.number, Incoming(arriving.fetch.number))
-        elif asked.origin and not self._store.has(object_id):
-            self.transfers.send(asked.number, None)  # it should use the origin instead of waiting here
+            self._sending[request.number] = _Sending(object_id, requesters, False, arriving)
+            self.transfers.send(request.number, Incoming(arriving.fetch.number))
+        elif request.origin and not self._store.has(object_id):
+            self.transfers.send(request.number, None)  # it should use the origin instead of waiting here
         else:
-            self._asked[asked.number] = asked
-            self._store.pin(self._sender, PinObjects(asked.number, (object_id,)))
+            self._requested[request.number] = request
+            self._store.pin(self._sender, PinObjects(request.number, (object_id,)))
 
-    def _sent(self, sent: Sent) -> None:
+    def _on_sent(self, sent: Sent) -> None:
         """A transfer to another node has ended."""
         sending = self._sending.pop(sent.number)
         object_id = sending.object_id
-        sending.takers.sends -= not sending.near
+        sending.requesters.sends -= not sending.near
         arriving = sending.arriving
         if arriving is None:
             self._store.release(self._sender, ReleaseObjects((object_id,)))
         elif arriving.held:
-            self._hold_no_more(object_id)
+            self._release_hold(object_id)
         else:
             arriving.readers -= 1
         if sent.damaged:
             self._store.damaged(object_id, "its spilled copy was damaged")
 
-    def _takers_of(self, object_id: bytes) -> Takers:
-        takers = self._takers.get(object_id)
-        if takers is None:
-            if len(self._takers) >= self._takers_max:
-                self._takers = {
-                    x: each for x, each in self._takers.items() if self._store.has(x) or x in self._arriving
+    def _requesters_of(self, object_id: bytes) -> Takers:
+        requesters = self._requesters.get(object_id)
+        if requesters is None:
+            if len(self._requesters) >= self._requesters_max:
+                self._requesters = {
+                    x: each for x, each in self._requesters.items() if self._store.has(x) or x in self._arriving
                 }
-                self._takers_max = max(SENT_MAX, 2 * len(self._takers))
-            takers = self._takers[object_id] = Takers()
-        return takers
+                self._requesters_max = max(SENT_MAX, 2 * len(self._requesters))
+            requesters = self._requesters[object_id] = Takers()
+        return requesters
 
-    def _found(self, message: Message, payload: bytes = b"") -> None:
+    def _on_pinned(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to a pin for sending."""
         if isinstance(message, StorePressure):
             self._store.release(self._sender, ReleaseObjects((), message.request))
         if not isinstance(message, ObjectsPinned):
             return
-        asked = self._asked.pop(message.request)
-        object_id = asked.object_id
+        request = self._requested.pop(message.request)
+        object_id = request.object_id
         offset, size = message.places[0]
         if offset == -1:
-            self.transfers.send(asked.number, None)
+            self.transfers.send(request.number, None)
             return
-        takers, place = self._takers_of(object_id), 0
-        if asked.near or asked.origin or size < SPREAD_BYTES:
-            takers.copied.add(asked.node_id)
+        requesters, place = self._requesters_of(object_id), 0
+        if request.near or request.origin or size < SPREAD_BYTES:
+            requesters.copied.add(request.node_id)
         else:
-            place = takers.enter(asked.node_id)
-            instead = takers.instead(asked.node_id, asked.tried, lambda x: self._address_of(x) is not None)
+            place = requesters.enter(request.node_id)
+            instead = requesters.instead(request.node_id, request.tried, lambda x: self._address_of(x) is not None)
             if instead is not None:
                 self._store.release(self._sender, ReleaseObjects((object_id,)))
-                self.transfers.send(asked.number, Elsewhere(size, instead, place))
+                self.transfers.send(request.number, Redirect(size, instead, place))
                 return
-        self._sending[asked.number] = _Sending(object_id, takers, asked.near)
+        self._sending[request.number] = _Sending(object_id, requesters, request.near)
         path, checksum = message.files.get(0, ("", 0))
-        self.transfers.send(asked.number, Source(size, max(offset, 0), path, checksum, place))
+        self.transfers.send(request.number, Source(size, max(offset, 0), path, checksum, place))

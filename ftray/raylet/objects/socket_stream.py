@@ -40,7 +40,7 @@ class Stream:
         self._moved = 0
         """Bytes since the task last yielded."""
 
-    async def fill(self, view: memoryview) -> None:
+    async def receive_into(self, view: memoryview) -> None:
         """Receives until the view is full."""
         at = 0
         while at < view.nbytes:
@@ -55,12 +55,12 @@ class Stream:
             self.on_received()
         await self._count(at)
 
-    async def take(self, count: int) -> bytes:
+    async def receive_exactly(self, count: int) -> bytes:
         data = bytearray(count)
-        await self.fill(memoryview(data))
+        await self.receive_into(memoryview(data))
         return bytes(data)
 
-    async def give(self, data: bytes | memoryview) -> None:
+    async def send_all(self, data: bytes | memoryview) -> None:
         view = memoryview(data)
         while view:
             try:
@@ -80,7 +80,7 @@ class Stream:
                 if error.errno not in _NO_SENDFILE:
                     raise
                 data = system.pread(fd, count, offset)
-                await self.give(data)
+                await self.send_all(data)
                 sent = len(data)
             if not sent:
                 raise OSError("the file is truncated")

@@ -85,7 +85,7 @@ class StoreService:
         self._clients: dict[bytes, Client] = {}
         """Clients that have made a request, by worker id."""
         self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
-        self._far_owners: dict[bytes, bytes] = {}
+        self._remote_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -94,31 +94,31 @@ class StoreService:
         """Allocates a new object, and replies once there is space. Not `primary`: an evictable copy."""
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
-            self._far_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
+            self._remote_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
         self._store.create(
             (client, message.request, message.size), message.object_id, message.size, client.worker_id, message.owner,
             self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
         )  # fmt: skip
-        self._settle()
+        self._run_effects()
 
     def seal(self, client: Client, message: m.SealObject) -> None:
         """Marks an object complete, so that waiting readers can pin it."""
         try:
             self._store.seal(message.object_id, client.worker_id, message.checksum)
         except StoreError as error:
-            _complain(client, error)
-        self._settle()
+            _log_misuse(client, error)
+        self._run_effects()
 
     def abort(self, client: Client, message: m.AbortObject) -> None:
         """Discards an unsealed object."""
         try:
             self._store.abort(message.object_id, client.worker_id)
         except StoreError as error:
-            _complain(client, error)
+            _log_misuse(client, error)
         if message.error:
             log.warning("%d cannot write an object to %s: %s", client.pid, self._spill_directory, message.error)
             self._store.file_failed(message.disk_full, message.error, self._reactor.now_ms())
-        self._settle()
+        self._run_effects()
 
     def free(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
         """Frees objects for their owner; with `attempt`, only the values of that attempt."""
@@ -127,7 +127,7 @@ class StoreService:
                 self._store.free(object_id, owner, attempt)
             except StoreError as error:
                 log.warning("client %s: %s", short(owner), error)
-        self._settle()
+        self._run_effects()
 
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
         """Frees those objects that are non-primary copies here."""
@@ -135,7 +135,7 @@ class StoreService:
             owner = self.table.owner_of_copy(object_id)
             if owner is not None:
                 self._store.free(object_id, owner)
-        self._settle()
+        self._run_effects()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class StoreService:
         """Pins objects for a client. `lost` has the reasons for failed pulls."""
         self._clients[client.worker_id] = client
         self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
-        self._settle()
+        self._run_effects()
 
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
         """Pins a copy where it is, in memory or on disk, so that it is not evicted. False if it is absent, or is the
@@ -162,21 +162,21 @@ class StoreService:
             try:
                 self._store.release(object_id, client.worker_id)
             except StoreError as error:
-                _complain(client, error)
+                _log_misuse(client, error)
         if message.pressure:
             self._store.holder_answered(client.worker_id, message.pressure)
-        self._settle()
+        self._run_effects()
 
     # --- deaths -------------------------------------------------------------------------------------------------------
 
-    def client_gone(self, client: Client, heir: bool = False) -> None:
+    def on_client_gone(self, client: Client, has_successor: bool = False) -> None:
         """Drops a dead process's pins and unsealed objects, and its own objects unless it has a successor."""
         self._clients.pop(client.worker_id, None)
-        if not heir:
-            self._far_owners.pop(client.worker_id, None)
+        if not has_successor:
+            self._remote_owners.pop(client.worker_id, None)
             self.note_dead(client.worker_id)
-        self._store.drop_client(client.worker_id, heir)
-        self._settle()
+        self._store.drop_client(client.worker_id, has_successor)
+        self._run_effects()
 
     def note_dead(self, owner: bytes) -> None:
         """An owner has died without a successor. Actors may still finish its calls, and store their results."""
@@ -192,26 +192,26 @@ class StoreService:
 
     def owner_gone(self, owner: bytes) -> None:
         """Frees the objects of a dead remote owner."""
-        self._far_owners.pop(owner, None)
+        self._remote_owners.pop(owner, None)
         self._store.drop_client(owner)
-        self._settle()
+        self._run_effects()
 
     def owner_at(self, owner: bytes, node_id: bytes) -> None:
         """Records the node of an owner's successor; b'' for this one."""
-        self._far_owners[owner] = node_id
+        self._remote_owners[owner] = node_id
         self._dead_owners.pop(owner, None)
 
     def home_of(self, owner: bytes) -> bytes:
         """The node of a remote owner of objects here, or b''."""
-        return self._far_owners.get(owner, b"")
+        return self._remote_owners.get(owner, b"")
 
     def owner_nodes(self) -> set[bytes]:
         """The other nodes that have owners of objects here."""
-        return set(self._far_owners.values()) - {b""}
+        return set(self._remote_owners.values()) - {b""}
 
     def owners_on(self, node_id: bytes) -> list[bytes]:
         """The owners on that node that have objects here."""
-        return [owner for owner, at in self._far_owners.items() if at == node_id]
+        return [owner for owner, at in self._remote_owners.items() if at == node_id]
 
     # --- the disk -----------------------------------------------------------------------------------------------------
 
@@ -231,11 +231,11 @@ class StoreService:
                 store.read_failed(job.number, text)
             else:
                 store.read(job.number)
-        self._settle()
+        self._run_effects()
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
-    def _settle(self) -> None:
+    def _run_effects(self) -> None:
         store = self._store
         if self._reactor.config is not self._config:  # this node has joined a cluster
             self._config = self._reactor.config
@@ -256,7 +256,7 @@ class StoreService:
             self._ticker = self._services.every(TICK_MS, self._tick)
 
     def _tick(self) -> None:
-        self._settle()
+        self._run_effects()
         if self._ticker is not None and not self._store.waiting:
             self._ticker.cancel()
             self._ticker = None
@@ -288,10 +288,10 @@ class StoreService:
         if full.needed > full.capacity:
             needs += f", the whole store has {full.capacity:,} in memory"
         else:
-            needs += f"; of {full.capacity:,} in memory {full.free:,} are free, the largest piece {full.biggest:,}"
+            needs += f"; of {full.capacity:,} in memory {full.free:,} are free, the largest block {full.biggest:,}"
         if refused.why is Refusal.DISK_FULL:
             return (
-                f"{needs}, and the disk has no room either ({self._spill_directory}): {refused.text}. Nothing that is "
+                f"{needs}, and the disk is full too ({self._spill_directory}): {refused.text}. Nothing that is "
                 f"stored is lost. Free space there, or drop references to large objects"
             )
         return (
@@ -329,7 +329,7 @@ class StoreService:
     def damaged(self, object_id: bytes, why: str) -> None:
         """Records that a spilled object's file is damaged."""
         self.table.damaged(object_id, why)
-        self._settle()
+        self._run_effects()
 
     # --- contents -----------------------------------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class StoreService:
         """Another node has the primary copies of these."""
         for object_id in object_ids:
             self.table.demote(object_id)
-        self._settle()
+        self._run_effects()
 
     def primaries(self) -> Iterable[tuple[bytes, int, bytes]]:
         """Id, size and owner of each object whose primary copy is here."""
@@ -389,5 +389,5 @@ def limits_of(config: Config, capacity_bytes: int) -> Limits:
     return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)
 
 
-def _complain(client: Client, error: StoreError) -> None:
+def _log_misuse(client: Client, error: StoreError) -> None:
     log.warning("client %s (pid %d): %s", short(client.worker_id), client.pid, error)

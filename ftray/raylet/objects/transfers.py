@@ -33,8 +33,8 @@ from ftray.exceptions import FtrayError
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects import chunk_protocol
-from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Question
-from ftray.raylet.objects.partial_object import Arriving, Fetch
+from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER, PRESENT, RECEIVED, SHARED, Request
+from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
 from ftray.store.same_machine import PLACE, Neighbour, Place, place_in
@@ -68,7 +68,7 @@ class Fetched(NamedTuple):
     """The errno, if this node's disk failed to store the file."""
 
 
-class Asked(NamedTuple):
+class Requested(NamedTuple):
     """Another node's request for an object, to be answered by `send`."""
 
     number: int
@@ -107,7 +107,7 @@ class Incoming(NamedTuple):
     number: int
 
 
-class Elsewhere(NamedTuple):
+class Redirect(NamedTuple):
     """A redirect to another node that has part of the object, or soon will."""
 
     size: int
@@ -122,17 +122,17 @@ class Transfers:
         self._reactor, self._services, self._arena, self._node_id = reactor, services, arena, node_id
         self.sent_bytes_total = 0
         """Bytes sent over the network in completed transfers."""
-        self.on_event: Callable[[Fetched | Asked | Sent], None] = lambda event: None
+        self.on_event: Callable[[Fetched | Requested | Sent], None] = lambda event: None
         """Called under the lock, but never from within a public method."""
         self.address_of: Callable[[bytes], str | None] = lambda node_id: None
         """A reachable node's address."""
         self._scopes: dict[int, trio.CancelScope] = {}
         """Running fetches by number."""
-        self._arriving: dict[int, Arriving] = {}
+        self._arriving: dict[int, PartialObject] = {}
         """Fetches by number, until `forget`."""
-        self._answers: dict[int, trio.MemorySendChannel[Source | Arriving | Elsewhere | None]] = {}
+        self._answers: dict[int, trio.MemorySendChannel[Source | PartialObject | Redirect | None]] = {}
         """A channel for each request that the pull manager has not answered."""
-        self._questions = 0
+        self._request_count = 0
         self._progress: set[str] = set()
         self._idle: dict[str, list[Stream]] = {}
         """Idle open connections, by address."""
@@ -148,7 +148,7 @@ class Transfers:
         """Starts or resumes a fetch. A `Fetched` follows."""
         arriving = self._arriving.get(fetch.number)
         if arriving is None:
-            arriving = self._arriving[fetch.number] = Arriving(fetch, self._arena, self._services)
+            arriving = self._arriving[fetch.number] = PartialObject(fetch, self._arena, self._services)
         elif arriving.whole is None:
             arriving.goes_on_at(fetch)
         else:
@@ -168,8 +168,8 @@ class Transfers:
         """Forgets a finished fetch, which `Incoming` will no longer name."""
         self._arriving.pop(number, None)
 
-    def node_died(self, address: str) -> None:
-        """Cancels fetches from a node, whose connections may never close, and releases its connections and memory."""
+    def abandon_node(self, address: str) -> None:
+        """Cancels fetches from a node whose connections may never close, and releases its connections and memory."""
         self._unmap(address)
         for stream in self._idle.pop(address, ()):
             stream.sock.close()
@@ -182,27 +182,27 @@ class Transfers:
         """Takes over an authenticated connection from another node."""
         self._services.start(self._serve, sock)
 
-    def send(self, number: int, source: Source | Incoming | Elsewhere | None) -> None:
-        """Answers an `Asked`; None if the object is not here. A `Sent` follows each `Source` and `Incoming`."""
+    def send(self, number: int, source: Source | Incoming | Redirect | None) -> None:
+        """Answers an `Requested`; None if the object is not here. A `Sent` follows each `Source` and `Incoming`."""
         self._answers.pop(number).send_nowait(self._arriving[source.number] if isinstance(source, Incoming) else source)
 
     def close(self) -> None:
         """Releases idle connections and mapped memory, after the tasks have ended."""
         for address in [*self._idle, *self._neighbours]:
-            self.node_died(address)
+            self.abandon_node(address)
 
-    def _report(self, event: Fetched | Asked | Sent) -> None:
+    def _report(self, event: Fetched | Requested | Sent) -> None:
         if not self._services.stopping:
             with self._services.locked():
                 self.on_event(event)
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
-    async def _fetch(self, arriving: Arriving) -> None:
+    async def _fetch(self, arriving: PartialObject) -> None:
         number = arriving.fetch.number
         done = _cancelled(number)
         try:
-            done = await self._bring(arriving)
+            done = await self._fetch_from_sources(arriving)
         except Exception as error:  # a bug here fails only this object
             log.exception("a fetch failed")
             done = Fetched(number, error=repr(error))
@@ -214,7 +214,7 @@ class Transfers:
                 arriving.end(whole=not done.error)
             self._report(done)
 
-    async def _bring(self, arriving: Arriving) -> Fetched:
+    async def _fetch_from_sources(self, arriving: PartialObject) -> Fetched:
         """Tries the plan's sources in turn until the object is complete."""
         fetch, plan = arriving.fetch, arriving.plan
         had = plan.have
@@ -223,52 +223,52 @@ class Transfers:
             try:
                 if await self._ask(address, arriving):
                     return Fetched(fetch.number, arriving.checksum)
-            except _UselessError as error:
-                return Fetched(fetch.number, error=str(error), cancelled=error.anew)
+            except _UnusableDataError as error:
+                return Fetched(fetch.number, error=str(error), cancelled=error.restart)
             except chunk_protocol.DiskError as error:
                 return Fetched(fetch.number, error=str(error), disk_errno=error.errno or errno.EIO)
             except (OSError, FtrayError) as error:
-                if not plan.lost(for_good=isinstance(error, _NothingThereError)):
+                if not plan.lost(for_good=isinstance(error, _NoCopyError)):
                     kept = plan.have > had and not fetch.path
-                    unreachable = not isinstance(error, _NothingThereError)
+                    unreachable = not isinstance(error, _NoCopyError)
                     return Fetched(fetch.number, error=str(error), kept=kept, unreachable=unreachable)
                 log.info("object %s: %s; trying another source", fetch.object_id.hex(), error)
 
-    async def _ask(self, address: str | None, arriving: Arriving) -> bool:
+    async def _ask(self, address: str | None, arriving: PartialObject) -> bool:
         """True if the object is complete, False if redirected. Raises OSError, FtrayError."""
         if address is None:
-            raise _NothingThereError("the node that has a part of it is not known here")
+            raise _NoCopyError("the node that has a part of it is not known here")
         with trio.CancelScope() as scope:
             arriving.asked = address, scope
             idle = self._idle.get(address)
             if idle:
                 try:
-                    return await self._over(idle.pop(), address, arriving)
+                    return await self._fetch_over(idle.pop(), address, arriving)
                 except _UnansweredError:
                     pass  # the other end had closed it meanwhile
-            return await self._over(await self._connect(address), address, arriving)
-        raise _NothingThereError("its node is dead")
+            return await self._fetch_over(await self._connect(address), address, arriving)
+        raise _NoCopyError("its node is dead")
 
-    async def _over(self, stream: Stream, address: str, arriving: Arriving) -> bool:
+    async def _fetch_over(self, stream: Stream, address: str, arriving: PartialObject) -> bool:
         fetch, plan = arriving.fetch, arriving.plan
         whole = False
         try:
             digest = await arriving.digest(plan.have)
             try:
-                what, size, place = await chunk_protocol.ask(
-                    stream, Question(fetch.object_id, plan.have, digest, plan.origin, plan.place, tuple(plan.tried))
+                what, size, place = await chunk_protocol.send_request(
+                    stream, Request(fetch.object_id, plan.have, digest, plan.origin, plan.place, tuple(plan.tried))
                 )
             except OSError as error:
                 raise _UnansweredError(str(error)) from error
             if what == ABSENT:
                 whole = True
-                raise _NothingThereError("it has no copy")
+                raise _NoCopyError("it has no copy")
             if size != fetch.size:
-                raise _NothingThereError(f"it has {size:,} bytes instead of {fetch.size:,}")
+                raise _NoCopyError(f"it has {size:,} bytes instead of {fetch.size:,}")
             if what == OTHER:
-                raise _UselessError("the object was replaced by another value", anew=True)
+                raise _UnusableDataError("the object was replaced by another value", restart=True)
             if what == ELSEWHERE:
-                node_id = await stream.take(NODE_ID_BYTES)
+                node_id = await stream.receive_exactly(NODE_ID_BYTES)
                 whole = True
                 try:
                     plan.sent_on(node_id, place)
@@ -277,17 +277,19 @@ class Transfers:
                 return False
             plan.told_place(place)
             if what == SHARED:
-                copied = await self._copy(Place(*PLACE.unpack(await stream.take(PLACE.size))), address, arriving)
-                await stream.give(bytes([copied]))
+                copied = await self._copy(
+                    Place(*PLACE.unpack(await stream.receive_exactly(PLACE.size))), address, arriving
+                )
+                await stream.send_all(bytes([copied]))
                 if copied:
                     whole = True
                     return True
             await arriving.receive(stream)
-            damaged = not (await stream.take(1))[0]
-            await stream.give(RECEIVED)
+            damaged = not (await stream.receive_exactly(1))[0]
+            await stream.send_all(RECEIVED)
             whole = True
             if damaged:
-                raise _UselessError("the spill file on its node is damaged")
+                raise _UnusableDataError("the spill file on its node is damaged")
             return True
         finally:
             idle = self._idle.setdefault(address, [])
@@ -296,7 +298,7 @@ class Transfers:
             else:
                 stream.sock.close()
 
-    async def _copy(self, place: Place, address: str, arriving: Arriving) -> bool:
+    async def _copy(self, place: Place, address: str, arriving: PartialObject) -> bool:
         """Copies from the other node's shared memory. False if that is not accessible."""
         if arriving.fetch.path:
             return False
@@ -311,7 +313,7 @@ class Transfers:
         while not plan.whole:
             count = min(COPY_BYTES, plan.size - plan.have)
             neighbour.read_into(arriving.next_view(count), place.offset + plan.have)
-            arriving.grew(count)
+            arriving.add_received(count)
             await trio.lowlevel.checkpoint()
         return True
 
@@ -327,12 +329,12 @@ class Transfers:
         try:
             tune(sock)
             handshake = ClientHandshake(reactor.token, ROLE_TRANSFER, reactor.cluster_id, reactor.draw(NONCE_BYTES))
-            await stream.give(handshake.hello)
+            await stream.send_all(handshake.hello)
             while not handshake.done:
-                answer = handshake.receive(await stream.take(1))
+                answer = handshake.receive(await stream.receive_exactly(1))
                 if answer:
-                    await stream.give(answer)
-            await stream.give(self._node_id)
+                    await stream.send_all(answer)
+            await stream.send_all(self._node_id)
         except BaseException:
             sock.close()
             raise
@@ -345,13 +347,13 @@ class Transfers:
         stream = Stream(sock)
         try:
             tune(sock)
-            node_id = await stream.take(NODE_ID_BYTES)
+            node_id = await stream.receive_exactly(NODE_ID_BYTES)
             while True:
                 with trio.move_on_after(IDLE_S) as idle:
                     await trio.lowlevel.wait_readable(sock)
                 if idle.cancelled_caught:
                     return
-                await self._answer(stream, await chunk_protocol.asked(stream), node_id)
+                await self._answer(stream, await chunk_protocol.receive_request(stream), node_id)
         except OSError:
             pass  # the requester sees the failure
         except Exception:
@@ -359,101 +361,101 @@ class Transfers:
         finally:
             sock.close()
 
-    async def _answer(self, stream: Stream, question: Question, node_id: bytes) -> None:
-        self._questions += 1
-        number = self._questions
+    async def _answer(self, stream: Stream, request: Request, node_id: bytes) -> None:
+        self._request_count += 1
+        number = self._request_count
         near = is_here(stream.sock)
-        self._answers[number], answers = trio.open_memory_channel[Source | Arriving | Elsewhere | None](1)
-        origin = b"" if question.origin == self._node_id else question.origin
-        self._report(Asked(number, question.object_id, node_id, near, origin, question.tried))
-        source: Source | Arriving | Elsewhere | None = None
+        self._answers[number], answers = trio.open_memory_channel[Source | PartialObject | Redirect | None](1)
+        origin = b"" if request.origin == self._node_id else request.origin
+        self._report(Requested(number, request.object_id, node_id, near, origin, request.tried))
+        source: Source | PartialObject | Redirect | None = None
         whole = True
         try:
             source = await answers.receive()
             if source is None:
-                await stream.give(ANSWER.pack(ABSENT, 0, 0))
-            elif isinstance(source, Elsewhere):
-                await stream.give(ANSWER.pack(ELSEWHERE, source.size, source.place) + source.node_id)
-            elif isinstance(source, Arriving):
-                await self._feed(stream, source, question)
-            elif question.start > source.size:
-                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+                await stream.send_all(ANSWER.pack(ABSENT, 0, 0))
+            elif isinstance(source, Redirect):
+                await stream.send_all(ANSWER.pack(ELSEWHERE, source.size, source.place) + source.node_id)
+            elif isinstance(source, PartialObject):
+                await self._feed(stream, source, request)
+            elif request.start > source.size:
+                await stream.send_all(ANSWER.pack(OTHER, source.size, 0))
             elif source.path:
-                whole = await self._send_file(stream, source, question)
+                whole = await self._send_file(stream, source, request)
             else:
-                await self._send_memory(stream, source, question, near)
+                await self._send_memory(stream, source, request, near)
         except chunk_protocol.DiskError as error:
             # The other node only sees a closed connection, and would retry for ever unless this copy is dropped.
             whole = error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
             raise
         finally:
-            if isinstance(source, Source | Arriving):
+            if isinstance(source, Source | PartialObject):
                 self._report(Sent(number, not whole))
 
-    async def _send_memory(self, stream: Stream, source: Source, question: Question, near: bool) -> None:
-        if question.start:
-            view = self._arena.write_view(source.offset, question.start, fresh=True)
-            if await chunk_protocol.digest_of(view) != question.digest:
-                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+    async def _send_memory(self, stream: Stream, source: Source, request: Request, near: bool) -> None:
+        if request.start:
+            view = self._arena.write_view(source.offset, request.start, fresh=True)
+            if await chunk_protocol.digest_of(view) != request.digest:
+                await stream.send_all(ANSWER.pack(OTHER, source.size, 0))
                 return
         if near:
             shared = ANSWER.pack(SHARED, source.size, source.place) + place_in(self._arena.fd, source.offset)
-            await stream.give(shared)
-            if (await stream.take(1))[0]:
+            await stream.send_all(shared)
+            if (await stream.receive_exactly(1))[0]:
                 return
         else:
-            await stream.give(ANSWER.pack(PRESENT, source.size, source.place))
-        await chunk_protocol.send_memory(stream, self._arena, source.offset, question.start, source.size)
-        await self._sent(stream, source.size - question.start)
+            await stream.send_all(ANSWER.pack(PRESENT, source.size, source.place))
+        await chunk_protocol.send_memory(stream, self._arena, source.offset, request.start, source.size)
+        await self._sent(stream, source.size - request.start)
 
-    async def _feed(self, stream: Stream, arriving: Arriving, question: Question) -> None:
+    async def _feed(self, stream: Stream, arriving: PartialObject, request: Request) -> None:
         """Forwards an object that is still arriving."""
-        start, size = question.start, arriving.fetch.size
-        if not arriving.may_feed(start, question.origin, question.place):
-            await stream.give(ANSWER.pack(ABSENT, 0, 0))
-        elif start and await arriving.digest(start) != question.digest:
-            await stream.give(ANSWER.pack(OTHER, size, 0))
+        start, size = request.start, arriving.fetch.size
+        if not arriving.may_feed(start, request.origin, request.place):
+            await stream.send_all(ANSWER.pack(ABSENT, 0, 0))
+        elif start and await arriving.digest(start) != request.digest:
+            await stream.send_all(ANSWER.pack(OTHER, size, 0))
         else:
-            await stream.give(ANSWER.pack(PRESENT, size, 0))
+            await stream.send_all(ANSWER.pack(PRESENT, size, 0))
             await arriving.feed(stream, start)
             await self._sent(stream, size - start)
 
-    async def _send_file(self, stream: Stream, source: Source, question: Question) -> bool:
+    async def _send_file(self, stream: Stream, source: Source, request: Request) -> bool:
         """Sends a spill file. Returns whether its checksum matched."""
         spilled = chunk_protocol.SpilledObject(self._services, source.path, source.size)
         await spilled.open()
         try:
-            if question.start and await spilled.digest(question.start) != question.digest:
-                await stream.give(ANSWER.pack(OTHER, source.size, 0))
+            if request.start and await spilled.digest(request.start) != request.digest:
+                await stream.send_all(ANSWER.pack(OTHER, source.size, 0))
                 return True
-            await stream.give(ANSWER.pack(PRESENT, source.size, source.place))
+            await stream.send_all(ANSWER.pack(PRESENT, source.size, source.place))
             await spilled.send(stream)
             whole = spilled.checksum == source.checksum
-            await self._sent(stream, source.size - question.start, whole)
+            await self._sent(stream, source.size - request.start, whole)
             return whole
         finally:
             spilled.close()
 
     async def _sent(self, stream: Stream, count: int, whole: bool = True) -> None:
         self.sent_bytes_total += count  # first: the receiver may report completion at once
-        await stream.give(bytes([whole]))
-        await stream.take(len(RECEIVED))
+        await stream.send_all(bytes([whole]))
+        await stream.receive_exactly(len(RECEIVED))
 
 
 class _UnansweredError(OSError):
     """The connection ended before any reply about the object."""
 
 
-class _NothingThereError(OSError):
+class _NoCopyError(OSError):
     """Retrying that node is pointless."""
 
 
-class _UselessError(Exception):
-    """The received data is unusable. `anew`: a restart may succeed."""
+class _UnusableDataError(Exception):
+    """The received data is unusable. `restart`: a restart may succeed."""
 
-    def __init__(self, why: str, anew: bool = False) -> None:
+    def __init__(self, why: str, restart: bool = False) -> None:
         super().__init__(why)
-        self.anew = anew
+        self.restart = restart
 
 
 def _cancelled(number: int) -> Fetched:

@@ -2,7 +2,7 @@
 
 Role: shell, under the reactor's lock. An `Environment` is a driver's packed specification (`ftray/runtime_env.py`). It
 is ready when all its packages are unpacked in `<session>/environments`. Workers get its locally resolved form
-(`meaning`).
+(`resolved`).
 
 Rules:
 - Each package is installed by one task, which unpacks it in a thread.
@@ -72,7 +72,7 @@ class Package:
 class Environment:
     """One runtime environment, shared by all equal specifications."""
 
-    __slots__ = ("deaths", "env", "holders", "key", "meaning", "packages", "text", "texts", "timeout_ms")
+    __slots__ = ("deaths", "env", "holders", "key", "packages", "resolved", "text", "texts", "timeout_ms")
 
     def __init__(self, key: str, text: str, env: RuntimeEnv, packages: list[Package]) -> None:
         self.key = key
@@ -82,7 +82,7 @@ class Environment:
         self.env = env
         self.packages = packages
         self.timeout_ms = env.setup_timeout_s * 1000.0
-        self.meaning = "" if packages else _resolve(text, env, [])
+        self.resolved = "" if packages else _resolve(text, env, [])
         """The form sent to workers; empty until ready."""
         self.holders = 0
         self.deaths = 0
@@ -122,7 +122,7 @@ class Environments:
                 package.users += 1
         return environment
 
-    def hold_again(self, environment: Environment) -> None:
+    def retain(self, environment: Environment) -> None:
         """Adds a holder."""
         environment.holders += 1
 
@@ -186,7 +186,7 @@ class Environments:
 
     def prepare(self, environment: Environment, done: Done) -> None:
         """Fetches the packages and calls `done`, at once if they are ready."""
-        if environment.meaning:
+        if environment.resolved:
             done("")
             return
         waiting = {package.uri for package in environment.packages}
@@ -199,8 +199,8 @@ class Environments:
             finished = True
             if timer is not None:
                 timer.cancel()
-            if not error and not environment.meaning:
-                environment.meaning = _resolve(environment.text, environment.env, environment.packages)
+            if not error and not environment.resolved:
+                environment.resolved = _resolve(environment.text, environment.env, environment.packages)
             done(error)
 
         def one_done(uri: str, error: str) -> None:

@@ -22,7 +22,7 @@ import trio
 from ftray import system
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers import fork_server
-from ftray.raylet.workers.fork_server import END_MS, MESSAGE_BYTES_MAX, Report, Request, decode_report, run_template
+from ftray.raylet.workers.fork_server import END_MS, MESSAGE_BYTES_MAX, Report, Request, decode_report, run_fork_server
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -33,7 +33,7 @@ RESTART_MAX_S = 10.0
 CLOSE_MS = END_MS + 1_000
 
 
-class TemplateSpec(NamedTuple):
+class ForkServerSpec(NamedTuple):
     """The arguments for starting a fork server."""
 
     arena_fd: int
@@ -42,7 +42,7 @@ class TemplateSpec(NamedTuple):
     start_type: str
 
 
-class TemplateProcess:
+class ForkServerProcess:
     """A running fork server: its process, and our end of the socketpair."""
 
     __slots__ = ("pid", "sock")
@@ -52,11 +52,11 @@ class TemplateProcess:
         self.sock = sock
 
 
-def fork_template(spec: TemplateSpec) -> TemplateProcess:
+def start_by_fork(spec: ForkServerSpec) -> ForkServerProcess:
     """Forks a fork server. Only safe before threads start. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     kept = (spec.arena_fd,) if spec.arena_fd >= 0 else ()
-    child = partial(run_template, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
+    child = partial(run_fork_server, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
     try:
         pid = system.fork(child)
     except OSError:
@@ -64,10 +64,10 @@ def fork_template(spec: TemplateSpec) -> TemplateProcess:
         raise
     finally:
         theirs.close()
-    return TemplateProcess(pid, ours)
+    return ForkServerProcess(pid, ours)
 
 
-def spawn_template(spec: TemplateSpec) -> TemplateProcess:
+def start_by_exec(spec: ForkServerSpec) -> ForkServerProcess:
     """Executes a fork server, when forking is unsafe. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     top = max(theirs.fileno(), spec.arena_fd, 2) + 1
@@ -88,10 +88,10 @@ def spawn_template(spec: TemplateSpec) -> TemplateProcess:
         raise
     finally:
         theirs.close()
-    return TemplateProcess(pid, ours)
+    return ForkServerProcess(pid, ours)
 
 
-class Forker:
+class ForkClient:
     """Talks to the fork server on the reactor.
 
     `on_report` gets its reports. `on_lost(how)` is called when it dies with all workers, and `on_restarted` when it is
@@ -102,8 +102,8 @@ class Forker:
         self,
         reactor: Reactor,
         services: Services,
-        spec: TemplateSpec,
-        process: TemplateProcess,
+        spec: ForkServerSpec,
+        process: ForkServerProcess,
         on_report: Callable[[Report], None],
         on_lost: Callable[[str], None],
         on_restarted: Callable[[], None],
@@ -191,7 +191,7 @@ class Forker:
             self._restarts, pause_s = self._restarts + 1, RESTART_MAX_S
             try:
                 # Only a real fork is unsafe in a process that has threads.
-                self._process = (spawn_template if system.owns_interpreter else fork_template)(self.spec)
+                self._process = (start_by_exec if system.owns_interpreter else start_by_fork)(self.spec)
                 self.running = True
             except OSError as error:
                 log.error("cannot start a fork server: %s", error)

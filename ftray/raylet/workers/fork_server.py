@@ -47,7 +47,7 @@ LATER_MS = 500
 LATER = ("asyncio", "concurrent.futures")
 """Imported after `LATER_MS` without a request: many workers need these, but not the first ones."""
 BEGIN_MS, END_MS = 1_000, 3_000
-LOOK_MS = 20
+EXIT_POLL_MS = 20
 """The poll period for exiting workers."""
 ENDING = "ftray:ending"
 """The process name of a worker that has begun to exit."""
@@ -105,7 +105,7 @@ def die_with_parent(parent_pid: int, signum: int) -> None:
         system.exit_now(0)
 
 
-class Template:
+class ForkServer:
     """The fork server's loop. `entry` is `module:function`, called with the decoded start in each forked worker."""
 
     def __init__(self, sock: system.Socket, entry: str, start_type: str, kept_fds: tuple[int, ...]) -> None:
@@ -119,7 +119,7 @@ class Template:
         self._queue: deque[tuple[Fork, tuple[int, ...]]] = deque()
         self._ending: dict[int, float] = {}
         """Workers that were asked to end -> when, by `time.monotonic`."""
-        self._over = False
+        self._stopping = False
         self._pid = system.getpid()
         self._node_pid = system.getppid()
         self._termination = termination_flags()
@@ -136,10 +136,10 @@ class Template:
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
         later: tuple[str, ...] = LATER if system.owns_interpreter else ()
-        while not self._over:
-            ready = poll.poll(0 if self._queue else LOOK_MS if self._ending else LATER_MS if later else None)
+        while not self._stopping:
+            ready = poll.poll(0 if self._queue else EXIT_POLL_MS if self._ending else LATER_MS if later else None)
             if self._ending:
-                self._insist()
+                self._kill_overdue()
             elif not ready and not self._queue and later:
                 self._import_later(later)
                 later = ()
@@ -150,14 +150,14 @@ class Template:
             except BlockingIOError:
                 pass
             self._reap()
-            if self._queue and not self._over:
+            if self._queue and not self._stopping:
                 self._fork(*self._queue.popleft(), function, start_type)
         poll.unregister(self._sock)
         self._end(poll, wake_r)
 
     def _terminate(self, signum: int, frame: object) -> None:
         if system.getppid() != self._node_pid:
-            self._over = True
+            self._stopping = True
 
     def _warm_up(self) -> tuple[Any, Any]:
         loaded = [getattr(importlib.import_module(path), name) for path, _, name in self._names()]
@@ -180,7 +180,7 @@ class Template:
     # --- requests ----------------------------------------------------------------------------------------------------
 
     def _read_requests(self) -> None:
-        while not self._over:
+        while not self._stopping:
             try:
                 data, fds = receive(self._sock)
             except BlockingIOError:
@@ -188,7 +188,7 @@ class Template:
             except OSError:
                 data, fds = b"", ()
             if not data:
-                self._over = True
+                self._stopping = True
                 return
             request = _decode_request(data)
             if isinstance(request, Fork):
@@ -198,11 +198,11 @@ class Template:
             else:
                 self._stop(request.worker_id, isinstance(request, End))
 
-    def _stop(self, worker_id: bytes, in_order: bool) -> None:
+    def _stop(self, worker_id: bytes, graceful: bool) -> None:
         pid = self._pids.get(worker_id)
         if pid is not None:
-            if in_order:
-                self._ask_to_end(pid)
+            if graceful:
+                self._request_exit(pid)
             else:
                 _kill_group(pid)
             return
@@ -267,13 +267,13 @@ class Template:
 
     # --- worker exits ------------------------------------------------------------------------------------------------
 
-    def _ask_to_end(self, pid: int) -> None:
+    def _request_exit(self, pid: int) -> None:
         if pid not in self._ending:
             self._ending[pid] = system.monotonic()
             self._termination.set_exit_requested(pid, True)
             system.kill(pid, signal.SIGTERM)
 
-    def _insist(self) -> None:
+    def _kill_overdue(self) -> None:
         """Kills workers that take too long to exit."""
         now = system.monotonic()
         for pid, asked in self._ending.items():
@@ -297,18 +297,18 @@ class Template:
         try:
             self._sock.send(encode(report))
         except OSError:
-            self._over = True
+            self._stopping = True
 
     def _end(self, wake: system.poll, wake_r: int) -> NoReturn:
         for pid in self._workers:
-            self._ask_to_end(pid)
+            self._request_exit(pid)
         while True:
             self._reap()
             if not self._workers:
                 system.exit_now(0)
-            if wake.poll(LOOK_MS):
+            if wake.poll(EXIT_POLL_MS):
                 system.read(wake_r, 4096)
-            self._insist()
+            self._kill_overdue()
 
 
 def _kill_group(pid: int) -> None:
@@ -334,7 +334,7 @@ def receive(sock: system.Socket) -> tuple[bytes, tuple[int, ...]]:
     return data, tuple(fds)
 
 
-def run_template(
+def run_fork_server(
     fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str
 ) -> NoReturn:
     """Turns this fresh child of the node into the fork server. `fd` is its socket to the node."""
@@ -348,7 +348,7 @@ def run_template(
         system.dup2(log, 1)
         system.dup2(log, 2)
         system.close_all_but((fd, *kept_fds))
-        Template(system.Socket(fileno=fd), entry, start_type, kept_fds).run()
+        ForkServer(system.Socket(fileno=fd), entry, start_type, kept_fds).run()
     except BaseException:
         traceback.print_exc()
         sys.stderr.flush()
@@ -360,4 +360,4 @@ def main(arguments: list[str]) -> NoReturn:
     """Runs a replacement fork server, which is executed because the node can no longer fork safely."""
     fd, parent_pid, entry, start_type, arena_fd, log_path = arguments
     kept = (int(arena_fd),) if int(arena_fd) >= 0 else ()
-    run_template(int(fd), int(parent_pid), entry, start_type, kept, log_path)
+    run_fork_server(int(fd), int(parent_pid), entry, start_type, kept, log_path)

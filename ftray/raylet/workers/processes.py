@@ -22,7 +22,7 @@ from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub, WorkerLogs
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.raylet.workers.fork_client import Forker, TemplateProcess, TemplateSpec
+from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_server import End, Fork, Forked, ForkFailed, Kill, Report
 from ftray.wire.messages import EndInOrder, LogLines
 from ftray.wire.reactor import Reactor
@@ -67,7 +67,7 @@ class Processes:
     """All worker processes of the node. `actor_owner(worker_id)` is None for no actor, and empty for a detached one."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, info: NodeInfo, template: TemplateProcess, spec: TemplateSpec,
+        self, reactor: Reactor, services: Services, info: NodeInfo, template: ForkServerProcess, spec: ForkServerSpec,
         clients: Clients, logs: LogHub, actor_owner: Callable[[bytes], bytes | None],
     ) -> None:  # fmt: skip
         self._reactor, self._info = reactor, info
@@ -77,7 +77,9 @@ class Processes:
         self.on_fork_failed: Event[[bytes, str]] = Event()
         self.on_restarted: Event[[]] = Event()
         """A new fork server is running."""
-        self.forker = Forker(reactor, services, spec, template, self._on_report, self._on_lost, self.on_restarted.emit)
+        self.forker = ForkClient(
+            reactor, services, spec, template, self._on_report, self._on_lost, self.on_restarted.emit
+        )
 
     def fork(self, worker_id: bytes, successor: bool = False) -> bool:
         """Requests a worker from the fork server, which must be running. False if that has failed at once."""

@@ -70,7 +70,7 @@ def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int
         if node is not None and fd == node.raylet.store.arena.fd and _is_free(node.reactor.lock):
             for row in node.raylet.store.table.rows():
                 is_sent = row.state == "sealed" and 0 <= row.offset <= offset < row.offset + row.size
-                if is_sent and not row.pins and node.raylet.pulls.asked_for(row.object_id):
+                if is_sent and not row.pins and node.raylet.pulls.requesters_of(row.object_id):
                     yield f"{host.name} sends object {row.object_id.hex()} without a pin"
 
 

@@ -43,7 +43,7 @@ from ftray.util.multiprocessing.scheduler import (
 )
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
 from ftray.wire.threads import start_thread
-from ftray.wire.wakeup import Bell
+from ftray.wire.wakeup import Wakeup
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 
@@ -109,7 +109,7 @@ class Engine:
         """Replies not yet unpickled, whose workers already have their next batch."""
         self._functions: weakref.WeakKeyDictionary[Any, Function] = weakref.WeakKeyDictionary()
         self._arrivals = _Arrivals(core, self.inbox)
-        self._wakeup = Bell()
+        self._wakeup = Wakeup()
         self._stopping = False
         self.stopped = False
         """Whether shutdown is complete."""
@@ -413,11 +413,11 @@ class Engine:
     def _wake_all(self) -> None:
         if self._arrivals.waiters and not self.stopped:
             self._arrivals.wake()
-            self._wakeup.ring()
+            self._wakeup.set()
 
     def _woken(self) -> None:
         """Runs under the core's lock. The reading thread then rechecks its condition."""
-        self._wakeup.heard()
+        self._wakeup.clear()
         if self.stopped:
             self.core.runtime.reactor.unwatch(self._wakeup.fileno())
             self._wakeup.close()
@@ -484,7 +484,7 @@ class Engine:
             if core.runtime.closed:
                 self._wakeup.close()
             else:
-                self._wakeup.ring()
+                self._wakeup.set()
 
 
 class _AbandonedJob:

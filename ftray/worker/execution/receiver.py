@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from ftray import system
 from ftray.wire.messages import Message, PeerHello, PushActorTask, PushTask
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.wakeup import Bell
+from ftray.wire.wakeup import Wakeup
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
@@ -62,15 +62,15 @@ class TaskReceiver:
         """A task has run since the last background flush."""
         self._terminating: set[Link] = set()
         """Channels with a `Termination`. Their later calls are dropped, except reruns, which earlier ones may need."""
-        self._wakeup = Bell()
+        self._wakeup = Wakeup()
         self.reactor.watch(self._wakeup.fileno(), self._on_wakeup)
 
     def wake(self) -> None:
         """Wakes the reader thread."""
-        self._wakeup.ring()
+        self._wakeup.set()
 
     def _on_wakeup(self) -> None:
-        if self._wakeup.heard() and system.get_ident() != self.reader_thread:
+        if self._wakeup.clear() and system.get_ident() != self.reader_thread:
             reactor = self._runtime.reactor
             if not reactor.is_watching(self.reactor.events_fileno()):
                 # The loop polled the channels and consumed a wakeup meant for the reader thread.

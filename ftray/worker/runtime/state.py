@@ -17,7 +17,7 @@ from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.ownership.objects import ObjectTable
 from ftray.ownership.references import ReferenceTable
-from ftray.wire.loop import Background
+from ftray.wire.loop import BackgroundLoop
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.observer import TaskObserver
@@ -87,7 +87,7 @@ class Runtime:
         """Called after effects such as freeing or forgetting objects, which an exiting worker may await."""
         self.ticking = False
         self._idle_ms = IDLE_TICK_MS
-        self._loop: Background | None = None
+        self._loop: BackgroundLoop | None = None
 
     def add_lock(self, lock: system.RLock) -> None:
         """A thread that holds `lock` also counts as `inside` the runtime."""
@@ -158,7 +158,7 @@ class Runtime:
 
     def start_loop(self) -> None:
         """Starts the thread that drives the reactor when no user thread does."""
-        self._loop = Background(self.reactor)
+        self._loop = BackgroundLoop(self.reactor)
         self._loop.start()
 
     def ask_loop(self, callback: Callable[[], object]) -> bool:
