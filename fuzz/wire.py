@@ -22,7 +22,7 @@ from ftray.wire import frames as f
 from ftray.wire import handshake as h
 from ftray.wire import messages as m
 from ftray.wire.handover import Arrivals
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 
 
 def chunks(data: bytes, sizes: bytes) -> Iterator[bytes]:
@@ -139,7 +139,7 @@ def messages(data: bytes) -> None:
             return
         codec.encode_changes(changes, tables)
     else:
-        place_of(body.decode("utf-8", "replace"))
+        parse_process_endpoint(body.decode("utf-8", "replace"))
 
 
 def _again(decode: Any, encode: Any, data: bytes) -> None:
@@ -156,7 +156,7 @@ def messages_seeds() -> list[bytes]:
 
     change = Change(3, Table.KV, b"k", KvRecord("ns", b"k", b"v"))
     said = [
-        m.LeaseDemand(1, 2), m.ToolQuery(1, "stack", {"a": [1, None, {"b": 2.5}]}), m.AskDeathCause(1, b"w" * 16),
+        m.LeaseDemand(1, 2), m.ToolQuery(1, "stack", {"a": [1, None, {"b": 2.5}]}), m.GetDeathCause(1, b"w" * 16),
         m.WorkerAssigned(b"job", ("/x",), "/y", "ns", "", 1.5, {"A": "b"}, (0, "GPU-1")), m.Registered(
             b"n", b"j", b"c", 1, ("tcp:h:1",), "/s", {"CPU": 1.0}),
     ]  # fmt: skip

@@ -169,7 +169,7 @@ class World:
     def store(self, task, index, node):
         object_id = return_id(task.task_id, index)
         if task.attempt:
-            self.logic.on_made_again(task, index)
+            self.logic.on_reproduced(task, index)
         if self.states.is_pending(object_id):
             self.copies[node].add(object_id)
             self.states.resolve(object_id, self.entries[object_id], Location(node, 1))

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ftray.ownership.outbox import Outbox
-from ftray.ownership.ownership_transfer import estate_of, inherit, let_go
+from ftray.ownership.ownership_transfer import export_references, import_references, release_own_references
 from ftray.ownership.references import (
     REGISTERED,
     AckReturns,
@@ -124,7 +124,7 @@ class World:
             message = message._replace(exposed=exposed)
             self.links.setdefault((source, target), deque()).append(message)
             if message.kind in TOLD:
-                self.line(source, target).tell(message)
+                self.line(source, target).add(message)
             elif message.kind == "add":
                 self.line(source, target).asked()
 
@@ -375,7 +375,7 @@ class World:
             self.deliver(at, to)
         back = self.links.get((to, at), deque())
         self.links[to, at] = deque(message for message in back if message.kind not in ANSWERS)
-        self.links[at, to] = deque((*others, *self.line(at, to).again()))
+        self.links[at, to] = deque((*others, *self.line(at, to).to_resend()))
         registering = process.table.registering(b"p%d" % to)
         if registering:
             self.send(at, to, Message("add", tuple(registering)))
@@ -390,12 +390,12 @@ class World:
         if process.running or process.ended or process.submitted or process.fetching:
             return False
         process.refs.clear()
-        let_go(process.table)
+        release_own_references(process.table)
         self.run_effects(at)
-        estate = estate_of(process.table)
+        estate = export_references(process.table)
         self.has_left(at)
         process.table = type(process.table)(process.table.worker_id)
-        inherit(process.table, estate)
+        import_references(process.table, estate)
         for other in range(len(self.processes)):
             if other != at:
                 self.sever(at, other, arrived)

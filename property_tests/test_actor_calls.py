@@ -103,7 +103,7 @@ class ActorCallsMachine(RuleBasedStateMachine):
         task = TaskRecord(self.count.to_bytes(16, "little"), INFO, 1, retries, deps_left=missing, group=group)
         call = Call(task, group, missing, retries)
         self.twin.submit(call)
-        if missing == 0 and self.calls.go(task):
+        if missing == 0 and self.calls.try_push(task):
             assert self.twin.push(("",)) == [task.task_id], "nothing may be overtaken"
         else:
             self.calls.submit(task)
@@ -153,7 +153,7 @@ class ActorCallsMachine(RuleBasedStateMachine):
         if again and call.retries and call.task.spend_retry():
             call.retries -= call.retries > 0
             self.twin.queued.insert(0, call)
-            self.calls.again(call.task)
+            self.calls.requeue(call.task)
 
     # --- lives and deaths --------------------------------------------------------------------------------------------
 

@@ -80,7 +80,7 @@ class Cancelling(RuleBasedStateMachine):
         back = tuple(lease.inflight)[1:]
         for task_id in back:
             del self.running[task_id]
-        self.dispatcher.handed_back(lease, back, blocked)
+        self.dispatcher.on_tasks_returned(lease, back, blocked)
         self.push()
 
     @precondition(lambda self: self.dispatcher.leases)
@@ -172,7 +172,7 @@ class Cancelling(RuleBasedStateMachine):
         self.dispatcher.recalls.clear()
         for changes in (self.dispatcher.demands, self.dispatcher.lagging):
             for cls in changes.values():
-                cls.said = cls.want
+                cls.sent_want = cls.want
             changes.clear()
 
     # --- invariants ---------------------------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ class Cancelling(RuleBasedStateMachine):
             live = len(cls.queue) - cls.cancelled
             assert cls.want >= min(live + len(cls.leases), WANT_MAX) or cls.leases
             assert not live or cls.want > 0
-            assert cls.said == cls.want, "the raylet has not heard"
+            assert cls.sent_want == cls.want, "the raylet has not heard"
 
     @invariant()
     def what_waits_has_no_free_worker(self) -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.demands import Demands, Level
+from ftray.scheduling.demands import Demands, LeaseTarget
 from ftray.scheduling.leases import Grant, LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 
@@ -99,7 +99,7 @@ class World(RuleBasedStateMachine):
             else:
                 self.send(node.node_id, level.node_id, level)
 
-    def level(self, node: Node, level: Level) -> None:
+    def level(self, node: Node, level: LeaseTarget) -> None:
         client, kind = level.key
         if level.last:
             node.scheduler.forget_class(client, kind)
@@ -161,7 +161,7 @@ class World(RuleBasedStateMachine):
         node = self.nodes.get(receiver)
         if node is None or sender not in self.nodes:
             return
-        if isinstance(message, Level):
+        if isinstance(message, LeaseTarget):
             self.level(node, message)
         elif isinstance(message, Grant):
             key = (message.client, message.class_id)

@@ -11,7 +11,7 @@ from ftray.scheduling import draining as d
 
 OTHERS = (b"k", b"m", b"n")
 TASKS_MS = 1_000.0
-ONCE = (d.AskBack, d.EndTask, d.MoveActor, d.EndActor, d.GiveBack, d.HandOver)
+ONCE = (d.RecallLease, d.EndTask, d.MoveActor, d.EndActor, d.ReturnBundles, d.StartOwnerTransfer)
 numbers = st.integers(0, 5)
 
 
@@ -49,8 +49,10 @@ class DrainMachine(RuleBasedStateMachine):
         self.owners = {b"w%d" % number: b"of w%d" % number for number in owners}
         self.look()
 
-    def here(self) -> d.Here:
-        return d.Here(tuple(self.tasks), dict(self.actors), dict(self.bundles), dict(self.objects), tuple(self.owners))
+    def here(self) -> d.NodeContents:
+        return d.NodeContents(
+            tuple(self.tasks), dict(self.actors), dict(self.bundles), dict(self.objects), tuple(self.owners)
+        )
 
     @precondition(lambda self: self.lost is None)
     @rule()
@@ -94,14 +96,14 @@ class DrainMachine(RuleBasedStateMachine):
                 self.tasks.discard(lease_id)
             case d.MoveActor(token) | d.EndActor(token):
                 self.actors.pop(token, None)
-            case d.GiveBack(bundles):
+            case d.ReturnBundles(bundles):
                 self.bundles.pop(bundles, None)
-            case d.HandOver(worker_id):
+            case d.StartOwnerTransfer(worker_id):
                 self.objects[self.owners.pop(worker_id)] = d.Primary(1)
             case d.Send(_, object_ids):
                 for object_id in object_ids:
                     if refuses:
-                        self.drain.not_taken(object_id)
+                        self.drain.on_send_failed(object_id)
                     else:
                         self.objects.pop(object_id, None)
 

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.store.table import UNSEALED, Created, Exists, Full, ObjectTable, Place, StoreError
+from ftray.store.table import UNSEALED, Created, Exists, Full, MemoryLocation, ObjectTable, StoreError
 
 P = 4096
 CAPACITY = 5
@@ -157,7 +157,7 @@ class Twin:
                 elif not one.sealed:
                     assert result is UNSEALED
                 else:
-                    assert result == Place(one.offset, one.size)
+                    assert result == MemoryLocation(one.offset, one.size)
                     one.pins[client] += 1
             case ("release", object_id, client, n):
                 self.release(object_id, client, n)

@@ -22,17 +22,17 @@ from hypothesis import strategies as st
 
 from ftray.store.spilling import (
     AskHolders,
+    CreateAnswer,
     Limits,
     Move,
     Outcome,
     PinAnswer,
     Refusal,
     Refused,
-    RoomAnswer,
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, FilePlace, Full, Job, Lost, Place, StoreError
+from ftray.store.table import Created, CreatedFile, FileLocation, Full, Job, Lost, MemoryLocation, StoreError
 
 P = 4096
 PAGES = 6
@@ -216,14 +216,14 @@ class Twin:
             content = self.sealed.get(object_id)
             if isinstance(found, Lost):
                 assert self.lost  # perhaps an earlier generation: it was made again before the rest was there
-            elif isinstance(found, Place):
+            elif isinstance(found, MemoryLocation):
                 if content is None or self.memory_at(found.offset, found.size) != content:
                     # It was pinned first, and freed (perhaps made again) before the others of the request were there.
                     content = self.memory_at(found.offset, found.size)
                 assert found.size == self.sizes[content] if found.size else True
                 self.pins.append((client, object_id, found.offset, content))
             else:
-                assert isinstance(found, FilePlace)
+                assert isinstance(found, FileLocation)
                 assert found.number in self.disk or found.number in self.read_in_vain, "a file that is not there"
                 self.pins.append((client, object_id, -1, found.number))
 
@@ -314,7 +314,7 @@ class Twin:
         self.store.settle(self.now_ms)
         self.failing |= self.store._failures > before  # the limit of all files is met without a job
         for effect in self.store.take_effects():
-            if isinstance(effect, RoomAnswer):
+            if isinstance(effect, CreateAnswer):
                 assert isinstance(effect.token, int)
                 self.created(effect.token, effect.outcome)
             elif isinstance(effect, PinAnswer):

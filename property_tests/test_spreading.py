@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from ftray.store.broadcast import REDIRECTS_MAX, Arrival, Takers
+from ftray.store.broadcast import REDIRECTS_MAX, Arrival, Requesters
 
 SIZE = 7
 VALUE = bytes(range(1, SIZE + 1))
@@ -32,7 +32,7 @@ class Spreading(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.takers = {origin: Takers() for origin in ORIGINS}
+        self.takers = {origin: Requesters() for origin in ORIGINS}
         self.nodes: dict[bytes, Node] = {}
         self.dead: set[bytes] = set()
         self.died = 0
@@ -61,17 +61,17 @@ class Spreading(RuleBasedStateMachine):
             takers.sends = sum(each.source == asked for each in self.nodes.values())
             instead = takers.instead(name, arrival.tried, lambda other: other not in self.dead)
             if wrong is not None and wrong not in arrival.tried:
-                arrival.sent_on(wrong, place)
+                arrival.on_redirect(wrong, place)
             elif instead is None:
-                arrival.told_place(place)
+                arrival.set_position(place)
                 node.source = asked
             else:
                 assert takers.sends and len(arrival.tried) < REDIRECTS_MAX
-                arrival.sent_on(instead, place)
+                arrival.on_redirect(instead, place)
         else:
             other = self.nodes.get(asked)
             if other is None or not (
-                other.arrival.whole or other.arrival.may_feed(arrival.have, arrival.origin, arrival.place)
+                other.arrival.whole or other.arrival.may_serve(arrival.have, arrival.origin, arrival.place)
             ):
                 self.lost(name)
             else:
@@ -124,7 +124,7 @@ class Spreading(RuleBasedStateMachine):
         node.source = None
         if not node.arrival.lost(for_good):
             if node.arrival.have and ORIGINS[0] != node.arrival.origin:
-                node.arrival.goes_on_at(ORIGINS[0])
+                node.arrival.resume_from(ORIGINS[0])
             else:
                 self.gone(name)  # it restarts later
 
@@ -162,7 +162,7 @@ class Lenient(Arrival):
 
     __slots__ = ()
 
-    def may_feed(self, start: int, origin: bytes, place: int) -> bool:
+    def may_serve(self, start: int, origin: bytes, place: int) -> bool:
         return self.have >= start
 
 

@@ -49,7 +49,7 @@ class World:
         self.running = True
 
     def send_report(self, reader_waits: bool) -> None:
-        while (read := self.stream.say(reader_waits)) is not None:
+        while (read := self.stream.next_report(reader_waits)) is not None:
             self.reads.append(read)
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ class World:
     def do_read(self) -> None:
         if self.reads:
             read = self.reads.popleft()
-            self.window.told(read)
+            self.window.on_report(read)
 
     def do_take(self) -> None:
         if self.stream.left:
@@ -167,7 +167,7 @@ def test_streams(items_max: int, script: list[tuple[list[tuple[Any, ...]], tuple
     stream = world.stream
     if stream.over:
         world.do_wait()
-        assert stream.say(True) is None
+        assert stream.next_report(True) is None
         assert stream.left or len(world.taken) == len(world.first) + stream.failed
         assert stream.take() == -1
         return
@@ -190,7 +190,7 @@ def test_a_window_of_a_thousand_needs_few_progress_messages() -> None:
     for index in range(10_000):
         assert stream.item(0, index, 10) is TAKE
         assert stream.take() == index
-        while (read := stream.say(False)) is not None:
+        while (read := stream.next_report(False)) is not None:
             said.append(read)
     assert said == list(range(125, 10_001, 125))
 
@@ -214,7 +214,7 @@ def test_a_retry_with_larger_items_does_not_wait_for_unreported_small_reads() ->
 
 def test_items_read_before_an_attempt_do_not_fill_its_window() -> None:
     window = Window(5, 5, 10)
-    window.told(3)
+    window.on_report(3)
     for _ in range(3):
         window.yielded(8)
     assert window.has_room()
@@ -222,7 +222,7 @@ def test_items_read_before_an_attempt_do_not_fill_its_window() -> None:
     assert window.has_room()
     window.yielded(8)
     assert not window.has_room()
-    window.told(4)
+    window.on_report(4)
     assert window.has_room()
 
 
@@ -231,13 +231,13 @@ def test_reads_of_large_items_are_reported_at_once() -> None:
     for size in (99, 1, 1):
         stream.item(0, stream.arrived, size)
     stream.take()
-    assert stream.say(False) is None
+    assert stream.next_report(False) is None
     stream.take()
-    assert stream.say(False) == 2
+    assert stream.next_report(False) == 2
     stream.item(0, 3, 800)
-    assert stream.say(False) is None
+    assert stream.next_report(False) is None
     stream.lift()
-    assert [stream.say(False), stream.say(False)] == [FREE, 4]
+    assert [stream.next_report(False), stream.next_report(False)] == [FREE, 4]
 
 
 def test_a_stream_that_became_free_has_the_larger_window() -> None:
@@ -263,12 +263,12 @@ def test_a_worker_that_retries_a_task_learns_the_read_count_and_the_drop() -> No
     for index in range(3):
         stream.item(0, index, 1)
         stream.take()
-    assert stream.say(False) is None
+    assert stream.next_report(False) is None
     assert stream.item(1, 0, 1) is SKIP
-    assert stream.say(False) == 3
+    assert stream.next_report(False) == 3
     stream.leave()
     stream.drop()
-    assert stream.say(False) == DROPPED
-    assert stream.say(False) is None
+    assert stream.next_report(False) == DROPPED
+    assert stream.next_report(False) is None
     assert stream.item(2, 0, 1) is SKIP
-    assert stream.say(False) == DROPPED
+    assert stream.next_report(False) == DROPPED

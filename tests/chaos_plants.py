@@ -90,7 +90,7 @@ def what_running_generators_lose_is_lost(_: str) -> None:
     from ftray.ownership.reconstruction import Reconstruction
     from ftray.ownership.recovery_errors import no_lineage_error
 
-    _patch(Reconstruction, "on_made_again", lambda own, task, index: None)
+    _patch(Reconstruction, "on_reproduced", lambda own, task, index: None)
     _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))
 
 
@@ -118,7 +118,9 @@ def a_handler_raises(_: str) -> None:
 
 def deaths_are_acted_on_late(_: str) -> None:
     """An owner takes a second until it repeats the task of a dead worker."""
-    from ftray.worker.submission.task_submitter import Submitter
+    from ftray.worker.submission.task_submitter import TaskSubmitter
 
-    closed = Submitter.on_closed
-    _patch(Submitter, "on_closed", lambda own, *more: own._runtime.reactor.call_later(1000, lambda: closed(own, *more)))
+    closed = TaskSubmitter.on_closed
+    _patch(
+        TaskSubmitter, "on_closed", lambda own, *more: own._runtime.reactor.call_later(1000, lambda: closed(own, *more))
+    )

@@ -25,7 +25,7 @@ from ftray.gcs.state.commands import AnyCommand
 from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_TASK, ROLE_TOOL
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link, Reactor
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -114,7 +114,7 @@ class Peer:
 
     def connect(self, endpoint: str, role: int) -> Link:
         with self.reactor.lock:
-            return self.reactor.connect(place_of(endpoint).socket, role, self)
+            return self.reactor.connect(parse_process_endpoint(endpoint).socket, role, self)
 
     def send(self, link: Link, message: m.Message, payload: bytes = b"") -> None:
         with self.reactor.lock:
@@ -186,8 +186,8 @@ class Driver(Peer):
         return self.take(m.TaskDone, link)[1]
 
     def cause(self, worker_id: bytes) -> dict[str, Any] | None:
-        self.say(m.AskDeathCause(1, worker_id))
-        return self.take(m.DeathCauseKnown)[0].cause
+        self.say(m.GetDeathCause(1, worker_id))
+        return self.take(m.DeathCauseReply)[0].cause
 
 
 class Tool(Peer):

@@ -181,7 +181,7 @@ class ActorClass(Makes[T, P]):
             if made == actor_id:
                 break
             with core.runtime.lock:
-                core.actors.creation.not_made(actor_id)
+                core.actors.creation.abort_creation(actor_id)
                 core.runtime.flush()
             found = _find(core, name, namespace)
             if found is not None:

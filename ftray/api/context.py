@@ -18,7 +18,7 @@ from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource, plain_resource
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
@@ -196,7 +196,9 @@ class RuntimeContext:
 
     def get_session_name(self) -> str:
         """The name of the session directory."""
-        return os.path.basename(os.path.dirname(os.path.dirname(place_of(self._core.runtime.endpoint).socket)))
+        return os.path.basename(
+            os.path.dirname(os.path.dirname(parse_process_endpoint(self._core.runtime.endpoint).socket))
+        )
 
     @property
     def gcs_address(self) -> str:

@@ -143,7 +143,7 @@ class ObjectRefGenerator(Generic[R]):
             state = record.state
             if state.read < state.arrived:
                 return NextItem(record.item_id(state.read), self._core)
-            core.streams.tell(record, True)
+            core.streams.report_progress(record, True)
             return NextItem(record.item_id(state.arrived), self._core)
 
     # --- what it is not ----------------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ def _wake_future(event: asyncio.Future[None]) -> None:
 
 
 class NextItem:
-    """An object that need not exist yet, for `ObjectPlane.wait`."""
+    """An object that need not exist yet, for `ObjectAccess.wait`."""
 
     __slots__ = ("_id", "_objects")
 
@@ -214,7 +214,7 @@ class NextItem:
 def wait_mixed(
     core: Core, waited: Sequence[Any], num_returns: int, timeout_s: float | None
 ) -> tuple[list[Any], list[Any]]:
-    """`ObjectPlane.wait` for references and generators."""
+    """`ObjectAccess.wait` for references and generators."""
     looked = [each._ftray_peek() if isinstance(each, ObjectRefGenerator) else each for each in waited]
     given = {id(look): each for look, each in zip(looked, waited, strict=True)}
     ready, rest = core.objects.wait(looked, num_returns, timeout_s)

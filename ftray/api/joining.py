@@ -19,12 +19,12 @@ from ftray.ids import driver_prefix
 from ftray.runtime_env import THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.store.arena import Arena
-from ftray.wire.descriptors import fetch_memory
+from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
 from ftray.wire.messages import RegisterClient, Unregister
-from ftray.wire.paths import sendable
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.paths import encode_path
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
@@ -90,7 +90,7 @@ def join(
             raise answer.error
         registered = answer.message
         if registered.error:
-            kind = GcsUnavailableError if registered.gcs_away else FtrayError
+            kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
             raise kind(f"the node refused this driver: {registered.error}")
     except BaseException as error:
         core.runtime.closed = True
@@ -121,7 +121,7 @@ def join(
             core.runtime.observer = Tracer(core.runtime, trace.write)
         if system.owns_interpreter:
             fork_guard.install()
-        interrupts.install(core.runtime.ask_loop)
+        interrupts.install(core.runtime.run_in_loop)
         core.runtime.start_loop()
         if not own_node:
             runtime_env = _with_thread_counts(runtime_env)
@@ -141,7 +141,7 @@ def join(
 
 def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
     """Maps the node's shared memory."""
-    fd = fetch_memory(
+    fd = fetch_store_fd(
         core.runtime.raylet_endpoint, core.runtime.reactor.token, core.runtime.reactor.cluster_id, timeout_s
     )
     try:
@@ -155,7 +155,7 @@ def _import_paths_and_cwd() -> tuple[tuple[str, ...], str]:
     """Returns the driver's import paths and working directory. The latter is empty if it was deleted; the workers then
     have none either."""
     try:
-        cwd = sendable(system.getcwd())
+        cwd = encode_path(system.getcwd())
     except FileNotFoundError:
         cwd = ""
     return import_paths.first(), cwd
@@ -173,7 +173,9 @@ def leave(core: Core, node_ends: bool = True) -> None:
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available."""
     core_module.set_core(None)
-    if not (node_ends or core.runtime.closed) and (core.runtime.table.holders() or core.actors.creation.may_repeat()):
+    if not (node_ends or core.runtime.closed) and (
+        core.runtime.table.holders() or core.actors.creation.may_restart_detached()
+    ):
         core.ownership_transfer().hand_over()
     with core.runtime.lock:
         connected = not core.runtime.closed
@@ -194,7 +196,7 @@ def leave(core: Core, node_ends: bool = True) -> None:
     set_default_ref_loader(None)
     if core.objects.arena is not None:
         core.objects.arena.close()
-    _unlink(place_of(core.runtime.endpoint).socket)
+    _unlink(parse_process_endpoint(core.runtime.endpoint).socket)
 
 
 def _unlink(endpoint: str) -> None:

@@ -280,13 +280,15 @@ def _in_child() -> None:
 
 
 def _session_of_worker() -> Session:
-    from ftray.wire.process_endpoints import place_of
+    from ftray.wire.process_endpoints import parse_process_endpoint
     from ftray.worker.core import get_core
 
     core = get_core()
     info = {
         "node_id": core.runtime.node_id.hex(),
-        "session_dir": os.path.dirname(os.path.dirname(place_of(core.runtime.endpoint).socket.partition(":")[2])),
+        "session_dir": os.path.dirname(
+            os.path.dirname(parse_process_endpoint(core.runtime.endpoint).socket.partition(":")[2])
+        ),
         "gcs_endpoints": list(core.gcs.client.endpoints),
     }
     return Session(core, info, None)

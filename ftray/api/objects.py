@@ -100,14 +100,14 @@ def wait(
     """
     if num_returns == 1 and num_returns is not True and timeout is None and (session := process.core) is not None:
         # Fast path for a loop that waits for one result and passes the rest back in.
-        found: tuple[list[Any], list[Any]] | None = session.objects.next_of_rest(refs)
+        found: tuple[list[Any], list[Any]] | None = session.objects.next_of_remainder(refs)
         if found is not None:
             return found
     core = get_core(refs)
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
         raise TypeError("ftray.wait takes a list of references: use ftray.wait([ref])")
-    if type(refs) is list and num_returns == 1 and num_returns is not True and core.objects.is_rest(refs):
+    if type(refs) is list and num_returns == 1 and num_returns is not True and core.objects.is_remainder(refs):
         try:
             return core.objects.wait(refs, 1, timeout)
         except AttributeError:

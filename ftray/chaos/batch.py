@@ -25,7 +25,7 @@ from ftray.chaos import signals
 from ftray.chaos.record import EXIT_CODES
 from ftray.chaos.suites import names, read_named
 from ftray.session.machine import usable_cpus
-from ftray.wire.user_files import known_are
+from ftray.wire.user_files import suggest_names
 
 POLL_S = 0.1
 OUTCOMES = {code: outcome for outcome, code in EXIT_CODES.items()}
@@ -77,7 +77,7 @@ def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: P
     known = names()
     for name in suites:
         if name not in known:
-            raise click.UsageError(f"there is no suite {name!r}{known_are(name, known)}")
+            raise click.UsageError(f"there is no suite {name!r}{suggest_names(name, known)}")
     if reports is not None:
         reports.mkdir(parents=True, exist_ok=True)
     # Longest first, so that no suite runs alone at the end.

@@ -27,7 +27,7 @@ from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.wire.user_files import known_are
+from ftray.wire.user_files import suggest_names
 
 WITHIN_S = 20.0
 POLL_S = 0.005
@@ -89,9 +89,9 @@ class Chaos:
 
     def _check(self, kind: str, target: str) -> None:
         if kind not in KINDS:
-            raise ValueError(f"there is no fault {kind!r}{known_are(kind, KINDS)}")
+            raise ValueError(f"there is no fault {kind!r}{suggest_names(kind, KINDS)}")
         if (kind, target) not in FAULT_TYPES:
-            raise ValueError(f"{kind!r} has no target {target!r}{known_are(target, targets_of(kind))}")
+            raise ValueError(f"{kind!r} has no target {target!r}{suggest_names(target, targets_of(kind))}")
         if FAULT_TYPES[kind, target].layered and self._context.board is None:
             raise ValueError(f"'{kind} {target}' needs @pytest.mark.ftray_cluster(all_faults=True)")
 

@@ -20,7 +20,7 @@ from ftray.chaos.kinds import FAULT_TYPES, KINDS, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
 from ftray.scheduling.resources import CPU, GPU, parse_resources
-from ftray.wire.user_files import Path, known_are
+from ftray.wire.user_files import Path, suggest_names
 from ftray.wire.user_toml import TomlDocument
 
 if TYPE_CHECKING:
@@ -217,7 +217,7 @@ def _setting(name: str, value: float) -> None:
     here: Path = ("cluster", "config", name)
     known = [field.name for field in msgspec.structs.fields(Config)]
     if name not in known:
-        raise ImpossibleError(here, f"there is no setting {name!r}{known_are(name, known)}")
+        raise ImpossibleError(here, f"there is no setting {name!r}{suggest_names(name, known)}")
     try:
         config_from({}, {name: value})
     except ValueError as error:
@@ -296,7 +296,7 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
 def _known(path: Path, what: str, name: str, known: Any) -> str:
     plain = name.strip().lower().replace("_", "-").replace(" ", "-")
     if plain not in known:
-        raise ImpossibleError(path, f"there is no {what} {name!r}{known_are(plain, known)}")
+        raise ImpossibleError(path, f"there is no {what} {name!r}{suggest_names(plain, known)}")
     return plain
 
 

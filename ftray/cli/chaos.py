@@ -210,7 +210,7 @@ def _suite(name: str, started: bool) -> Suite:
     """`started`: whether the harness starts the cluster. Raises click.UsageError."""
     from ftray.chaos import suites
     from ftray.chaos.suite import ImpossibleError, read
-    from ftray.wire.user_files import UserFileError, known_are
+    from ftray.wire.user_files import UserFileError, suggest_names
 
     known = suites.names()
     if name.strip().lower() in known:
@@ -218,7 +218,7 @@ def _suite(name: str, started: bool) -> Suite:
     path = Path(name)
     if path.suffix.lower() not in (".toml", ".py"):
         more = "; a file of your own ends in .toml, a program in .py"
-        raise click.UsageError(f"there is no suite {name!r}{known_are(name, known)}{more}")
+        raise click.UsageError(f"there is no suite {name!r}{suggest_names(name, known)}{more}")
     try:
         if path.suffix.lower() == ".py":
             path.read_bytes()

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
     """Loads a built-in model by case-insensitive name, or `module:Class`, also from the working directory."""
     from ftray.chaos.checkers import models
-    from ftray.wire.user_files import known_are
+    from ftray.wire.user_files import suggest_names
 
     module_name, _, name = value.rpartition(":")
     ours = {
@@ -33,7 +33,7 @@ def _model(ctx: click.Context, param: click.Parameter, value: str) -> Model:
         by_name = {each.lower(): made for each, made in ours.items()}
         found: Any = by_name.get(value.lower().replace("-", "").replace("_", ""))
         if found is None:
-            raise click.BadParameter(f"there is no model {value!r}{known_are(value, ours)}, and module:Class")
+            raise click.BadParameter(f"there is no model {value!r}{suggest_names(value, ours)}, and module:Class")
     else:
         sys.path.insert(0, "")
         try:

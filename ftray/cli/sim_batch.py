@@ -30,7 +30,7 @@ def run_search(
     fail_fast: bool, as_json: bool,
 ) -> NoReturn:  # fmt: skip
     """Runs the seeds, prints the answer, and exits."""
-    batch.keep_hypothesis_out_of_the_way()
+    batch.redirect_hypothesis_cache()
     show = ProgressDisplay(len(seeds), search, out, as_json=as_json, fail_fast=fail_fast, show_log=show_log)
     try:
         batch.run_batch(

@@ -64,7 +64,7 @@ def batch_options(command: F) -> F:
 
 def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | None:
     """The value of `--faults`, in the order of `kinds`."""
-    from ftray.wire.user_files import known_are
+    from ftray.wire.user_files import suggest_names
 
     if value is None:
         return None
@@ -75,5 +75,5 @@ def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | 
     asked = [each.strip().lower() for each in value.split(",")]
     unknown = [each for each in asked if each not in kinds]
     if unknown:
-        raise click.BadParameter(f"there is no kind {unknown[0]!r}{known_are(unknown[0], (*kinds, 'all', 'none'))}")
+        raise click.BadParameter(f"there is no kind {unknown[0]!r}{suggest_names(unknown[0], (*kinds, 'all', 'none'))}")
     return tuple(kind for kind in kinds if kind in asked)

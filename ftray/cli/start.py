@@ -19,7 +19,7 @@ from ftray.cli.output import FAILED, Failure, finish, report
 from ftray.session.addresses import sessions_at
 from ftray.session.folders import default_root
 from ftray.session.launcher import NodeProcess
-from ftray.session.own_address import ANYWHERE, interface_addresses, towards
+from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.resolver import NAMES
 
@@ -217,7 +217,7 @@ def _name_unlisted_head(spec: dict[str, Any]) -> None:
     mine = _first_in_journal(spec["gcs_dir"], [*candidates, spec["head_endpoint"]])
     if mine is None and automatic:
         peers = NAMES.wait([split_address(each)[0] for each in spec["heads"]])
-        mine = tcp_endpoint(towards(peers, ipv6=host != "0.0.0.0"), port)
+        mine = tcp_endpoint(address_for_peers(peers, ipv6=host != "0.0.0.0"), port)
     spec["head_endpoint"] = mine or candidates[0]
     spec["host"] = host or split_address(spec["head_endpoint"])[0]
 

@@ -42,7 +42,7 @@ from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.gcs")
 
-REPEAT_MS = 200.0
+RETRY_MS = 200.0
 """Delay before retrying a command that could not be made durable (a full disk, say)."""
 RETRIES_MAX = 25
 """Such retries before the caller gets the error."""
@@ -269,9 +269,9 @@ class GcsClient:
         self._links.own_endpoint = endpoint
 
     @property
-    def at_home(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the leader runs in this process."""
-        return self.connected and self._links.at_home
+        return self.connected and self._links.is_local
 
     @property
     def served_by(self) -> str:
@@ -293,7 +293,7 @@ class GcsClient:
         """The heads under the names they were started with. Empty for a head started without `--heads`."""
         return self._links.search.heads
 
-    def heads_are(self, endpoints: Sequence[str]) -> None:
+    def set_relayed_heads(self, endpoints: Sequence[str]) -> None:
         """Takes the heads' endpoints as relayed from a leader. Ignored while this client is connected to one."""
         if endpoints and not self.connected:
             self.endpoints[:] = endpoints
@@ -463,7 +463,7 @@ class GcsClient:
                     return  # no copy can have taken effect, so it is resent under the new id
             if result.code is Code.UNAVAILABLE and self._retries < RETRIES_MAX:
                 self._retries += 1
-                self.reactor.call_later(REPEAT_MS, self._retry)
+                self.reactor.call_later(RETRY_MS, self._retry)
                 return
             self._retries = 0
             self._sequence += 1

@@ -116,7 +116,7 @@ class HeadLinks:
         return self.link is not None
 
     @property
-    def at_home(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the link is to the head in this process."""
         return self.link is not None and self.link.peer == self.own_endpoint
 
@@ -266,7 +266,7 @@ class HeadLinks:
         """Pings the head, and starts a search if the last ping is overdue: a frozen process keeps its connections."""
         link, now_ms = self.link, self._reactor.now_ms()
         self._ping_timer = None
-        if link is None or self.at_home or not (self.several or (self._node_id and link.peer.startswith("tcp:"))):
+        if link is None or self.is_local or not (self.several or (self._node_id and link.peer.startswith("tcp:"))):
             return
         # A large message in transit delays the pong, but shows that the head is there.
         (received, unsent), self._buffered_bytes = self._buffered_bytes, (link.decoder.pending_bytes, len(link.out))

@@ -89,7 +89,7 @@ class ActorCalls:
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def go(self, task: TaskRecord) -> bool:
+    def try_push(self, task: TaskRecord) -> bool:
         """The fast path: puts a new call in flight if nothing precedes it. If False, `submit` it."""
         if (
             self.queue
@@ -114,7 +114,7 @@ class ActorCalls:
         if self.waiting.pop(task.task_id, None) is None:
             return
         if task.rerun:
-            self.again(task)
+            self.requeue(task)
         else:
             self._queue_of(task).append(task)
 
@@ -123,9 +123,9 @@ class ActorCalls:
         if task.deps_left:
             self.waiting[task.task_id] = task
         else:
-            self.again(task)
+            self.requeue(task)
 
-    def again(self, task: TaskRecord) -> None:
+    def requeue(self, task: TaskRecord) -> None:
         """Queues an answered call for a retry, at the front."""
         self._queue_of(task).appendleft(task)
 

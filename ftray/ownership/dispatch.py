@@ -59,7 +59,7 @@ class Lease:
     """A worker that this owner may push tasks of one class to."""
 
     __slots__ = (
-        "blocked", "closing", "cls", "done_count", "doomed", "ending", "endpoint", "idle_ticks", "has_free_slot",
+        "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
         "solo", "worker_id",
     )  # fmt: skip
@@ -90,7 +90,7 @@ class Lease:
         self.slow_ticks = 0
         """How many ticks the same task has been running."""
         self.idle_ticks = 0
-        self.doomed = ""
+        self.kill_pending = ""
         """Why the node is about to kill its worker for lack of memory, if it is."""
         self.only: FunctionInfo | None = None
         """If its worker owns objects that others hold: the only function that may run there."""
@@ -102,7 +102,7 @@ class ClassQueue:
     __slots__ = (
         "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "index", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
-        "said", "speculative", "spread", "want", "want_max", "where",
+        "sent_want", "speculative", "spread", "want", "want_max", "where",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -142,7 +142,7 @@ class ClassQueue:
         self.want_max = 0
         """The most leases it may hold: how many of its tasks may run at once."""
         self.want = 0
-        self.said = 0
+        self.sent_want = 0
         """The last `want` sent to the raylet."""
         self.declared = False
 
@@ -203,7 +203,7 @@ class TaskDispatcher:
             if cls.declared:
                 known.append(cls.class_id)
             cls.index.clear()
-            cls.class_id, cls.want, cls.said, cls.declared = next(self._ids), 0, 0, False
+            cls.class_id, cls.want, cls.sent_want, cls.declared = next(self._ids), 0, 0, False
         self.classes_max = max(CLASSES_KEPT, 2 * len(self.by_id))
         return known
 
@@ -317,7 +317,7 @@ class TaskDispatcher:
         if need > cls.want:
             cls.want = need
             self.by_id[cls.class_id] = cls
-            if cls.said < 4 or need >= 2 * cls.said:
+            if cls.sent_want < 4 or need >= 2 * cls.sent_want:
                 self.demands[cls.class_id] = cls
             else:
                 self.lagging[cls.class_id] = cls
@@ -462,7 +462,7 @@ class TaskDispatcher:
             self.pump(cls)
         return task
 
-    def handed_back(self, lease: Lease, task_ids: Iterable[bytes], blocked: bool) -> None:
+    def on_tasks_returned(self, lease: Lease, task_ids: Iterable[bytes], blocked: bool) -> None:
         """Requeues tasks that the worker had not started. The worker may have another owner by now."""
         if lease.lease_id not in self.leases:
             return
@@ -486,7 +486,7 @@ class TaskDispatcher:
         """Removes a task that cannot be pushed after all, without queueing it. False if the lease does not have it."""
         if lease.inflight.pop(task.task_id, None) is None:
             return False
-        self.handed_back(lease, (), False)
+        self.on_tasks_returned(lease, (), False)
         if lease.cls.queue:
             self.pump(lease.cls)
         return True

@@ -33,7 +33,7 @@ REFUSALS_MAX = 60
 PAUSE_MS, PAUSE_MAX_MS = 5.0, 200.0
 
 
-class Word(enum.IntEnum):
+class ProcessStatus(enum.IntEnum):
     """A node's report about a process."""
 
     UNKNOWN = 0
@@ -42,21 +42,21 @@ class Word(enum.IntEnum):
     GONE = 2
 
 
-class AskNode(NamedTuple):
-    """Ask this node whether the process is dead; the answer goes to `node_says`."""
+class QueryNode(NamedTuple):
+    """Ask this node whether the process is dead; the answer goes to `on_node_status`."""
 
     worker_id: bytes
     endpoint: str
 
 
-class AskService(NamedTuple):
-    """Watch the GCS for the death of the process, and of its node if that is known; see `service_says`."""
+class WatchGcs(NamedTuple):
+    """Watch the GCS for the death of the process, and of its node if that is known; see `on_gcs_death`."""
 
     worker_id: bytes
     node_id: bytes
 
 
-class TryAgain(NamedTuple):
+class RetryConnection(NamedTuple):
     """The process is alive, or not known to be dead: lost connections may be redialled."""
 
     worker_id: bytes
@@ -70,7 +70,7 @@ class Died(NamedTuple):
     why: str
 
 
-Effect: TypeAlias = AskNode | AskService | TryAgain | Died
+Effect: TypeAlias = QueryNode | WatchGcs | RetryConnection | Died
 
 
 class _Suspect:
@@ -81,10 +81,10 @@ class _Suspect:
         self.node_id = b""
         self.why = ""
         self.refusals = 0
-        self.word: Word | None = None
+        self.word: ProcessStatus | None = None
 
 
-class Lives:
+class FailureDetector:
     """Decides which peers are dead, from connection failures and the reports of the node and the GCS."""
 
     __slots__ = ("_suspects", "dead", "effects")
@@ -107,7 +107,7 @@ class Lives:
         suspect = self._suspects.get(worker_id)
         if suspect is None:
             suspect = self._suspects[worker_id] = _Suspect(endpoint)
-            self.effects.append(AskNode(worker_id, endpoint))
+            self.effects.append(QueryNode(worker_id, endpoint))
         suspect.why = why
         suspect.node_id = node_id or suspect.node_id
         suspect.refusals = suspect.refusals + 1 if refused else 0
@@ -119,42 +119,42 @@ class Lives:
         """
         suspect = self._suspects.pop(worker_id, None)
         if suspect is not None and suspect.word is None:
-            self.effects.append(TryAgain(worker_id))
+            self.effects.append(RetryConnection(worker_id))
 
     def moved(self, worker_id: bytes, endpoint: str) -> None:
         """The process's successor is at this endpoint. The node that was asked may have exited without answering."""
         suspect = self._suspects.get(worker_id)
         if suspect is not None and suspect.endpoint != endpoint:
             suspect.endpoint, suspect.refusals = endpoint, 0
-            self.effects.append(AskNode(worker_id, endpoint))
+            self.effects.append(QueryNode(worker_id, endpoint))
 
-    def doubted(self, there: Callable[[str], bool]) -> set[bytes]:
+    def suspected(self, there: Callable[[str], bool]) -> set[bytes]:
         """The suspected processes whose endpoint matches `there`."""
         return {worker_id for worker_id, suspect in self._suspects.items() if there(suspect.endpoint)}
 
-    def node_says(self, worker_id: bytes, word: Word, why: str = "") -> None:
+    def on_node_status(self, worker_id: bytes, word: ProcessStatus, why: str = "") -> None:
         """Handles this node's answer or update."""
-        if word is Word.GONE:
+        if word is ProcessStatus.GONE:
             self._declare_dead(worker_id, why)
             return
         suspect = self._suspects.get(worker_id)
         if suspect is not None:
             suspect.word = word
             self._decide(worker_id, suspect)
-            if word is Word.UNKNOWN and worker_id not in self.dead:
-                self.effects.append(AskService(worker_id, suspect.node_id))
+            if word is ProcessStatus.UNKNOWN and worker_id not in self.dead:
+                self.effects.append(WatchGcs(worker_id, suspect.node_id))
 
-    def service_says(self, worker_id: bytes, why: str) -> None:
+    def on_gcs_death(self, worker_id: bytes, why: str) -> None:
         """Handles the GCS's report that the process or its node is dead."""
         self._declare_dead(worker_id, why)
 
     def _decide(self, worker_id: bytes, suspect: _Suspect) -> None:
-        if suspect.refusals and suspect.word is Word.UNKNOWN:
+        if suspect.refusals and suspect.word is ProcessStatus.UNKNOWN:
             self._declare_dead(worker_id, f"its process is gone ({suspect.why})")
-        elif suspect.refusals > REFUSALS_MAX and suspect.word is Word.HERE:
+        elif suspect.refusals > REFUSALS_MAX and suspect.word is ProcessStatus.HERE:
             self._declare_dead(worker_id, "its process is running, but no longer accepts connections")
         elif suspect.word is not None:
-            self.effects.append(TryAgain(worker_id))
+            self.effects.append(RetryConnection(worker_id))
 
     def _declare_dead(self, worker_id: bytes, why: str) -> None:
         if worker_id in self.dead:

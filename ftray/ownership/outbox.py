@@ -34,7 +34,7 @@ class Outbox(Generic[M]):
         self._marks: deque[int] = deque()
         """For each unanswered request, the number of messages sent before it."""
 
-    def tell(self, message: M) -> bool:
+    def add(self, message: M) -> bool:
         """Buffers a message. Returns whether a request is due, so that its reply can trim the buffer."""
         self._buffered.append(message)
         return len(self._buffered) >= ASK_EVERY and not self._marks
@@ -55,7 +55,7 @@ class Outbox(Generic[M]):
         """Takes over the buffer of the process that this one succeeds."""
         self._buffered = buffered
 
-    def again(self) -> list[M]:
+    def to_resend(self) -> list[M]:
         """The messages to send first on a new connection. The caller must resend unanswered requests."""
         self._marks.clear()
         return list(self._buffered)

@@ -4,11 +4,11 @@ Role: pure. References name their owner, and their holders cannot be enumerated.
 process takes over its id, endpoint and table. To other processes this looks like a briefly broken connection, and their
 usual recovery is enough (`outbox.py`: resend unacknowledged messages and unanswered requests).
 
-    owner:      releases the program's own references ──► `estate_of` ──► sends nothing more, exits
-    successor:  `inherit` ──► answers for the owner until none of its objects are held
+    owner:      releases the program's own references ──► `export_references` ──► sends nothing more, exits
+    successor:  `import_references` ──► answers for the owner until none of its objects are held
 
 Rules: an owner leaves when it runs nothing, has no unfinished submissions, and has sent all its replies. From
-`estate_of` on it receives nothing, since neither process would know of a later message.
+`export_references` on it receives nothing, since neither process would know of a later message.
 
 Rejected: a new owner per object (every holder would have to be found and notified, including references in flight or
 inside values); one successor with its own id for several owners (each is also a borrower, known by its id to other
@@ -84,7 +84,7 @@ class Estate(NamedTuple):
         return bool(self.entries)
 
 
-def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -> None:
+def release_own_references(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -> None:
     """Releases the finished program's own references, except arguments of restartable constructors. Out-of-band pins
     are dropped too: any process that has read such a reference has registered.
 
@@ -99,7 +99,7 @@ def let_go(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -
         table.end_task(token)
 
 
-def estate_of(table: ReferenceTable) -> Estate:
+def export_references(table: ReferenceTable) -> Estate:
     """The state that the successor needs. All effects must have been carried out."""
     left = []
     for object_id, entry in table.entries.items():
@@ -115,7 +115,7 @@ def estate_of(table: ReferenceTable) -> Estate:
     return Estate(tuple(left), table.pending_handoffs())
 
 
-def inherit(table: ReferenceTable, estate: Estate) -> None:
+def import_references(table: ReferenceTable, estate: Estate) -> None:
     """Fills the empty table of the successor, which has the owner's id."""
     entries = table.entries
     for left in estate.entries:

@@ -148,7 +148,7 @@ class Reconstruction:
             run.submitted = True
         return run is not None
 
-    def on_made_again(self, task: TaskRecord, index: int) -> None:
+    def on_reproduced(self, task: TaskRecord, index: int) -> None:
         """A later attempt is about to deliver a result. If the old copy is unreachable, the object becomes pending to
         take the new value. Otherwise both copies are freed with the object."""
         if (run := self._run_of(task)) is not None:

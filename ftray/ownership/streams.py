@@ -75,7 +75,7 @@ class Window:
         self._sizes: deque[int] = deque()
         self._bytes = 0
 
-    def told(self, read: int) -> None:
+    def on_report(self, read: int) -> None:
         """Applies the owner's count of items read, or DROPPED, or FREE."""
         if read >= 0:
             self._reported = max(read, self._reported)
@@ -207,7 +207,7 @@ class Stream:
 
     # --- to the worker -----------------------------------------------------------------------------------------------
 
-    def say(self, reader_waits: bool, keep_open: bool = False) -> int | None:
+    def next_report(self, reader_waits: bool, keep_open: bool = False) -> int | None:
         """The next `StreamRead` value for the current attempt's worker, or None. `reader_waits`: the reader is waiting.
         `keep_open`: do not close a dropped generator yet.
         """

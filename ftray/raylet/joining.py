@@ -25,7 +25,7 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
-from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, outwards, towards
+from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, default_route_address, address_for_peers
 from ftray.session.spec import NodeSpec, SpecError
 from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -56,9 +56,9 @@ def listen_tcp(
     OSError."""
     host, ipv6 = spec.host or LOOPBACK, bind != "0.0.0.0"
     if peers is not None:
-        host = towards(peers, ipv6)
+        host = address_for_peers(peers, ipv6)
     elif host.strip("[]") in ANYWHERE:
-        host = outwards(ipv6)
+        host = default_route_address(ipv6)
     _, port = split_address(reactor.listen(tcp_endpoint(bind or host, port), accept))
     host, public_port = split_advertised(spec.advertise) if spec.advertise else (host, None)
     return tcp_endpoint(host, public_port or port)

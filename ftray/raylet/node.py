@@ -178,7 +178,7 @@ class Node:
                 on_failed(error)
                 self.exit.code = 1
             else:
-                self._services.every(dir_lock.SIGN_PERIOD_S * 1_000, self._storage.touch)
+                self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self._storage.touch)
                 await self._shutdown.wait_for_request(on_ready)
             await self._shutdown.run()
 
@@ -219,7 +219,7 @@ class Node:
     def _heartbeat_share(self) -> float:
         if not self.info.head:
             return 0.0
-        return HEAD_BEAT_SHARE if is_sole_head(self.spec) or self.gcs.at_home else HEADS_BEAT_SHARE
+        return HEAD_BEAT_SHARE if is_sole_head(self.spec) or self.gcs.is_local else HEADS_BEAT_SHARE
 
     # --- for the raylet (`NodeControl`) -------------------------------------------------------------------------------
 

@@ -61,9 +61,9 @@ from ftray.wire import node_messages as n
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.store_messages import PrefetchObjects, SpareCopies
+from ftray.wire.store_messages import PrefetchObjects, ReplicateObjects
 
 log = logging.getLogger("ftray.raylet")
 
@@ -145,12 +145,12 @@ class Raylet:
 
     def _greeting(self, node_id: bytes) -> list[m.Message]:
         leases = dict.fromkeys(sorted(self.successors.pending()), ()) | self.demand.leases_at(node_id)
-        successors = (n.OwnerHere(*each) for each in self.successors.local().items())
+        successors = (n.SuccessorLocation(*each) for each in self.successors.local().items())
         return [n.NodeHello(self.info.node_id, leases, node_id), *successors]
 
     def _socket_of(self, worker_id: bytes) -> str:
         client = self.clients.by_id.get(worker_id)
-        return place_of(client.endpoint).socket if client is not None else ""
+        return parse_process_endpoint(client.endpoint).socket if client is not None else ""
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
@@ -171,9 +171,9 @@ class Raylet:
         local.register(m.ReturnLeases, self.demand.on_return)
         local.register(m.WorkerBlocked, lambda client, message: leases.set_blocked(client, True))
         local.register(m.WorkerUnblocked, lambda client, message: leases.set_blocked(client, False))
-        local.register(m.WorkerOwns, leases.on_worker_owns)
-        local.register(m.WorkerKeeps, leases.on_worker_keeps)
-        local.register(m.WorkerFree, leases.on_worker_free)
+        local.register(m.WorkerOwnsState, leases.on_worker_owns)
+        local.register(m.WorkerOwnerOnly, leases.on_worker_keeps)
+        local.register(m.WorkerIdle, leases.on_worker_free)
         local.register(m.EnvironmentReady, self.setups.on_ready)
         local.register_with_payload(m.ActorReady, self.actors.on_ready)
         local.register(m.CreateObject, store.create)
@@ -184,25 +184,25 @@ class Raylet:
         local.register(m.PinObjects, pulls.pin)
         local.register(m.FreeObjects, pulls.free)
         local.register(m.FindCopies, pulls.find)
-        local.register(SpareCopies, pulls.fetch_spares)
+        local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
-        local.register(m.MoveSeen, relay.on_move_seen)
-        local.register(m.AskLife, relay.on_ask_life)
+        local.register(m.ObjectsMovedAck, relay.on_move_seen)
+        local.register(m.CheckLiveness, relay.on_ask_life)
         local.register(n.AvoidNode, self.quarantine.on_report)
-        local.register_with_payload(m.Bequeath, self.successors.on_owner_state)
-        local.register(m.Inherited, self.successors.on_inherited)
+        local.register_with_payload(m.TransferOwnership, self.successors.on_owner_state)
+        local.register(m.SuccessorReady, self.successors.on_inherited)
         local.register(m.TraceEvents, self.traces.on_worker_events)
-        local.register_with_payload(m.ClientAnswer, self.worker_queries.on_reply)
+        local.register_with_payload(m.ClientReply, self.worker_queries.on_reply)
         remote.register(m.LeaseDemand, leases.demand)
         remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
         remote.register(PrefetchObjects, pulls.prefetch)
-        remote.register(m.MoveSeen, self.migration.on_move_seen)
-        remote.register(m.AskLife, self.liveness.on_ask_life)
+        remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
+        remote.register(m.CheckLiveness, self.liveness.on_ask_life)
         remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
-            m.AskDeathCause: self.liveness.on_ask_death_cause,
-            m.DoomedSeen: self.memory.on_kill_acknowledged,
+            m.GetDeathCause: self.liveness.on_ask_death_cause,
+            m.WorkerKillAck: self.memory.on_kill_acknowledged,
         }
         for kind, handler in about_workers.items():
             local.register(kind, partial(relay.on_worker_request, handler))
@@ -210,21 +210,21 @@ class Raylet:
 
     def _route_peers(self) -> None:
         requests, replies = self.peer_server.router, self.peers.router
-        requests.register(n.AskLoad, self.loads.on_request)
+        requests.register(n.GetNodeLoad, self.loads.on_request)
         requests.register(n.AvoidNode, self.quarantine.on_report)
         requests.register(n.FindObjects, self.copies.on_find)
-        requests.register(n.KeepCopies, self.copies.on_keep)
+        requests.register(n.PromoteCopies, self.copies.on_keep)
         requests.register(n.DropCopies, lambda link, message: self.store.drop_copies(message.object_ids))
         requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
         requests.register(n.TakeObjects, self.migration.on_take)
-        requests.register_with_payload(n.HostOwner, self.successors.on_host_request)
-        requests.register(n.OwnerHere, self.successors.on_announcement)
+        requests.register_with_payload(n.StartSuccessor, self.successors.on_host_request)
+        requests.register(n.SuccessorLocation, self.successors.on_announcement)
         replies.register(n.NodeLoad, self.loads.on_report)
-        replies.register_with_payload(n.ClientTold, self.relay.on_reply)
-        replies.register(n.LeasesOver, lambda peer, message: self.demand.end_leases(message.lease_ids))
+        replies.register_with_payload(n.ToRemoteClient, self.relay.on_reply)
+        replies.register(n.LeasesEnded, lambda peer, message: self.demand.end_leases(message.lease_ids))
         replies.register(n.ObjectsFound, self.copies.on_found)
         replies.register(n.ObjectsTaken, self.migration.on_taken)
-        replies.register(n.OwnerHosted, self.successors.on_hosted)
+        replies.register(n.SuccessorStarted, self.successors.on_hosted)
 
     def _query_server(self, control: NodeControl) -> QueryServer:
         reactor, gcs, clients, queries = self.reactor, self.gcs, self.clients, self.worker_queries

@@ -136,7 +136,7 @@ class ClusterView:
             if not node.silent and (node_id in asked or all(free >= units for free, _, units in node.left(request)))
         ]  # fmt: skip
 
-    def has_place_for(self, request: ResourceSet, where: Where | None) -> bool:
+    def can_host(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a node that is not draining could run the request."""
         return not self._leaving.issuperset(self._feasible_nodes(request, where))
 
@@ -242,7 +242,7 @@ class ClusterView:
             able = {node_id: node for node_id, node in able.items() if node_id not in excluded} or able
         if where is None:
             return able
-        return {x: node for x, node in able.items() if x not in failed_on and where.likes(x, labels[x])} or able
+        return {x: node for x, node in able.items() if x not in failed_on and where.prefers(x, labels[x])} or able
 
     def _pack(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]

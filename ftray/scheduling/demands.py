@@ -25,7 +25,7 @@ UNFIT_MAX = 2
 """An environment that has failed on more nodes, and works on none, is broken itself."""
 
 
-class Level(NamedTuple):
+class LeaseTarget(NamedTuple):
     """Effect: the node should grant this many leases in total."""
 
     key: Key
@@ -237,7 +237,7 @@ class Demands:
             if dead and demand.where is not None and demand.where.node == node_id:
                 demand.unsatisfiable = False  # report again: the last reason may have been only "unknown node"
 
-    def linked(self, node_id: bytes) -> list[Level]:
+    def linked(self, node_id: bytes) -> list[LeaseTarget]:
         """The levels to send at once on a new link, so that the node keeps the leases that it granted."""
         levels = []
         for key, demand in self._demands.items():
@@ -246,7 +246,7 @@ class Demands:
             count = demand.held.get(node_id, 0)
             if count:
                 demand.sent_counts[node_id] = count
-                levels.append(Level(key, node_id, count))
+                levels.append(LeaseTarget(key, node_id, count))
         return levels
 
     def leases_at(self, node_id: bytes) -> Iterable[tuple[bytes, int]]:
@@ -260,15 +260,15 @@ class Demands:
             if at == node_id and self.view.within_reach(self._demands[key].request, self._demands[key].where)
         ]  # fmt: skip
 
-    def divide(self) -> list[Level]:
+    def divide(self) -> list[LeaseTarget]:
         """Returns the changed levels to send to the nodes."""
-        levels: list[Level] = []
+        levels: list[LeaseTarget] = []
         own = self.view.own
         for key in list(self._unmet):
             demand = self._demands[key]
             if demand.last and not demand.held:
                 self._forget(key)
-                levels += [Level(key, node_id, 0, last=True) for node_id in sorted({own, *demand.informed_nodes})]
+                levels += [LeaseTarget(key, node_id, 0, last=True) for node_id in sorted({own, *demand.informed_nodes})]
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
@@ -298,8 +298,10 @@ class Demands:
                 self.awaiting.pop(key, None)
                 self.possible.append(key)
             sent = demand.sent_counts
-            levels += [Level(key, node_id, 0) for node_id in sent if node_id not in asked]
-            levels += [Level(key, node_id, count) for node_id, count in asked.items() if sent.get(node_id) != count]
+            levels += [LeaseTarget(key, node_id, 0) for node_id in sent if node_id not in asked]
+            levels += [
+                LeaseTarget(key, node_id, count) for node_id, count in asked.items() if sent.get(node_id) != count
+            ]
             demand.sent_counts = asked
             demand.informed_nodes.update(asked)
         return levels

@@ -1,6 +1,7 @@
 """Plans a node drain: what to migrate, in which order, and when the node may exit.
 
-Role: pure. `raylet/drain/draining.py` repeatedly reports the node's contents (`Here`) and carries out the effects.
+Role: pure. `raylet/drain/draining.py` repeatedly reports the node's contents (`NodeContents`) and carries out the
+effects.
 
 | on the node | action |
 | --- | --- |
@@ -52,7 +53,7 @@ class Primary(NamedTuple):
     """Nodes that have fetched it."""
 
 
-class Here(NamedTuple):
+class NodeContents(NamedTuple):
     """A snapshot of the node's contents."""
 
     tasks: Collection[int] = ()
@@ -65,7 +66,7 @@ class Here(NamedTuple):
     owners: Collection[bytes] = ()
     """Idle workers that own objects that others hold, exiting workers, and successors that are starting."""
     drivers: int = 0
-    homeless: Collection[Hashable] = ()
+    unschedulable: Collection[Hashable] = ()
     """Restartable actors that no other node can host; a suitable node may still join."""
 
     def left(self) -> dict[str, int]:
@@ -77,7 +78,7 @@ class Here(NamedTuple):
         return {what: count for what, count in counts.items() if count}
 
 
-class AskBack(msgspec.Struct, frozen=True):
+class RecallLease(msgspec.Struct, frozen=True):
     """Effect: ask the owner to return this lease after the running task."""
 
     lease_id: int
@@ -102,7 +103,7 @@ class EndActor(msgspec.Struct, frozen=True):
     token: Hashable
 
 
-class GiveBack(msgspec.Struct, frozen=True):
+class ReturnBundles(msgspec.Struct, frozen=True):
     """Effect: return the bundles."""
 
     bundles: Bundles
@@ -115,7 +116,7 @@ class Send(msgspec.Struct, frozen=True):
     object_ids: tuple[bytes, ...]
 
 
-class HandOver(msgspec.Struct, frozen=True):
+class StartOwnerTransfer(msgspec.Struct, frozen=True):
     """Effect: a worker transfers ownership to a successor and exits. With `now` it stops waiting for its tasks."""
 
     worker_id: bytes
@@ -128,7 +129,7 @@ class Finish(msgspec.Struct, frozen=True):
     lost: dict[str, int]
 
 
-Effect: TypeAlias = AskBack | EndTask | MoveActor | EndActor | GiveBack | Send | HandOver | Finish
+Effect: TypeAlias = RecallLease | EndTask | MoveActor | EndActor | ReturnBundles | Send | StartOwnerTransfer | Finish
 
 
 class Drain:
@@ -148,9 +149,9 @@ class Drain:
         """Bytes by node."""
         self._moved_ms = now_ms
         """The time of the last progress."""
-        self._seen: Here | None = None
+        self._seen: NodeContents | None = None
 
-    def plan(self, here: Here, nodes: Mapping[bytes, float], now_ms: float) -> list[Effect]:
+    def plan(self, here: NodeContents, nodes: Mapping[bytes, float], now_ms: float) -> list[Effect]:
         """Returns the next effects. `nodes` are the other reachable, non-draining nodes, with the used share of their
         object stores. Call it on each change, and often enough for the deadlines.
         """
@@ -163,20 +164,20 @@ class Drain:
         if not lost or (late and lost.keys() == {PROGRAMS}) or now_ms >= self.limit_ms or self._is_stuck(here, now_ms):
             self.finished = True
             return [Finish(lost)]
-        effects: list[Effect] = [EndTask(each) if late else AskBack(each) for each in here.tasks]
+        effects: list[Effect] = [EndTask(each) if late else RecallLease(each) for each in here.tasks]
         for token, movable in here.actors.items():
-            if movable and (late or token not in here.homeless):
+            if movable and (late or token not in here.unschedulable):
                 effects.append(MoveActor(token, late))
             elif late:
                 effects.append(EndActor(token))
-        effects += [GiveBack(bundles) for bundles, busy in here.bundles.items() if not busy]
+        effects += [ReturnBundles(bundles) for bundles, busy in here.bundles.items() if not busy]
         owners_late = now_ms >= self.tasks_ms + min(self.limit_ms - self.tasks_ms, OWNERS_STUCK_MS) / 2
-        effects += [HandOver(worker_id, owners_late) for worker_id in here.owners]
+        effects += [StartOwnerTransfer(worker_id, owners_late) for worker_id in here.owners]
         effects = [each for each in effects if each not in self._asked]
         self._asked.update(effects)
         return effects + self._send(here.objects, nodes)
 
-    def _is_stuck(self, here: Here, now_ms: float) -> bool:
+    def _is_stuck(self, here: NodeContents, now_ms: float) -> bool:
         return now_ms - max(self._moved_ms, self.tasks_ms) >= (OWNERS_STUCK_MS if here.owners else STUCK_MS)
 
     def _send(self, objects: Mapping[bytes, Primary], nodes: Mapping[bytes, float]) -> list[Effect]:
@@ -194,7 +195,7 @@ class Drain:
             by_node.setdefault(node_id, []).append(object_id)
         return [Send(node_id, tuple(ids)) for node_id, ids in by_node.items()]
 
-    def not_taken(self, object_id: bytes) -> None:
+    def on_send_failed(self, object_id: bytes) -> None:
         """The destination failed to take an object."""
         self._sent.pop(object_id, None)
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from ftray.serialization.codec import LARGE_BYTES, serialize
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 SMALL_BYTES = 256
 _OPCODES: dict[type, bytes] = {bytes: b"\x80\x05\x8e", bytearray: b"\x80\x05\x96"}
 """Protocol 5, then BINBYTES8 or BYTEARRAY8. An eight-byte length and the data follow."""
@@ -39,8 +39,8 @@ class _ChunkReader:
         return b""
 
     def readinto(self, target: Any, /) -> int:
-        for start in range(0, len(target), PIECE_BYTES):
-            part = self.read(min(PIECE_BYTES, len(target) - start))
+        for start in range(0, len(target), CHUNK_BYTES):
+            part = self.read(min(CHUNK_BYTES, len(target) - start))
             target[start : start + len(part)] = part
             if not part:
                 return start
@@ -56,7 +56,7 @@ def _kinds() -> dict[bytes, type]:
     return {serialize(kind(LARGE_BYTES)).inband: kind for kind in _OPCODES}
 
 
-def loads_gently(data: bytes | bytearray | memoryview, *, buffers: Sequence[memoryview] = ()) -> Any:
+def loads_chunked(data: bytes | bytearray | memoryview, *, buffers: Sequence[memoryview] = ()) -> Any:
     """`pickle.loads` of a value of protocol 5."""
     if len(buffers) == 1 and len(data) < SMALL_BYTES and (kind := _kinds().get(bytes(data))) is not None:
         # The type's constructor would copy in one step; an unpickler copies in chunks.

@@ -133,22 +133,22 @@ class Serialized(msgspec.Struct, eq=False, gc=False):
 
     def to_bytes(self) -> bytes:
         """The packed form; without buffers the pickle itself, not a copy."""
-        return b"".join(self.pieces()) if self.buffers else self.inband
+        return b"".join(self.chunks()) if self.buffers else self.inband
 
-    def pieces(self) -> list[bytes | memoryview]:
+    def chunks(self) -> list[bytes | memoryview]:
         """The packed form as chunks, without copying."""
         inband = self.inband
         if not self.buffers:
             return [inband]
         lengths = [buffer.nbytes for buffer in self.buffers]
-        pieces: list[bytes | memoryview] = [_HEAD.pack(PACKED, 0, 0, len(lengths), len(inband))]
-        pieces += [Struct(f"<{len(lengths)}Q").pack(*lengths), inband]
+        chunks: list[bytes | memoryview] = [_HEAD.pack(PACKED, 0, 0, len(lengths), len(inband))]
+        chunks += [Struct(f"<{len(lengths)}Q").pack(*lengths), inband]
         position = _HEAD.size + 8 * len(lengths) + len(inband)
         for buffer, length in zip(self.buffers, lengths):
             gap = -position % ALIGNMENT_BYTES
-            pieces += [bytes(gap), buffer]
+            chunks += [bytes(gap), buffer]
             position += gap + length
-        return pieces
+        return chunks
 
 
 def _with_buffers(inband: bytes, pickle_buffers: list[PickleBuffer], refs: Sequence[Any]) -> Serialized:

@@ -65,7 +65,7 @@ def explain(parts: list[Part], error: Exception, attempt: Attempt) -> Serializat
     except Exception:  # a search must not replace the error it is to explain
         trail = search.best[0] if search.best else trail
     path = "".join(name for name, _ in trail)
-    return SerializationError(f"{path}: {said(error)}. {_REMEDY}", path)
+    return SerializationError(f"{path}: {describe_error(error)}. {_REMEDY}", path)
 
 
 def culprits(value: Any, name: str, attempt: Attempt, depth_max: int) -> list[tuple[Trail, Exception]]:
@@ -102,7 +102,7 @@ def text_of(error: BaseException) -> str:
         return ""
 
 
-def said(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """An error's text, with its type name unless that adds nothing."""
     text = text_of(error).rstrip(".")
     if text and isinstance(error, (TypeError, pickle.PicklingError)):

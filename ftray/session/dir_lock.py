@@ -29,7 +29,7 @@ import sys
 from typing import Any
 
 HOLDER = "holder"
-SIGN_PERIOD_S = 300
+HEARTBEAT_PERIOD_S = 300
 """The holder's heartbeat period, for processes that cannot see its lock."""
 SILENCE_S = 3600
 NEW = ".new-"
@@ -135,7 +135,7 @@ def _close(fds: list[int]) -> None:
 
 
 def heartbeat() -> None:
-    """The heartbeat: touches all held folders. Due every `SIGN_PERIOD_S`."""
+    """The heartbeat: touches all held folders. Due every `HEARTBEAT_PERIOD_S`."""
     for fds in _held.values():
         for fd in fds:
             try:

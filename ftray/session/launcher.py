@@ -82,11 +82,11 @@ class NodeProcess:
         """Sends the spec. Folder names may be any bytes; all other text must be valid UTF-8."""
         import json
 
-        from ftray.wire.paths import sendable
+        from ftray.wire.paths import encode_path
 
         stdin = self.process.stdin
         assert stdin is not None
-        folders = {name: sendable(spec[name]) for name in FOLDERS if spec.get(name)}
+        folders = {name: encode_path(spec[name]) for name in FOLDERS if spec.get(name)}
         self._spec_sent = True
         try:
             stdin.write(json.dumps({**spec, **folders}).encode() + b"\n")

@@ -64,11 +64,11 @@ def listen_address(host: str) -> str:
         return host.strip("[]")
     addresses = look_up(host)
     if _is_own_name(host, addresses):
-        return "::" if ":" in outwards() else "0.0.0.0"
+        return "::" if ":" in default_route_address() else "0.0.0.0"
     return next(filter(is_local, addresses), addresses[0])
 
 
-def outwards(ipv6: bool = True) -> str:
+def default_route_address(ipv6: bool = True) -> str:
     """The address on the default route, else that of any interface, else loopback."""
     for target in ("192.0.2.1", "2001:db8::1")[: 1 + ipv6]:  # Both are reserved for documentation.
         source = source_for(target)
@@ -77,7 +77,7 @@ def outwards(ipv6: bool = True) -> str:
     return next((each for each in interface_addresses() if ipv6 or ":" not in each), LOOPBACK)
 
 
-def towards(peers: dict[str, tuple[str, ...]], ipv6: bool = True) -> str:
+def address_for_peers(peers: dict[str, tuple[str, ...]], ipv6: bool = True) -> str:
     """The address at which these hosts, given with their addresses, reach this machine. It is loopback only if they all
     are."""
     for addresses in peers.values():
@@ -86,7 +86,7 @@ def towards(peers: dict[str, tuple[str, ...]], ipv6: bool = True) -> str:
                 return source
     for host, addresses in peers.items():
         if not addresses or not all(map(is_loopback, addresses)) or _is_own_name(host, addresses):
-            return outwards(ipv6)
+            return default_route_address(ipv6)
     return LOOPBACK
 
 

@@ -259,7 +259,7 @@ def work() -> None:
     answers = os.fdopen(os.dup(1), "wb", buffering=0)
     os.dup2(2, 1)
     questions = os.fdopen(os.dup(0), "rb", buffering=0)
-    keep_hypothesis_out_of_the_way()
+    redirect_hypothesis_cache()
     listener = _ForwardingListener(answers)
     try:
         while True:
@@ -272,7 +272,7 @@ def work() -> None:
         return  # the parent has stopped reading
 
 
-def keep_hypothesis_out_of_the_way() -> None:
+def redirect_hypothesis_cache() -> None:
     """Keeps the hypothesis cache out of the working directory. Only for our own processes."""
     if "hypothesis" not in sys.modules:
         home = os.path.expanduser("~")  # stays "~" for an unknown user

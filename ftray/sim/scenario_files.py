@@ -22,7 +22,7 @@ from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster.scenario import VERSION, Scenario
 from ftray.sim.input_files import read_json
 from ftray.wire import user_files
-from ftray.wire.user_files import Document, UserFileError, known_are
+from ftray.wire.user_files import Document, UserFileError, suggest_names
 
 FAULTS_MAX = 1_000
 STEPS_MAX = 20_000
@@ -89,7 +89,7 @@ def _problems(scenario: Scenario) -> Problems:
     for name, value in scenario.layout.settings.items():
         path = ("layout", "settings", name)
         if name not in Config.__struct_fields__:
-            yield path, f"there is no setting {name!r}{known_are(name, Config.__struct_fields__)}"
+            yield path, f"there is no setting {name!r}{suggest_names(name, Config.__struct_fields__)}"
         try:
             config_from({}, {name: value})
         except (ValueError, TypeError) as error:
@@ -141,7 +141,7 @@ def _value_problems(step: Step, program: Program) -> Problems:
     if isinstance(step, Put):
         yield from _outside(("size",), step.size, SIZE_MIN, VALUE_BYTES_MAX)
     if isinstance(step, Group) and step.strategy not in (names := [each.value for each in Strategy]):
-        yield ("strategy",), f"there is no strategy {step.strategy!r}{known_are(step.strategy, names)}"
+        yield ("strategy",), f"there is no strategy {step.strategy!r}{suggest_names(step.strategy, names)}"
     if isinstance(step, Call):
         if not step.sizes:
             yield ("sizes",), "'sizes' is empty: a call returns at least one value"

@@ -20,7 +20,7 @@ import msgspec
 
 from ftray.sim.faults import KINDS, LEADER, Fault
 from ftray.sim.input_files import read_json
-from ftray.wire.user_files import Document, known_are
+from ftray.wire.user_files import Document, suggest_names
 
 VERSION = 1
 FAULTS_MAX = 10_000
@@ -73,7 +73,7 @@ def problem(faults: Sequence[Fault], cluster: Cluster) -> Problem | None:
 def _problem_of(fault: Fault, heads: int, clients: int, length_ms: float) -> tuple[str, str] | None:
     """The field, and what is wrong with it."""
     if fault.kind not in NAMES:
-        return "kind", f"there is no fault {fault.kind!r}{known_are(fault.kind, NAMES)}"
+        return "kind", f"there is no fault {fault.kind!r}{suggest_names(fault.kind, NAMES)}"
     if not 0.0 <= fault.at_ms < length_ms:
         return "at_ms", f"at_ms is {fault.at_ms:g}: faults happen from 0 to {length_ms:g} ms (--seconds)"
     if not 0.0 < fault.duration_ms <= DURATION_MAX_MS:

@@ -25,13 +25,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-SPREAD_BYTES = 4 << 20
+BROADCAST_BYTES = 4 << 20
 """A smaller object is sent faster than a redirect."""
 REDIRECTS_MAX = 4
 """After this many unsuccessful redirects the origin serves a node directly."""
 
 
-class Takers:
+class Requesters:
     """The nodes that have requested an object from this one."""
 
     __slots__ = ("_order", "copied", "places", "sends")
@@ -91,14 +91,14 @@ class Arrival:
     def whole(self) -> bool:
         return self.have == self.size
 
-    def sent_on(self, node_id: bytes, place: int) -> None:
+    def on_redirect(self, node_id: bytes, place: int) -> None:
         """Follows the origin's redirect. Raises ValueError if it is invalid."""
         if self.asks != self.origin or node_id == self.origin or node_id in self.tried:
             raise ValueError("it was redirected to a node that it had already tried")
-        self.told_place(place)
+        self.set_position(place)
         self.asks = node_id
 
-    def told_place(self, place: int) -> None:
+    def set_position(self, place: int) -> None:
         """Records the position that the origin assigned."""
         if not self.place and not self.have:
             self.place = place
@@ -119,7 +119,7 @@ class Arrival:
         self._asked_at = self.have
         return again
 
-    def goes_on_at(self, origin: bytes) -> None:
+    def resume_from(self, origin: bytes) -> None:
         """Resumes from another origin. Raises ValueError if nothing was received: then start a new arrival."""
         if not self.have:
             raise ValueError("no data was received, so there is nothing to resume")
@@ -128,7 +128,7 @@ class Arrival:
         self.tried.clear()
         self._asked_at = -1
 
-    def may_feed(self, start: int, origin: bytes, place: int) -> bool:
+    def may_serve(self, start: int, origin: bytes, place: int) -> bool:
         """Whether a node with `start` bytes, at position `place` of `origin`, may wait here for more."""
         if start or self.have:
             return self.have > start

@@ -56,14 +56,14 @@ class Full(NamedTuple):
     evicted: tuple[bytes, ...] = ()
 
 
-class Place(NamedTuple):
+class MemoryLocation(NamedTuple):
     """The location of a pinned object in the arena."""
 
     offset: int
     size: int
 
 
-class FilePlace(NamedTuple):
+class FileLocation(NamedTuple):
     """The file, size and checksum of a pinned object."""
 
     number: int

@@ -1,9 +1,9 @@
 """Copies objects directly from the shared memory of another node on this machine, without a socket.
 
-Role: shell. The other node sends its arena's location (`Place`). The receiver simply tries to open it, since two nodes
-with one address may be in different containers. The arena's random identity proves that it is the sender's: machines
-booted from one image have the same pids, descriptors and inodes. Older releases send and expect device and inode in
-those bytes, so they never match, and the transfer uses the socket.
+Role: shell. The other node sends its arena's location (`ArenaAddress`). The receiver simply tries to open it, since two
+nodes with one address may be in different containers. The arena's random identity proves that it is the sender's:
+machines booted from one image have the same pids, descriptors and inodes. Older releases send and expect device and
+inode in those bytes, so they never match, and the transfer uses the socket.
 
 Rejected: `preadv` from the descriptor (the kernel copies at a third of the speed); memoryview slices (they hold the
 GIL, which blocks the node's loop).
@@ -23,7 +23,7 @@ from ftray.store.arena import identity_of
 PLACE = Struct("<II16sQQ")
 
 
-class Place(NamedTuple):
+class ArenaAddress(NamedTuple):
     """Locates and identifies an arena, and an object in it, for another process."""
 
     pid: int
@@ -33,12 +33,12 @@ class Place(NamedTuple):
     offset: int
 
 
-def place_in(fd: int, offset: int) -> bytes:
-    """Packs the `Place` of an object in this process's arena."""
+def pack_arena_address(fd: int, offset: int) -> bytes:
+    """Packs the `ArenaAddress` of an object in this process's arena."""
     return PLACE.pack(os.getpid(), fd, identity_of(fd), os.fstat(fd).st_size, offset)
 
 
-def _open(place: Place) -> int:
+def _open(place: ArenaAddress) -> int:
     # O_PATH has no side effects: that descriptor may be a pipe or a device of an unrelated process.
     handle = os.open(f"/proc/{place.pid}/fd/{place.fd}", os.O_PATH | os.O_CLOEXEC)
     try:
@@ -62,7 +62,7 @@ def _libc() -> Any:
 class Neighbour:
     """Another node's arena, mapped read-only. Raises OSError if that fails."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: ArenaAddress) -> None:
         self.identity = place.identity
         self._size = place.arena_bytes
         fd = _open(place)

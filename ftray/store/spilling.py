@@ -38,12 +38,12 @@ from ftray.store.table import (
     Created,
     CreatedFile,
     Exists,
-    FilePlace,
+    FileLocation,
     Full,
     Job,
     Lost,
+    MemoryLocation,
     ObjectTable,
-    Place,
     StoreError,
 )
 
@@ -90,11 +90,11 @@ class Refused(NamedTuple):
 
 
 Outcome = Created | CreatedFile | Exists | Refused
-Readable = Place | FilePlace | Lost | None
+Readable = MemoryLocation | FileLocation | Lost | None
 """Where an object can be read, or why not; None: it is not here."""
 
 
-class RoomAnswer(NamedTuple):
+class CreateAnswer(NamedTuple):
     """Effect: the answer to a creation."""
 
     token: Hashable
@@ -127,7 +127,7 @@ class AskHolders(NamedTuple):
     clients: tuple[bytes, ...]
 
 
-Effect = RoomAnswer | PinAnswer | Move | Unlink | AskHolders
+Effect = CreateAnswer | PinAnswer | Move | Unlink | AskHolders
 
 
 class _Creation:
@@ -214,7 +214,7 @@ class SpillingStore:
         self, token: Hashable, object_id: bytes, size: int, client: bytes, owner: bytes, now_ms: float,
         primary: bool = True, attempt: int = 0, waited_ms: float = 0.0,
     ) -> None:  # fmt: skip
-        """Requests space for a new object; a RoomAnswer follows now or later. `waited_ms` is the time since the
+        """Requests space for a new object; a CreateAnswer follows now or later. `waited_ms` is the time since the
         client's first request, if it then failed to write its file (`file_failed`).
         """
         creation = _Creation(
@@ -329,7 +329,7 @@ class SpillingStore:
         if self.waiting:
             self._serve(now_ms)
         table = self.table
-        crowded = table.solid_bytes > self.limits.threshold_bytes
+        crowded = table.resident_bytes > self.limits.threshold_bytes
         if self._short or crowded:
             self._spill(now_ms)
         if crowded and not self.waiting and not table.spillable_bytes and not self._writes:
@@ -426,7 +426,7 @@ class SpillingStore:
         return _Lane.IDLE
 
     def _answer_creation(self, creation: _Creation, outcome: Outcome) -> None:
-        self._effects.append(RoomAnswer(creation.token, outcome))
+        self._effects.append(CreateAnswer(creation.token, outcome))
         if isinstance(outcome, Refused):
             self._wake(creation.object_id)  # readers may be waiting for this client's earlier attempt
 
@@ -488,8 +488,8 @@ class SpillingStore:
             if not size:
                 return
             # Free space may be fragmented: then spill one at a time until the object fits.
-            short = self._short and (table.capacity_bytes - table.solid_bytes < wanted or not self._writes)
-            if not short and table.solid_bytes <= self.limits.threshold_bytes:
+            short = self._short and (table.capacity_bytes - table.resident_bytes < wanted or not self._writes)
+            if not short and table.resident_bytes <= self.limits.threshold_bytes:
                 return
             if self._over_limit(size):
                 table.postpone_spill()
@@ -534,7 +534,7 @@ class SpillingStore:
 
     def _reclaimable_bytes(self) -> int:
         """Free or reclaimable bytes."""
-        return self.table.capacity_bytes - self.table.solid_bytes + self.table.spillable_bytes
+        return self.table.capacity_bytes - self.table.resident_bytes + self.table.spillable_bytes
 
     # --- readers -----------------------------------------------------------------------------------------------------
 

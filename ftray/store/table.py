@@ -46,13 +46,13 @@ from ftray.store.records import (
     CreatedFile,
     Dropped,
     Exists,
-    FilePlace,
+    FileLocation,
     Full,
     Job,
     Lost,
+    MemoryLocation,
     ObjectRow,
     OnDisk,
-    Place,
     StoredObject,
     StoreError,
     StoreStats,
@@ -60,8 +60,8 @@ from ftray.store.records import (
 )
 
 __all__ = [
-    "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FilePlace", "Full", "Job", "Lost",
-    "ObjectRow", "ObjectTable", "OnDisk", "Place", "StoreError", "StoreStats", "Unsealed",
+    "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FileLocation", "Full", "Job", "Lost",
+    "ObjectRow", "ObjectTable", "OnDisk", "MemoryLocation", "StoreError", "StoreStats", "Unsealed",
 ]  # fmt: skip
 
 
@@ -225,8 +225,8 @@ class ObjectTable:
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
-    def pin(self, object_id: bytes, client: bytes) -> Place | Unsealed | OnDisk | Lost | None:
-        """Adds a pin to a sealed object in memory. Any result but `Place` pins nothing; None means missing."""
+    def pin(self, object_id: bytes, client: bytes) -> MemoryLocation | Unsealed | OnDisk | Lost | None:
+        """Adds a pin to a sealed object in memory. Any result but `MemoryLocation` pins nothing; None means missing."""
         entry = self._objects.get(object_id)
         if entry is None:
             return None
@@ -237,7 +237,7 @@ class ObjectTable:
         if entry.offset == NOWHERE or entry.busy == RESTORING:
             return ON_DISK
         self._add_pin(entry, client)
-        return Place(entry.offset, entry.size)
+        return MemoryLocation(entry.offset, entry.size)
 
     def owner_of_copy(self, object_id: bytes) -> bytes | None:
         """The owner of a cached copy; None for a primary or missing object."""
@@ -249,13 +249,13 @@ class ObjectTable:
         entry = self._objects.get(object_id)
         return entry.owner if entry is not None and entry.primary and entry.sealed and not entry.lost else None
 
-    def pin_file(self, object_id: bytes, client: bytes) -> FilePlace | None:
+    def pin_file(self, object_id: bytes, client: bytes) -> FileLocation | None:
         """Pins an object so that the client may read its file. None if it has no file."""
         entry = self._objects.get(object_id)
         if entry is None or not entry.file or not entry.sealed:
             return None
         self._add_pin(entry, client)
-        return FilePlace(entry.file, entry.size, entry.checksum)
+        return FileLocation(entry.file, entry.size, entry.checksum)
 
     def release(self, object_id: bytes, client: bytes, n: int = 1) -> bool:
         """Drops `n` of the client's pins. Returns whether space became free or evictable.
@@ -401,7 +401,7 @@ class ObjectTable:
         return self._allocator.capacity_bytes
 
     @property
-    def solid_bytes(self) -> int:
+    def resident_bytes(self) -> int:
         """Bytes in memory that are neither evictable nor being spilled."""
         return self._allocator.used_bytes - self._evictable_bytes - self._spilling_bytes
 

@@ -56,7 +56,7 @@ class Arrivals:
             core.runtime.process_releases()
             if _closed:
                 _remove_waiters(core)
-            entries, hang = core.runtime.entries, core.objects.hang
+            entries, hang = core.runtime.entries, core.objects.add_waiter
             for object_id in object_ids:
                 self.pending.add(object_id)
                 entry = entries.get(object_id)

@@ -27,7 +27,7 @@ from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
 from ftray.util.executor_calls import call
 from ftray.util.executor_engine import BrokenFtrayExecutor, Call, CallCrashedError, Engine
-from ftray.worker.objects.futures import PromptFuture
+from ftray.worker.objects.futures import NotifyingFuture
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -102,7 +102,7 @@ class FtrayExecutor(BaseExecutor):
         BrokenFtrayExecutor if the initializer has failed or the session has ended.
         """
         _check_callable(fn)
-        future: Future[T] = PromptFuture()
+        future: Future[T] = NotifyingFuture()
         self._ftray_engine.add((Call(future, fn, args, kwargs),))
         return future
 
@@ -189,7 +189,7 @@ def _results(
     """Submits the calls now, before the first result is requested, and returns an iterator over the results."""
 
     def submit(some: Iterable[Any]) -> list[Future[Any]]:
-        calls = [Call(PromptFuture(), fn, args, {}, chunked) for args in some]
+        calls = [Call(NotifyingFuture(), fn, args, {}, chunked) for args in some]
         if calls:
             executor._ftray_engine.add(calls)
         return [each.future for each in calls]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TextIO
 
 from ftray.serialization.codec import attempt
-from ftray.serialization.diagnostics import culprits, said
+from ftray.serialization.diagnostics import culprits, describe_error
 from ftray.serialization.pickler import registered
 
 _FIXED = (type(None), bool, int, float, str, bytes, bytearray, list, tuple, dict, set, frozenset, type)
@@ -78,7 +78,7 @@ def inspect_serializability(
     for trail, error in found:
         path = tuple(_plain(label) for label, _ in trail if label)
         failures.add(FailureTuple(trail[-1][1], path, trail[-2][1] if len(trail) > 1 else None))
-        print(f"  {''.join(label for label, _ in trail)}: {said(error)}", file=print_file)
+        print(f"  {''.join(label for label, _ in trail)}: {describe_error(error)}", file=print_file)
         print(f"    which is {_shown(trail[-1][1])}", file=print_file)
     print("Leave these out, or make them inside the task; or say how to send them with", file=print_file)
     print("`ftray.util.register_serializer`.", file=print_file)

@@ -21,7 +21,7 @@ PAUSE_MAX = 1_023
 Events = list[tuple[int, int]]
 
 
-class Spinner:
+class BusyPoller:
     """Busy-polls with exponential backoff. `poll` is the method of an epoll object."""
 
     __slots__ = ("_left", "_pause", "_poll")

@@ -34,7 +34,7 @@ def receive_fds(sock: system.Socket, count_max: int) -> tuple[bytes, list[int]]:
     return data, list(fds)
 
 
-def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: float) -> int:
+def fetch_store_fd(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: float) -> int:
     """Returns the descriptor; the caller closes it. Raises OSError (TimeoutError without a reply), handshake errors."""
     family, address = parse_endpoint(endpoint)
     with system.Socket(family, socket.SOCK_STREAM) as sock:
@@ -56,7 +56,7 @@ def fetch_memory(endpoint: str, token: bytes, cluster_id: bytes, timeout_s: floa
     return fds[0]
 
 
-def give_memory(link: Link, fd: int) -> None:
+def send_store_fd(link: Link, fd: int) -> None:
     """Answers `OpenStore` and closes the link. Raises ProtocolError unless the link is a unix socket."""
     if link.sock.family != socket.AF_UNIX:
         raise ProtocolError("the object store's descriptor is only sent over the node's unix socket")

@@ -6,7 +6,7 @@ Role: pure data, a part of the union in `messages.py`, which re-exports these na
 from __future__ import annotations
 
 from ftray.wire.placement import Where
-from ftray.wire.store_messages import Whereabouts
+from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.values import Message
 
 
@@ -25,7 +25,7 @@ class LeaseDemand(Message, tag=21):
     """The node that holds most of their arguments, if that matters."""
     spread: bool = False
     """Spread the tasks across the nodes."""
-    arguments: dict[bytes, Whereabouts] = {}
+    arguments: dict[bytes, RemoteLocation] = {}
     """The next task's large arguments, which are fetched before it gets a lease."""
     where: Where | None = None
     """Restricts the nodes that may run the tasks. Sent with `resources`."""
@@ -49,13 +49,13 @@ class WorkerUnblocked(Message, tag=24):
     pass
 
 
-class WorkerOwns(Message, tag=39):
+class WorkerOwnsState(Message, tag=39):
     """Whether other processes would lose objects, actors or running tasks if the sending worker exited."""
 
     owns: bool
 
 
-class WorkerKeeps(Message, tag=51):
+class WorkerOwnerOnly(Message, tag=51):
     """The sending worker runs no more tasks and stays alive only as an owner. `spare`: only for objects that are
     pinned out of band, whose holders are unknown.
     """
@@ -63,40 +63,41 @@ class WorkerKeeps(Message, tag=51):
     spare: bool = False
 
 
-class OwnerGone(Message, tag=57):
-    """To a leased worker: the lease holder is dead, so its tasks are useless. The worker answers `WorkerFree` once it
+class LeaseHolderDied(Message, tag=57):
+    """To a leased worker: the lease holder is dead, so its tasks are useless. The worker answers `WorkerIdle` once it
     is idle, or asks to be killed.
     """
 
     owner: bytes
 
 
-class WorkerFree(Message, tag=58):
+class WorkerIdle(Message, tag=58):
     pass
 
 
-class EndInOrder(Message, tag=128):
-    """To a worker, before the SIGTERM at the end of its job. The node keeps running, so the worker sends `Bequeath` if
-    other processes still hold its objects.
+class PrepareExit(Message, tag=128):
+    """To a worker, before the SIGTERM at the end of its job. The node keeps running, so the worker sends
+    `TransferOwnership` if other processes still hold its objects.
     """
 
 
-class Bequeath(Message, tag=122):
+class TransferOwnership(Message, tag=122):
     """The sending driver or worker is about to exit while others hold its objects, so the node starts a successor.
     Payload: the successor's state (`worker/submission/ownership_transfer.py`).
     """
 
     holders: tuple[bytes, ...] = ()
     """The processes that hold the objects."""
-    repeats: bool = False
+    needed_for_restart: bool = False
     """Detached actors may need the objects to restart, regardless of the current holders."""
 
 
-class Inherit(Message, tag=123):
-    """To a new worker with the id of an exited one: be its successor. Payload as in `Bequeath`. Reply: `Inherited`."""
+class BecomeSuccessor(Message, tag=123):
+    """To a new worker with the id of an exited one: be its successor. Payload as in `TransferOwnership`. Reply:
+    `SuccessorReady`."""
 
 
-class Inherited(Message, tag=124):
+class SuccessorReady(Message, tag=124):
     pass
 
 
@@ -142,9 +143,9 @@ class LeaseEnvironmentFailed(Message, tag=53):
     error: str
 
 
-class WorkerDoomed(Message, tag=52):
+class WorkerKillNotice(Message, tag=52):
     """To the lease holder: the worker is about to be killed because the node is low on memory. Answered by
-    `DoomedSeen`, so that the exit is not mistaken for a crash.
+    `WorkerKillAck`, so that the exit is not mistaken for a crash.
     """
 
     worker_id: bytes
@@ -153,7 +154,7 @@ class WorkerDoomed(Message, tag=52):
     """The cause is a node drain: the tasks run elsewhere without using a retry."""
 
 
-class DoomedSeen(Message, tag=38):
+class WorkerKillAck(Message, tag=38):
     """The owner knows that this worker is about to be killed."""
 
     worker_id: bytes
@@ -161,7 +162,7 @@ class DoomedSeen(Message, tag=38):
 
 LeaseMessage = (
     LeaseDemand | ReturnLeases | WorkerBlocked | WorkerUnblocked | KillWorker | LeaseGranted | LeaseInfeasible
-    | LeaseReclaim | LeaseEnvironmentFailed | WorkerDoomed | DoomedSeen | WorkerOwns | WorkerKeeps
-    | OwnerGone | WorkerFree | EndInOrder | Bequeath | Inherit
-    | Inherited
+    | LeaseReclaim | LeaseEnvironmentFailed | WorkerKillNotice | WorkerKillAck | WorkerOwnsState | WorkerOwnerOnly
+    | LeaseHolderDied | WorkerIdle | PrepareExit | TransferOwnership | BecomeSuccessor
+    | SuccessorReady
 )  # fmt: skip

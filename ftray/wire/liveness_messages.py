@@ -8,7 +8,7 @@ from __future__ import annotations
 from ftray.wire.values import Message
 
 
-class AskLife(Message, tag=86):
+class CheckLiveness(Message, tag=86):
     """From a client whose connection to this process broke or failed: is it dead? Answered at once and, if the process
     is alive, again when it dies.
     """
@@ -17,14 +17,14 @@ class AskLife(Message, tag=86):
     endpoint: str
 
 
-class LifeKnown(Message, tag=87):
-    """`word` is a state from `ownership/failure_detector.py`; `why` is the cause of death."""
+class LivenessReply(Message, tag=87):
+    """`state` is a state from `ownership/failure_detector.py`; `why` is the cause of death."""
 
     worker_id: bytes
-    word: int
+    state: int
     why: str = ""
     endpoint: str = ""
     """The current endpoint of a live process; its successor may be elsewhere."""
 
 
-LifeMessage = AskLife | LifeKnown
+LivenessMessage = CheckLiveness | LivenessReply

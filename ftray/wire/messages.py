@@ -25,29 +25,29 @@ from ftray.wire.head_messages import GcsRead as GcsRead
 from ftray.wire.head_messages import GcsResult as GcsResult
 from ftray.wire.head_messages import GcsUnwatch as GcsUnwatch
 from ftray.wire.head_messages import GcsWatch as GcsWatch
-from ftray.wire.lease_messages import Bequeath as Bequeath
-from ftray.wire.lease_messages import DoomedSeen as DoomedSeen
-from ftray.wire.lease_messages import EndInOrder as EndInOrder
-from ftray.wire.lease_messages import Inherit as Inherit
-from ftray.wire.lease_messages import Inherited as Inherited
+from ftray.wire.lease_messages import BecomeSuccessor as BecomeSuccessor
 from ftray.wire.lease_messages import KillWorker as KillWorker
 from ftray.wire.lease_messages import LeaseDemand as LeaseDemand
 from ftray.wire.lease_messages import LeaseEnvironmentFailed as LeaseEnvironmentFailed
 from ftray.wire.lease_messages import LeaseGranted as LeaseGranted
+from ftray.wire.lease_messages import LeaseHolderDied as LeaseHolderDied
 from ftray.wire.lease_messages import LeaseInfeasible as LeaseInfeasible
 from ftray.wire.lease_messages import LeaseMessage
 from ftray.wire.lease_messages import LeaseReclaim as LeaseReclaim
-from ftray.wire.lease_messages import OwnerGone as OwnerGone
+from ftray.wire.lease_messages import PrepareExit as PrepareExit
 from ftray.wire.lease_messages import ReturnLeases as ReturnLeases
+from ftray.wire.lease_messages import SuccessorReady as SuccessorReady
+from ftray.wire.lease_messages import TransferOwnership as TransferOwnership
 from ftray.wire.lease_messages import WorkerBlocked as WorkerBlocked
-from ftray.wire.lease_messages import WorkerDoomed as WorkerDoomed
-from ftray.wire.lease_messages import WorkerFree as WorkerFree
-from ftray.wire.lease_messages import WorkerKeeps as WorkerKeeps
-from ftray.wire.lease_messages import WorkerOwns as WorkerOwns
+from ftray.wire.lease_messages import WorkerIdle as WorkerIdle
+from ftray.wire.lease_messages import WorkerKillAck as WorkerKillAck
+from ftray.wire.lease_messages import WorkerKillNotice as WorkerKillNotice
+from ftray.wire.lease_messages import WorkerOwnerOnly as WorkerOwnerOnly
+from ftray.wire.lease_messages import WorkerOwnsState as WorkerOwnsState
 from ftray.wire.lease_messages import WorkerUnblocked as WorkerUnblocked
-from ftray.wire.liveness_messages import AskLife as AskLife
-from ftray.wire.liveness_messages import LifeKnown as LifeKnown
-from ftray.wire.liveness_messages import LifeMessage
+from ftray.wire.liveness_messages import CheckLiveness as CheckLiveness
+from ftray.wire.liveness_messages import LivenessMessage
+from ftray.wire.liveness_messages import LivenessReply as LivenessReply
 from ftray.wire.node_messages import NodeMessage
 from ftray.wire.peer_messages import AddBorrowers as AddBorrowers
 from ftray.wire.peer_messages import BorrowersAdded as BorrowersAdded
@@ -68,9 +68,9 @@ from ftray.wire.store_messages import CreateObject as CreateObject
 from ftray.wire.store_messages import FileDamaged as FileDamaged
 from ftray.wire.store_messages import FindCopies as FindCopies
 from ftray.wire.store_messages import FreeObjects as FreeObjects
-from ftray.wire.store_messages import MoveSeen as MoveSeen
 from ftray.wire.store_messages import ObjectCreated as ObjectCreated
 from ftray.wire.store_messages import ObjectsMoved as ObjectsMoved
+from ftray.wire.store_messages import ObjectsMovedAck as ObjectsMovedAck
 from ftray.wire.store_messages import ObjectsPinned as ObjectsPinned
 from ftray.wire.store_messages import OpenStore as OpenStore
 from ftray.wire.store_messages import PinObjects as PinObjects
@@ -129,7 +129,7 @@ class TraceEvents(Message, tag=115):
     lines: bytes
 
 
-class AskDeathCause(Message, tag=31):
+class GetDeathCause(Message, tag=31):
     """Answered when the cause is known (the fork server has reaped the process) or after a bounded wait."""
 
     request: int
@@ -157,8 +157,8 @@ class Unregister(Message, tag=35):
     code: int = 0
 
 
-class ClientAnswer(Message, tag=36):
-    """The answer to `AskClient`. Payload: JSON."""
+class ClientReply(Message, tag=36):
+    """The answer to `ClientQuery`. Payload: JSON."""
 
     request: int
     error: str = ""
@@ -185,13 +185,13 @@ class Registered(Message, tag=40):
     resources: dict[str, float]
     namespace: str = ""
     error: str = ""
-    gcs_away: bool = False
+    gcs_unavailable: bool = False
     """The cause of `error` is that the GCS does not respond."""
     endpoint: str = ""
     """The endpoint at which other processes reach the client (`process_endpoints.py`)."""
 
 
-class DeathCauseKnown(Message, tag=46):
+class DeathCauseReply(Message, tag=46):
     request: int
     cause: dict[str, Any] | None
     node_lost: bool = False
@@ -247,7 +247,7 @@ class ExitWorker(Message, tag=50):
     """Interrupt running work and exit without finishing it. Independent of `moves`."""
 
 
-class AskClient(Message, tag=54):
+class ClientQuery(Message, tag=54):
     """A query that only the process itself can answer. From the CLI, through the raylet, `what` is references, stack,
     pending, events or running. From a worker it is import paths (to its driver) or function (to its task's submitter,
     which replies with the serialized function).
@@ -323,12 +323,12 @@ NO_CANDIDATE = "no_candidate"
 """No head at the given endpoint has asked to be added yet."""
 
 ANY_MESSAGE = (
-    RegisterClient | AskDeathCause | ActorReady | Unregister | ClientAnswer | EnvironmentReady
-    | Registered | DeathCauseKnown | LogLines | WorkerAssigned | CreateActor | ExitWorker | AskClient | GcsHello
+    RegisterClient | GetDeathCause | ActorReady | Unregister | ClientReply | EnvironmentReady
+    | Registered | DeathCauseReply | LogLines | WorkerAssigned | CreateActor | ExitWorker | ClientQuery | GcsHello
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
-    | LifeMessage | NodeMessage | TraceEvents
+    | LivenessMessage | NodeMessage | TraceEvents
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

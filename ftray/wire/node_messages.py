@@ -1,13 +1,14 @@
 """Messages between the nodes of a cluster.
 
 Role: pure data, a part of the union in `messages.py`. Each node dials every other node and sends requests on its own
-link; replies and notifications return on it. A driver or worker sends to another node through its own (`ClientSays`)
-and receives the same way (`ClientTold`). These wrap the inner message's header; its payload is the frame's.
+link; replies and notifications return on it. A driver or worker sends to another node through its own
+(`FromRemoteClient`) and receives the same way (`ToRemoteClient`). These wrap the inner message's header; its payload is
+the frame's.
 """
 
 from __future__ import annotations
 
-from ftray.wire.store_messages import Whereabouts
+from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.values import Message
 
 
@@ -37,7 +38,7 @@ class NodeLoad(Message, tag=101):
     """For status: names of its clients' tasks that wait for the replacement of a lost node, with the reasons."""
 
 
-class AskLoad(Message, tag=114):
+class GetNodeLoad(Message, tag=114):
     """Answered at once by a `NodeLoad`, which follows all earlier messages."""
 
 
@@ -58,33 +59,33 @@ class DropCopies(Message, tag=141):
     object_ids: tuple[bytes, ...]
 
 
-class Numbered(Message, tag=142):
+class SequencedMessage(Message, tag=142):
     """A message that is delivered exactly once. It is resent on a new link (`resend_buffer.py`)."""
 
     number: int
     header: bytes
 
 
-class ClientGone(Message, tag=103):
+class ClientDied(Message, tag=103):
     """A driver or worker of the sending node is dead."""
 
     worker_id: bytes
-    heir: bool = False
+    has_successor: bool = False
     """A successor replaces it, so its objects stay."""
 
 
-class ClientSays(Message, tag=104):
+class FromRemoteClient(Message, tag=104):
     worker_id: bytes
     job_id: bytes
     header: bytes
 
 
-class ClientTold(Message, tag=105):
+class ToRemoteClient(Message, tag=105):
     worker_id: bytes
     header: bytes
 
 
-class LeasesOver(Message, tag=106):
+class LeasesEnded(Message, tag=106):
     """To the lease holder's node: these leases have ended with their workers."""
 
     lease_ids: tuple[int, ...]
@@ -106,7 +107,7 @@ class ObjectsFound(Message, tag=108):
     """In the same order. Empty from the previous release."""
 
 
-class KeepCopies(Message, tag=113):
+class PromoteCopies(Message, tag=113):
     """Promotes these copies to primary copies."""
 
     object_ids: tuple[bytes, ...]
@@ -115,7 +116,7 @@ class KeepCopies(Message, tag=113):
 class TakeObjects(Message, tag=117):
     """The sender is draining: fetch these objects as primary copies. Answered by one or more `ObjectsTaken`."""
 
-    objects: dict[bytes, Whereabouts]
+    objects: dict[bytes, RemoteLocation]
 
 
 class ObjectsTaken(Message, tag=118):
@@ -125,40 +126,40 @@ class ObjectsTaken(Message, tag=118):
     failed: dict[bytes, str] = {}
 
 
-class HostOwner(Message, tag=125):
-    """The sender is draining: start this process's successor. Payload as in `Bequeath`. Answered by `OwnerHosted` once
-    all nodes know the successor's location.
+class StartSuccessor(Message, tag=125):
+    """The sender is draining: start this process's successor. Payload as in `TransferOwnership`. Answered by
+    `SuccessorStarted` once all nodes know the successor's location.
     """
 
     worker_id: bytes
     job_id: bytes
 
 
-class OwnerHosted(Message, tag=126):
+class SuccessorStarted(Message, tag=126):
     worker_id: bytes
 
 
-class OwnerHere(Message, tag=127):
+class SuccessorLocation(Message, tag=127):
     """The successor of a process that exited elsewhere runs on the sending node."""
 
     worker_id: bytes
     endpoint: str
 
 
-class LeaseCutOff(Message, tag=143):
+class LeaseUnreachable(Message, tag=143):
     """From a node to a local driver or worker: this lease's node is alive but has long been unreachable."""
 
     lease_id: int
 
 
-class NodeGone(Message, tag=109):
+class NodeRemoved(Message, tag=109):
     """From a node to its drivers and workers: another node is dead, with all its processes except those that have
     successors elsewhere.
     """
 
     node_id: bytes
     why: str
-    heirs: dict[bytes, str] = {}
+    successors: dict[bytes, str] = {}
     """The successors' endpoints."""
     routine: bool = False
     """It was drained or had no CPUs, so the driver warns only if it lost something."""
@@ -178,7 +179,8 @@ class AvoidNode(Message, tag=151):
 
 
 NodeMessage = (
-    NodeHello | NodeLoad | AskLoad | CopiesFreed | ClientGone | ClientSays | ClientTold | LeasesOver | FindObjects
-    | ObjectsFound | KeepCopies | NodeGone | TakeObjects | ObjectsTaken | HostOwner | OwnerHosted
-    | OwnerHere | DropCopies | Numbered | LeaseCutOff | PeerStates | AvoidNode
+    NodeHello | NodeLoad | GetNodeLoad | CopiesFreed | ClientDied | FromRemoteClient | ToRemoteClient
+    | LeasesEnded | FindObjects
+    | ObjectsFound | PromoteCopies | NodeRemoved | TakeObjects | ObjectsTaken | StartSuccessor | SuccessorStarted
+    | SuccessorLocation | DropCopies | SequencedMessage | LeaseUnreachable | PeerStates | AvoidNode
 )  # fmt: skip

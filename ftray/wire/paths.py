@@ -13,11 +13,11 @@ from ftray.wire.text import is_text
 _MARK = "\0"
 
 
-def sendable(path: str) -> str:
+def encode_path(path: str) -> str:
     """Encodes a path for a message."""
     return path if is_text(path) else _MARK + os.fsencode(path).hex()
 
 
 def received(path: str) -> str:
-    """The inverse of `sendable`."""
+    """The inverse of `encode_path`."""
     return os.fsdecode(bytes.fromhex(path[1:])) if path.startswith(_MARK) else path

@@ -1,7 +1,7 @@
 """Placement constraints of a task, actor or bundle: node affinity and label selectors.
 
 Role: pure. `Where` has requirements (`hard`, and a node that is not `soft`) and preferences. A scheduler filters nodes
-with `allows`, then prefers the feasible ones that pass `likes`, if any.
+with `allows`, then prefers the feasible ones that pass `prefers`, if any.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
             return False
         return all(rule.holds(labels) for rule in self.hard)
 
-    def likes(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
+    def prefers(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
         """Whether the node is preferred over other allowed nodes."""
         if self.node and self.soft and node_id != self.node:
             return False

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 
-class Place(NamedTuple):
+class ProcessEndpoint(NamedTuple):
     """A parsed endpoint."""
 
     socket: str
@@ -23,19 +23,19 @@ class Place(NamedTuple):
     node_id: bytes = b""
 
 
-def endpoint_at(place: Place) -> str:
+def format_process_endpoint(place: ProcessEndpoint) -> str:
     """Formats an endpoint."""
     return f"{place.address};{place.node_id.hex()};{place.socket}" if place.address else place.socket
 
 
 @lru_cache(4096)
-def place_of(endpoint: str) -> Place:
+def parse_process_endpoint(endpoint: str) -> ProcessEndpoint:
     """Parses an endpoint. Invalid text is returned as the socket, and fails on connect."""
     if endpoint.startswith("tcp:"):
         address, node, socket = (*endpoint.split(";", 2), "", "")[:3]
         try:
             if socket:
-                return Place(socket, address, bytes.fromhex(node))
+                return ProcessEndpoint(socket, address, bytes.fromhex(node))
         except ValueError:
             pass
-    return Place(endpoint)
+    return ProcessEndpoint(endpoint)

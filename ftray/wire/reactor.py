@@ -30,7 +30,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
 from ftray.wire import tcp
-from ftray.wire.busy_poll import Spinner
+from ftray.wire.busy_poll import BusyPoller
 from ftray.wire.connector import Connector
 from ftray.wire.endpoints import parse_endpoint as parse_endpoint
 from ftray.wire.endpoints import tcp_endpoint
@@ -253,7 +253,7 @@ class Reactor:
         self._timers: list[tuple[float, int, Timer]] = []
         self._timer_count = 0
         self.poll_events = self._epoll.poll
-        self.spinner = Spinner(self.poll_events)
+        self.spinner = BusyPoller(self.poll_events)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 

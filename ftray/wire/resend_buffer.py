@@ -14,24 +14,24 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from ftray.wire.node_messages import Numbered
+from ftray.wire.node_messages import SequencedMessage
 
 
-class Recent:
+class ResendBuffer:
     """The resend buffer for one peer node."""
 
     __slots__ = ("_sent",)
 
     def __init__(self) -> None:
-        self._sent: deque[tuple[float, Numbered]] = deque()
+        self._sent: deque[tuple[float, SequencedMessage]] = deque()
 
-    def __iter__(self) -> Iterator[Numbered]:
+    def __iter__(self) -> Iterator[SequencedMessage]:
         return (message for _, message in self._sent)
 
-    def add(self, message: Numbered, now_ms: float) -> None:
+    def add(self, message: SequencedMessage, now_ms: float) -> None:
         self._sent.append((now_ms, message))
 
-    def again(self, now_ms: float) -> Iterator[Numbered]:
+    def resend(self, now_ms: float) -> Iterator[SequencedMessage]:
         """Returns all messages, marked as sent now on a new link."""
         self._sent = deque((now_ms, message) for message in self)
         return iter(self)

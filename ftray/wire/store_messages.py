@@ -45,7 +45,7 @@ class AbortObject(Message, tag=27):
     disk_full: bool = False
 
 
-class Whereabouts(msgspec.Struct, array_like=True, gc=False):
+class RemoteLocation(msgspec.Struct, array_like=True, gc=False):
     """The location of an object whose primary copy is on another node."""
 
     node_id: bytes
@@ -59,7 +59,7 @@ class PinObjects(Message, tag=28):
 
     request: int
     object_ids: tuple[bytes, ...]
-    elsewhere: dict[int, Whereabouts] = {}
+    elsewhere: dict[int, RemoteLocation] = {}
     """By position, the locations of remote objects."""
     arguments: bool = False
     """They are the arguments of a task about to run. Pins for a blocked `get` have priority."""
@@ -146,15 +146,15 @@ class CopiesFound(Message, tag=111):
 
 
 class ObjectsMoved(Message, tag=119):
-    """To their owner: primary copies have moved off a draining node. Answered by `MoveSeen`. Without a `from_node`,
-    a worker stored them and exited, and may not have reported them."""
+    """To their owner: primary copies have moved off a draining node. Answered by `ObjectsMovedAck`. Without a
+    `from_node`, a worker stored them and exited, and may not have reported them."""
 
     from_node: bytes
     to_node: bytes
     object_ids: tuple[bytes, ...]
 
 
-class MoveSeen(Message, tag=120):
+class ObjectsMovedAck(Message, tag=120):
     """Acknowledges `ObjectsMoved`."""
 
     from_node: bytes
@@ -165,7 +165,7 @@ class PrefetchObjects(Message, tag=130):
     """Prefetches objects to a node. Answered by `ObjectsPrefetched` on completion or failure."""
 
     request: int
-    objects: dict[bytes, Whereabouts]
+    objects: dict[bytes, RemoteLocation]
     node_id: bytes
 
 
@@ -179,14 +179,15 @@ class ObjectsPrefetched(Message, tag=131):
     """The objects in `lost` whose source did not answer."""
 
 
-class SpareCopies(Message, tag=140):
+class ReplicateObjects(Message, tag=140):
     """From the owner: keep copies of these objects on its node, if there is spare space. No reply."""
 
-    objects: dict[bytes, Whereabouts]
+    objects: dict[bytes, RemoteLocation]
 
 
 StoreMessage = (
     CreateObject | SealObject | AbortObject | PinObjects | ReleaseObjects | FreeObjects | ObjectCreated
-    | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved | MoveSeen
-    | PrefetchObjects | ObjectsPrefetched | SpareCopies
+    | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
+    | ObjectsMovedAck
+    | PrefetchObjects | ObjectsPrefetched | ReplicateObjects
 )  # fmt: skip

@@ -105,13 +105,13 @@ class TasksReturned(Message, tag=7):
 
 
 class CallsReturned(Message, tag=121):
-    """From an actor that migrates to another node: no more replies follow, and the caller disconnects. `begun` lists
+    """From an actor that migrates to another node: no more replies follow, and the caller disconnects. `started` lists
     the unanswered calls that had started.
     """
 
     task_id: bytes = b""
     """Always empty: every message on this channel has a `task_id`."""
-    begun: tuple[bytes, ...] = ()
+    started: tuple[bytes, ...] = ()
 
 
 class TaskYield(Message, tag=8):

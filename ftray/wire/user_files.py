@@ -73,7 +73,7 @@ def text_of(data: bytes) -> str:
     return _newlines(text)
 
 
-def known_are(name: str, known: Iterable[str]) -> str:
+def suggest_names(name: str, known: Iterable[str]) -> str:
     """Completes "there is no ..." with the closest known name, if any, and the list of all names."""
     from difflib import get_close_matches
 
@@ -143,7 +143,7 @@ class Document:
             inner = kind.value_type if isinstance(kind, msgspec.inspect.DictType) else None
             for name, each in value.items():
                 if known is not None and name not in known:
-                    raise self.error((*path, name), f"there is no {name!r}{known_are(name, known)}")
+                    raise self.error((*path, name), f"there is no {name!r}{suggest_names(name, known)}")
                 self._find_invalid(each, known[name] if known is not None else inner, (*path, name))
         elif isinstance(value, list):
             inner = kind.item_type if isinstance(kind, msgspec.inspect.CollectionType) else None

@@ -10,7 +10,7 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
-from ftray.wire.messages import AskClient, ClientAnswer
+from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
 from ftray.worker.rpc import recent_exports
@@ -30,12 +30,12 @@ def assemble(runtime: Runtime, session_dir: str) -> Core:
     core = Core(runtime, GcsAccess(runtime.reactor, client))
     add_submission(core)
     for router in (core.raylet.router, core.peers.router):
-        router.register_raw(AskClient, partial(_on_query, core))
+        router.register_raw(ClientQuery, partial(_on_query, core))
     set_default_ref_loader(core.objects.ref_loader(None))
     return core
 
 
-def _on_query(core: Core, link: Link, message: AskClient, payload: bytes | bytearray) -> None:
+def _on_query(core: Core, link: Link, message: ClientQuery, payload: bytes | bytearray) -> None:
     if message.what == recent_exports.QUESTION:
         core.functions.on_query(link, message)
         return
@@ -43,9 +43,9 @@ def _on_query(core: Core, link: Link, message: AskClient, payload: bytes | bytea
         payload = msgspec.json.encode(introspector(core).answer(message.what, message.arguments))
     except Exception as error:
         log.warning("cannot answer the query %r", message.what, exc_info=True)
-        link.send(ClientAnswer(message.request, str(error) or type(error).__name__))
+        link.send(ClientReply(message.request, str(error) or type(error).__name__))
         return
-    link.send(ClientAnswer(message.request), payload)
+    link.send(ClientReply(message.request), payload)
 
 
 def introspector(core: Core) -> Introspector:
@@ -60,7 +60,7 @@ def add_submission(core: Core, **types: Any) -> None:
         core.runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.borrowing,
         core.callbacks, **types,
     )  # fmt: skip
-    core.outcomes, core.submitter, core.actors = built.outcomes, built.submitter, built.actors
+    core.task_manager, core.submitter, core.actors = built.task_manager, built.submitter, built.actors
     core.streams, core.groups, core.canceller = built.streams, built.groups, built.canceller
     core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
     core.reconstruction, core.recovery = built.reconstruction, built.recovery

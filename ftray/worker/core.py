@@ -26,8 +26,8 @@ from ftray.ownership.references import (
     TaskMayReply,
 )
 from ftray.wire.messages import GcsEndpoints
-from ftray.wire.node_messages import NodeGone
-from ftray.worker.objects.access import ObjectPlane
+from ftray.wire.node_messages import NodeRemoved
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
@@ -42,15 +42,15 @@ if TYPE_CHECKING:
     from ftray.ownership.reconstruction import Reconstruction
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.execution_wiring import Execution
-    from ftray.worker.submission.actor_submitter import ActorClient
-    from ftray.worker.submission.cancellation import Canceller
+    from ftray.worker.submission.actor_submitter import ActorSubmitter
+    from ftray.worker.submission.cancellation import TaskCanceller
     from ftray.worker.submission.lease_requests import LeaseRequests
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
-    from ftray.worker.submission.placement_groups import Groups
+    from ftray.worker.submission.placement_groups import GroupWatcher
     from ftray.worker.submission.recovery import Recovery
-    from ftray.worker.submission.streams import Streams
-    from ftray.worker.submission.task_manager import Outcomes
-    from ftray.worker.submission.task_submitter import Submitter
+    from ftray.worker.submission.streams import StreamManager
+    from ftray.worker.submission.task_manager import TaskManager
+    from ftray.worker.submission.task_submitter import TaskSubmitter
     from ftray.worker.submission.worker_failures import WorkerFailures
 
 HANDLE_INDEX = bytes(4)
@@ -60,19 +60,19 @@ HANDLE_INDEX = bytes(4)
 class Core:
     """The runtime state of one driver or worker. `worker_id` identifies it in the cluster."""
 
-    outcomes: Outcomes
-    submitter: Submitter
-    actors: ActorClient
-    streams: Streams
+    task_manager: TaskManager
+    submitter: TaskSubmitter
+    actors: ActorSubmitter
+    streams: StreamManager
     reconstruction: Reconstruction
     recovery: Recovery
-    groups: Groups
-    canceller: Canceller
+    groups: GroupWatcher
+    canceller: TaskCanceller
     leases: LeaseRequests
     failures: WorkerFailures
     ownership_transfer: Callable[[], OwnershipTransfer]
 
-    def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectPlane] = ObjectPlane) -> None:
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectAccess] = ObjectAccess) -> None:
         self.runtime = runtime
         runtime.hooks = self
         self.execution: Execution | None = None
@@ -84,7 +84,7 @@ class Core:
         self.functions = FunctionTable(runtime, gcs, self.peers)
         self.objects = objects_type(runtime, self.raylet, gcs, self.peers, self.callbacks)
         self.borrowing = Borrowing(runtime, self.peers, self.objects)
-        self.raylet.router.register(NodeGone, self._on_node_dead)
+        self.raylet.router.register(NodeRemoved, self._on_node_dead)
         self.raylet.router.register(GcsEndpoints, lambda message: gcs.set_endpoints(message.endpoints))
         self.adopt_config(runtime.config)
 
@@ -115,7 +115,7 @@ class Core:
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
                     if effect.object_id.endswith(HANDLE_INDEX):
-                        self.actors.handle_freed(effect.object_id)
+                        self.actors.on_handle_freed(effect.object_id)
                 elif isinstance(effect, AddBorrower):
                     self.borrowing.add_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, RemoveBorrower):
@@ -136,11 +136,11 @@ class Core:
         if entry.state is IN_STORE:
             self.recovery.on_freed(object_id, entry.value.node_id)
         elif entry.task is not None:
-            self.streams.let_go(object_id, entry.task)
+            self.streams.on_freed(object_id, entry.task)
         elif (moved := self.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
             self.recovery.on_freed(object_id, None)
         if object_id.endswith(HANDLE_INDEX):
-            self.actors.handle_freed(object_id)
+            self.actors.on_handle_freed(object_id)
 
     def drop_views(self) -> None:
         self.objects.drop_views()
@@ -166,7 +166,7 @@ class Core:
         self.runtime.table.process_died(worker_id)
         self.objects.owner_died(worker_id, endpoint or dialled, why)
 
-    def _on_node_dead(self, message: NodeGone) -> None:
+    def _on_node_dead(self, message: NodeRemoved) -> None:
         node_id, why = message.node_id, message.why
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
         objects = self.recovery.on_node_dead(node_id, why)
@@ -175,7 +175,7 @@ class Core:
         log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
         if self.execution is not None:
             self.execution.receiver.on_node_dead(node_id, why)
-        self.liveness.on_node_dead(node_id, why, processes, message.heirs)
+        self.liveness.on_node_dead(node_id, why, processes, message.successors)
         self.runtime.flush()
 
     def stop_loop(self) -> None:

@@ -31,7 +31,7 @@ from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -39,9 +39,9 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.cancellation import Canceller
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
@@ -52,8 +52,8 @@ class Execution:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
-        function_table: FunctionTable, objects: ObjectPlane, callbacks: Callbacks, submitter: Submitter,
-        actors: ActorClient, canceller: Canceller, ownership_transfer: Callable[[], OwnershipTransfer],
+        function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
+        actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
         output: OutputCapture,
     ) -> None:  # fmt: skip
         def start_tracing() -> None:
@@ -61,11 +61,11 @@ class Execution:
 
             trace_worker(runtime, raylet, functions.task_name)
 
-        def on_end_in_order(message: messages.EndInOrder) -> None:
+        def on_end_in_order(message: messages.PrepareExit) -> None:
             shutdown.graceful = True
 
-        def on_inherit(link: Link, message: messages.Inherit, payload: bytes | bytearray) -> None:
-            ownership_transfer().take_up(bytes(payload))
+        def on_inherit(link: Link, message: messages.BecomeSuccessor, payload: bytes | bytearray) -> None:
+            ownership_transfer().restore(bytes(payload))
             state.lingers = True
             receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
 
@@ -107,9 +107,9 @@ class Execution:
         router = raylet.router
         router.register(messages.WorkerAssigned, setup.on_assigned)
         router.register(messages.ExitWorker, self.executor.on_exit_request)
-        router.register(messages.OwnerGone, lambda message: cancels.on_owner_dead(message.owner))
-        router.register(messages.EndInOrder, on_end_in_order)
-        router.register_raw(messages.Inherit, on_inherit)
+        router.register(messages.LeaseHolderDied, lambda message: cancels.on_owner_dead(message.owner))
+        router.register(messages.PrepareExit, on_end_in_order)
+        router.register_raw(messages.BecomeSuccessor, on_inherit)
         router.register_raw(messages.CreateActor, lambda _, message, payload: receiver.post(message, bytes(payload)))
         router = peers.router
         router.register(messages.PeerPong, cpu.on_pong)

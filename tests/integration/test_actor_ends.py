@@ -31,7 +31,7 @@ from integration.harness import (
 import ftray
 from ftray import exceptions
 from ftray.api.context import ask_raylet
-from ftray.wire.messages import ClientAnswer
+from ftray.wire.messages import ClientReply
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.usefixtures("session")
@@ -442,7 +442,7 @@ def test_exit_actor_is_no_crash_when_output_for_the_raylet_is_queued():
         def close(self):
             core = get_core()
             with core.runtime.lock:  # far more than a socket takes, like the task events of thousands of calls
-                core.raylet.link.send(ClientAnswer(1 << 40), bytes(20 << 20))
+                core.raylet.link.send(ClientReply(1 << 40), bytes(20 << 20))
             ftray.exit_actor()
 
         def ping(self):

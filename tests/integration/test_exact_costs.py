@@ -189,7 +189,7 @@ def test_an_idle_session_with_a_reference_reads_nothing() -> None:
         get_core().runtime.reactor.call_later(300, done.set)
         done.wait()
     # Actors of earlier tests may end meanwhile, which is asked about and told once.
-    del messages["LifeKnown"]
+    del messages["LivenessReply"]
     assert not messages.total(), messages
     del ref
 

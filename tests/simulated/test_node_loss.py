@@ -16,7 +16,7 @@ import ftray
 from ftray import exceptions as errors
 from ftray.api.context import ask_raylet
 from ftray.worker.core import get_core
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 LIMIT_S = 20.0
 LARGE = 20_000
@@ -189,13 +189,13 @@ def test_a_queued_task_waits_for_its_lost_arguments_without_a_worker(cluster, tm
     holder = busy.remote()
     wait_for_file(tmp_path / "busy")
     summed = total.options(num_cpus=2).remote(array)
-    waits, waited = Submitter.waits, []
+    waits, waited = TaskSubmitter.waits, []
 
-    def noted(submitter: Submitter, task: Any) -> bool:
+    def noted(submitter: TaskSubmitter, task: Any) -> bool:
         waited.append((task.task_id, found := waits(submitter, task)))
         return found
 
-    monkeypatch.setattr(Submitter, "waits", noted)
+    monkeypatch.setattr(TaskSubmitter, "waits", noted)
     doomed.die()
     wait_until(lambda: (summed.binary()[:16], True) in waited, what="it waits for its argument")
     go.touch()

@@ -89,7 +89,7 @@ def test_forwarding_fails_with_the_transfer(arena: Arena, start: int) -> None:
         await arriving.receive(source)
         arriving.end(whole=False)
         events.clear()
-        assert not arriving.may_feed(0, b"t" * 16, 2)
+        assert not arriving.may_serve(0, b"t" * 16, 2)
         with pytest.raises(OSError, match="has failed"):
             await arriving.digest(SIZE)
         with pytest.raises(OSError, match="has failed"):

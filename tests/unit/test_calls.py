@@ -45,7 +45,7 @@ def test_a_call_that_waits_for_an_argument_holds_back_later_ones() -> None:
     alive(calls)
     first = call(0, deps_left=1)
     submit(calls, first, call(1))
-    assert not calls.go(call(2)), "something stands before it"
+    assert not calls.try_push(call(2)), "something stands before it"
     assert pushed(calls) == []
     first.deps_left = 0
     calls.ready(first)
@@ -58,9 +58,9 @@ def test_without_order_it_holds_back_nothing() -> None:
     alive(calls)
     first = call(0, deps_left=1)
     submit(calls, first, call(1))
-    assert calls.go(call(2)) is False, "1 has not gone yet"
+    assert calls.try_push(call(2)) is False, "1 has not gone yet"
     assert pushed(calls) == [b"1"]
-    assert calls.go(call(2))
+    assert calls.try_push(call(2))
     assert calls.unfinished == 3
     first.deps_left = 0
     calls.ready(first)
@@ -72,7 +72,7 @@ def test_a_full_group_holds_up_no_other() -> None:
     alive(calls)
     submit(calls, *(call(number, group="slow") for number in range(4)), call(4), call(5, group="io"), call(6), call(7))
     assert sorted(pushed(calls)) == [b"0", b"1", b"4", b"5", b"6"]
-    assert not calls.go(call(8)), "two calls without a group are in flight"
+    assert not calls.try_push(call(8)), "two calls without a group are in flight"
     assert calls.done(b"4") is not None
     assert pushed(calls) == [b"7"]
     assert calls.done(b"1") is not None
@@ -82,14 +82,14 @@ def test_a_full_group_holds_up_no_other() -> None:
 
 def test_a_call_goes_at_once_if_nothing_stands_before_it() -> None:
     calls = ActorCalls(b"a", "A", b"h", inflight_max=2)
-    assert not calls.go(call(0)), "not alive yet"
+    assert not calls.try_push(call(0)), "not alive yet"
     alive(calls)
-    assert calls.go(call(0))
-    assert calls.go(call(1))
-    assert not calls.go(call(2)), "enough in flight"
+    assert calls.try_push(call(0))
+    assert calls.try_push(call(1))
+    assert not calls.try_push(call(2)), "enough in flight"
     assert calls.done(b"0") is not None
     assert calls.done(b"0") is None
-    assert not calls.go(call(3, group="io")), "calls with a group go through their lane"
+    assert not calls.try_push(call(3, group="io")), "calls with a group go through their lane"
 
 
 def test_the_bound_counts_all_that_have_no_answer() -> None:
@@ -156,10 +156,10 @@ def test_lanes_are_reset_for_each_incarnation() -> None:
 def test_nothing_is_pushed_to_an_ended_incarnation() -> None:
     calls = ActorCalls(b"a", "A", b"h")
     alive(calls)
-    assert calls.go(call(0))
+    assert calls.try_push(call(0))
     calls.update(RESTARTING, 1, b"", b"", "", None)
     assert calls.link is not None, "its channel is still open, and what it has answered counts"
-    assert not calls.go(call(1))
+    assert not calls.try_push(call(1))
     submit(calls, call(1))
     assert pushed(calls) == []
     assert calls.done(b"0") is not None

@@ -12,7 +12,7 @@ import pytest
 from raylet_node import NodeProcess
 
 from ftray.exceptions import AuthenticationError, ProtocolError
-from ftray.wire.descriptors import fetch_memory, give_memory, receive_fds
+from ftray.wire.descriptors import fetch_store_fd, receive_fds, send_store_fd
 
 
 @pytest.fixture(scope="module")
@@ -27,14 +27,14 @@ def test_a_driver_is_given_the_memory_of_the_store(node: NodeProcess) -> None:
     before = len(os.listdir("/proc/self/fd"))
     token, cluster_id = bytes.fromhex(node.ready["token"]), bytes.fromhex(node.ready["cluster_id"])
     endpoint = node.ready["raylet_endpoint"]
-    first, second = (fetch_memory(endpoint, token, cluster_id, 20.0) for _ in range(2))
+    first, second = (fetch_store_fd(endpoint, token, cluster_id, 20.0) for _ in range(2))
     assert os.fstat(first).st_size == 16 << 20
     assert os.path.sameopenfile(first, second)
     assert not os.get_inheritable(first)
     os.close(first)
     os.close(second)
     with pytest.raises(AuthenticationError):
-        fetch_memory(endpoint, bytes(32), cluster_id, 20.0)
+        fetch_store_fd(endpoint, bytes(32), cluster_id, 20.0)
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -53,7 +53,7 @@ def test_descriptors_come_in_their_order_and_are_not_inherited() -> None:
 
 def test_the_memory_is_given_to_programs_of_this_machine_only() -> None:
     with socket.socket(socket.AF_INET) as sock, pytest.raises(ProtocolError, match="only sent over"):
-        give_memory(SimpleNamespace(sock=sock), 0)  # type: ignore[arg-type]
+        send_store_fd(SimpleNamespace(sock=sock), 0)  # type: ignore[arg-type]
 
 
 def test_who_has_too_many_files_open_is_told_so(node: NodeProcess) -> None:
@@ -65,6 +65,6 @@ def test_who_has_too_many_files_open_is_told_so(node: NodeProcess) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
     try:
         with pytest.raises(OSError, match="too many open files"):
-            fetch_memory(node.ready["raylet_endpoint"], token, cluster_id, 20.0)
+            fetch_store_fd(node.ready["raylet_endpoint"], token, cluster_id, 20.0)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

@@ -47,7 +47,7 @@ def test_demand_is_declared_with_the_queue_and_doubles() -> None:
         setup.submit()
         if setup.dispatcher.demands:
             wants.append(setup.cls.want)
-            setup.cls.said = setup.cls.want
+            setup.cls.sent_want = setup.cls.want
             setup.dispatcher.demands.clear()
     assert wants == [1, 2, 3, 4, 8, 16]
     assert setup.cls.want == 20
@@ -101,7 +101,7 @@ def test_tasks_queued_behind_a_stuck_task_are_recalled() -> None:
     assert not setup.dispatcher.recalls  # the first tick only looks
     setup.dispatcher.tick(100)
     assert setup.dispatcher.recalls == [(setup.leases[0], (b"t3", b"t4"))]
-    setup.dispatcher.handed_back(setup.leases[0], (b"t3", b"t4"), False)
+    setup.dispatcher.on_tasks_returned(setup.leases[0], (b"t3", b"t4"), False)
     assert not setup.pushed()  # the lease stays blocked until its head is done
     other = setup.grant()
     assert setup.pushed() == [(other.lease_id, b"t3"), (other.lease_id, b"t4")]
@@ -114,7 +114,7 @@ def test_a_blocked_worker_gets_nothing_until_its_task_is_done() -> None:
     setup.submit()
     setup.submit()
     setup.pushed()
-    setup.dispatcher.handed_back(setup.leases[0], (b"t3",), True)
+    setup.dispatcher.on_tasks_returned(setup.leases[0], (b"t3",), True)
     assert not setup.pushed()
     setup.dispatcher.done(setup.leases[0], b"t2", 10)
     assert setup.pushed() == [(1, b"t3")]
@@ -259,7 +259,7 @@ def test_a_cancelled_task_that_comes_back_is_not_queued_again() -> None:
     tasks = [setup.submit() for _ in range(3)]
     setup.pushed()
     tasks[1].cancelled = True
-    setup.dispatcher.handed_back(setup.leases[0], (b"t3", b"t4"), True)
+    setup.dispatcher.on_tasks_returned(setup.leases[0], (b"t3", b"t4"), True)
     assert setup.dispatcher.ended == [tasks[1]]
     setup.dispatcher.done(setup.leases[0], b"t2", 10)
     assert setup.pushed() == [(1, b"t4")]
@@ -343,7 +343,7 @@ def test_a_worker_that_owns_objects_runs_only_its_own_function() -> None:
     dispatcher, lease = setup.dispatcher, setup.leases[0]
     dispatcher.owns(lease)
     assert dispatcher.recalls == [(lease, (b"t3",))]  # it may have been on its way when the worker looked
-    dispatcher.handed_back(lease, (b"t3",), False)
+    dispatcher.on_tasks_returned(lease, (b"t3",), False)
     assert not setup.pushed() and lease.closing
     dispatcher.done(lease, b"t1", 10)
     assert not dispatcher.returns

@@ -10,7 +10,7 @@ import pytest
 from ftray.ownership.dispatch import CLASSES_KEPT, RECLAIMED_EARLY_MAX, TaskDispatcher
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.demands import Demands, Level
+from ftray.scheduling.demands import Demands, LeaseTarget
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 
@@ -64,11 +64,11 @@ def test_other_nodes_are_notified_when_their_last_lease_is_returned() -> None:
         demands.view.report(b"far", needs, needs)
         demands.declare(key, ResourceSet.of(needs))
         demands.want(key, 1)
-        assert demands.divide() == [Level(key, b"far", 1)] and demands.granted(key, b"far", number)
+        assert demands.divide() == [LeaseTarget(key, b"far", 1)] and demands.granted(key, b"far", number)
         demands.want(key, 0, last=True)
         assert demands.divide() == []
         demands.ended(number)
-        assert demands.divide() == [Level(key, b"far", 0, True), Level(key, b"own", 0, True)]
+        assert demands.divide() == [LeaseTarget(key, b"far", 0, True), LeaseTarget(key, b"own", 0, True)]
         assert not demands.granted(key, b"far", -number)
 
     assert growth(demands, group) == 0

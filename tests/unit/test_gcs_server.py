@@ -12,7 +12,7 @@ from gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, reg
 from wire_hosts import RawPeer
 
 from ftray.gcs import journal as journal_module
-from ftray.gcs.client import RECONNECT_MAX_MS, REPEAT_MS, RETRIES_MAX
+from ftray.gcs.client import RECONNECT_MAX_MS, RETRIES_MAX, RETRY_MS
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorRecord, Code, Result, Table, kv_key
 from ftray.wire import messages as m
@@ -137,9 +137,9 @@ def test_a_command_refused_by_a_full_disk_is_retried_for_a_while(world: World, m
     with monkeypatch.context() as patch:
         patch.setattr(journal_module, "write_all", full)
         client.command(put(b"k"), results.append)
-        world.settle(3 * REPEAT_MS)
+        world.settle(3 * RETRY_MS)
     assert len(tries) > 1 and results == []
-    world.settle(2 * REPEAT_MS)
+    world.settle(2 * RETRY_MS)
     assert [result.code for result in results] == [Code.OK]
 
 
@@ -153,7 +153,7 @@ def test_a_full_disk_is_an_answer_in_the_end(world: World, monkeypatch: pytest.M
         patch.setattr(journal_module, "write_all", full)
         results: list[Result] = []
         client.command(put(b"k"), results.append)
-        world.settle(REPEAT_MS * (RETRIES_MAX + 3))
+        world.settle(RETRY_MS * (RETRIES_MAX + 3))
     [result] = results
     assert result.code is Code.UNAVAILABLE and "No space left" in result.message
     assert world.replica.state.kv_get("ns", b"k") is None

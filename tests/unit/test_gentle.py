@@ -10,7 +10,7 @@ import pytest
 
 from ftray.exceptions import SerializationError
 from ftray.serialization import chunked_load
-from ftray.serialization.chunked_load import loads_gently
+from ftray.serialization.chunked_load import loads_chunked
 from ftray.serialization.codec import deserialize, serialize
 
 MB = 1 << 20
@@ -26,7 +26,7 @@ MB = 1 << 20
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
 def test_values_are_the_same(value: Any) -> None:
-    got = deserialize(serialize(value).to_bytes(), load=loads_gently)
+    got = deserialize(serialize(value).to_bytes(), load=loads_chunked)
     assert type(got) is type(value)
     assert pickle.dumps(got) == pickle.dumps(value)
 
@@ -34,7 +34,7 @@ def test_values_are_the_same(value: Any) -> None:
 def test_damaged_values_are_reported() -> None:
     data = serialize(list(range(100_000))).to_bytes()
     with pytest.raises(SerializationError, match="can't be read back"):
-        deserialize(data[:-10_000], load=loads_gently)
+        deserialize(data[:-10_000], load=loads_chunked)
 
 
 @pytest.mark.parametrize("value", [list(range(1_000_000)), bytes(4 * MB), bytearray(4 * MB), [bytes(4 * MB)]])
@@ -49,6 +49,6 @@ def test_no_step_is_large(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         return found
 
     monkeypatch.setattr(chunked_load._ChunkReader, "read", counted)
-    deserialize(data, load=loads_gently)
+    deserialize(data, load=loads_chunked)
     assert max(steps) <= MB
     assert sum(steps) >= len(data) - 200

@@ -259,18 +259,18 @@ def test_the_head_in_this_process_is_not_pinged_and_any_other_one_is(play: Play)
     play.client.own_endpoint = home.endpoint
     play.client.watch([Table.KV], None, lambda change: None)
     play.settle()
-    assert play.client.at_home
+    assert play.client.is_local
     play.settle(10 * SILENCE_MS)
     play.client.command(put(b"k"), lambda result: None)
     play.settle(10 * SILENCE_MS)  # its answer takes as long as it takes: it is as frozen as the client
     assert home.of(GcsPing) == [] and play.client.served_by == home.endpoint
     home.say(play.follows(1))
     play.settle()
-    assert not play.client.at_home and play.client.served_by == other.endpoint and other.of(GcsPing)
+    assert not play.client.is_local and play.client.served_by == other.endpoint and other.of(GcsPing)
     other.awake = False
     other.role = None
     home.role = play.leads(0)
-    play.until(lambda: play.client.at_home)
+    play.until(lambda: play.client.is_local)
     assert home.of(GcsPing) == []
 
 
@@ -343,12 +343,12 @@ def test_a_client_without_a_link_learns_of_new_heads(play: Play) -> None:
     for head in (old, second):
         head.reactor.close()
         play.reactors.remove(head.reactor)
-    client.heads_are([new.endpoint])
+    client.set_relayed_heads([new.endpoint])
     results: list[Result] = []
     client.command(put(b"k"), results.append)
     play.settle()
     assert client.served_by == new.endpoint
-    client.heads_are([old.endpoint])  # older news, by a detour
+    client.set_relayed_heads([old.endpoint])  # older news, by a detour
     assert client.endpoints == [new.endpoint]
     client.close()
 

@@ -46,7 +46,7 @@ class Core:
     def call_later(self, delay_ms: float, fn: Callable[[], None]) -> None:
         self.due.append(fn)
 
-    def ask_loop(self, errand: Callable[[], object]) -> bool:
+    def run_in_loop(self, errand: Callable[[], object]) -> bool:
         self.asked.append(errand)
         return True
 

@@ -12,11 +12,11 @@ from ftray.store.table import (
     Created,
     Dropped,
     Exists,
-    FilePlace,
+    FileLocation,
     Full,
+    MemoryLocation,
     ObjectRow,
     ObjectTable,
-    Place,
     StoreError,
     StoreStats,
 )
@@ -47,7 +47,7 @@ def test_an_object_is_created_sealed_pinned_released_and_freed() -> None:
     assert X not in table
     table.seal(X, A)
     assert X in table
-    assert table.pin(X, B) == Place(0, 5000)
+    assert table.pin(X, B) == MemoryLocation(0, 5000)
     assert not table.release(X, A)
     table.free(X)
     assert table.pin(X, B) is None
@@ -130,7 +130,7 @@ def test_empty_objects_take_no_space() -> None:
     sealed(table, Y)
     assert table.create(X, 0, A, OWNER) == Created(0)
     table.seal(X, A)
-    assert table.pin(X, B) == Place(0, 0)
+    assert table.pin(X, B) == MemoryLocation(0, 0)
     table.release(X, A)
     table.free(X)
     table.check()
@@ -217,7 +217,7 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.seal(X, A)
     assert table.pin(X, b"c") is UNSEALED
     table.seal(X, B)
-    assert table.pin(X, b"c") == Place(P, P)
+    assert table.pin(X, b"c") == MemoryLocation(P, P)
     table.check()
     assert table.release(X, A)
     assert used(table) == P
@@ -259,7 +259,7 @@ def test_a_later_attempt_replaces_the_sealed_object_of_an_earlier_one() -> None:
     table.release(X, B)
     table.check()
     # A reader of the older bytes keeps them.
-    assert table.pin(X, b"c") == Place(0, 3 * P)
+    assert table.pin(X, b"c") == MemoryLocation(0, 3 * P)
     assert isinstance(table.create(X, P, A, OWNER, True, 2), Full)
     assert table.pin(X, b"d") is None
     table.release(X, b"c")
@@ -277,7 +277,7 @@ def test_an_object_that_does_not_fit_is_written_to_a_file() -> None:
     table.check()
     table.seal(X, A, 77)
     assert table.pin(X, B) is ON_DISK
-    assert table.pin_file(X, B) == FilePlace(created.number, 3 * P, 77)
+    assert table.pin_file(X, B) == FileLocation(created.number, 3 * P, 77)
     table.release(X, A)
     table.free(X)
     assert table.take_unlinks() == []  # it is being read
@@ -307,7 +307,7 @@ def test_bytes_of_a_freed_generation_stay_until_all_of_a_clients_pins_are_releas
     table.free(X)
     new = sealed(table, X)
     assert new != old
-    assert table.pin(X, B) == Place(new, P)
+    assert table.pin(X, B) == MemoryLocation(new, P)
     # Which of the three goes is not known: all stay until all are released.
     assert not table.release(X, B, 2)
     table.check()

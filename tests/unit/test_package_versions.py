@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from ftray.exceptions import SerializationError, TaskError, UnserializableException
 from ftray.serialization import package_versions
-from ftray.serialization.chunked_load import loads_gently
+from ftray.serialization.chunked_load import loads_chunked
 from ftray.serialization.codec import deserialize, serialize, serialize_args, serialize_function
 from ftray.serialization.errors import load_task_error, task_error_payload
 from ftray.worker.objects.refs import ObjectRef
@@ -70,7 +70,7 @@ WRITERS: dict[str, Callable[[Any], bytes]] = {
 def test_each_kind_of_payload_names_both_versions(install: Install, how: str) -> None:
     install(NEW)
     payload = WRITERS[how](importlib.import_module("gears").Gear())
-    assert type(deserialize(payload)) is type(deserialize(payload, load=loads_gently))
+    assert type(deserialize(payload)) is type(deserialize(payload, load=loads_chunked))
     install(OLD)
     assert BOTH in error_of(payload) and "numpy" not in error_of(payload)
     install({})

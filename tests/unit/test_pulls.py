@@ -22,10 +22,10 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source
 from ftray.store.arena import Arena
-from ftray.store.broadcast import SPREAD_BYTES
+from ftray.store.broadcast import BROADCAST_BYTES
 from ftray.wire.messages import CreateObject, ObjectsPinned, PinObjects, RegisterClient, ReleaseObjects, SealObject
 from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import Whereabouts
+from ftray.wire.store_messages import RemoteLocation
 
 OBJECT = b"o" * 20
 SIZE = 4096
@@ -82,7 +82,7 @@ class Node:
         return Client(SimpleNamespace(send=replies.append), RegisterClient(name, 1, "unix:/x", False)), replies  # type: ignore[arg-type]
 
     async def want(self, client: Client) -> None:
-        place = Whereabouts(THERE, SIZE, b"owner", THERE)
+        place = RemoteLocation(THERE, SIZE, b"owner", THERE)
         self.pulls.pin(client, PinObjects(1, (OBJECT,), {0: place}))
         await self.turn()
 
@@ -154,12 +154,12 @@ def asked(number: int, node_id: bytes, origin: bytes = b"", near: bool = False) 
 @in_node
 async def test_later_requesters_are_redirected_to_earlier_ones(node: Node) -> None:
     client, _ = node.client(b"client")
-    node.store.create(client, CreateObject(1, OBJECT, SPREAD_BYTES, b"owner"))
+    node.store.create(client, CreateObject(1, OBJECT, BROADCAST_BYTES, b"owner"))
     node.store.seal(client, SealObject(OBJECT))
     node.report(asked(1, THERE), asked(2, THIRD), asked(3, THIRD, near=True))
     first, second, third = node.transfers.sent
     assert isinstance(first, Source) and first.place == 1
-    assert second == Redirect(SPREAD_BYTES, THERE, 2)
+    assert second == Redirect(BROADCAST_BYTES, THERE, 2)
     assert isinstance(third, Source), "a neighbour copies it from here"
     node.report(Sent(1), asked(4, THIRD))
     assert isinstance(node.transfers.sent[3], Source), "nobody else is served"
@@ -211,7 +211,7 @@ async def test_a_cancelled_pull_ignores_its_search_result(node: Node) -> None:
 
 async def fetch_all(node, client, sizes):
     """Pins objects of these sizes from another node, and completes each fetch that this starts."""
-    places = {position: Whereabouts(THERE, size, b"owner", THERE) for position, size in enumerate(sizes.values())}
+    places = {position: RemoteLocation(THERE, size, b"owner", THERE) for position, size in enumerate(sizes.values())}
     node.pulls.pin(client, PinObjects(1, tuple(sizes), places))
     await node.turn()
     while node.pulls.usage()["fetching"]:
@@ -250,7 +250,7 @@ async def test_a_copy_in_a_file_is_not_deleted_while_its_reader_waits_for_free_s
     holder, _ = node.client(b"holder")
     await fetch_all(node, holder, {OBJECT: 10 << 20})
     reader, replies = node.client(b"reader")
-    place = Whereabouts(THERE, 10 << 20, b"owner", THERE)
+    place = RemoteLocation(THERE, 10 << 20, b"owner", THERE)
     node.pulls.pin(reader, PinObjects(1, (b"p" * 20,), {0: place}))
     while not node.transfers.fetches:  # no space is freed, so it is fetched into a file
         await node.services.wait_until(lambda: node.transfers.fetches)

@@ -14,19 +14,19 @@ from ftray.raylet.base.events import Debounced, Periodic
 from ftray.raylet.base.router import Router
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peer_queries import PeerQueries
-from ftray.wire.node_messages import AskLoad, Numbered
+from ftray.wire.node_messages import GetNodeLoad, SequencedMessage
 from ftray.wire.reactor import Reactor
 
 
 def test_a_router_has_one_handler_for_a_type_and_refuses_other_types():
     router, calls = Router("a client"), []
-    router.register_with_payload(Numbered, lambda *call: calls.append(call))
-    router.dispatch("sender", Numbered(1, b""), bytearray(b"payload"))
-    assert calls == [("sender", Numbered(1, b""), b"payload")]
-    with pytest.raises(ProtocolError, match="does not accept AskLoad from a client"):
-        router.dispatch("sender", AskLoad())
+    router.register_with_payload(SequencedMessage, lambda *call: calls.append(call))
+    router.dispatch("sender", SequencedMessage(1, b""), bytearray(b"payload"))
+    assert calls == [("sender", SequencedMessage(1, b""), b"payload")]
+    with pytest.raises(ProtocolError, match="does not accept GetNodeLoad from a client"):
+        router.dispatch("sender", GetNodeLoad())
     with pytest.raises(AssertionError, match="already has a handler"):
-        router.register(Numbered, print)
+        router.register(SequencedMessage, print)
 
 
 def test_debounced_work_runs_once_and_may_schedule_itself():

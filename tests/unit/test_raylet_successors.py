@@ -8,8 +8,8 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.drain.successors import Successors
 from ftray.raylet.workers.pool import WorkerPool
-from ftray.wire.messages import Bequeath, Inherited
-from ftray.wire.node_messages import HostOwner, OwnerHosted
+from ftray.wire.messages import SuccessorReady, TransferOwnership
+from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 
 OWNER, JOB = b"w" * 16, b"job."
 HERE, OTHER, THIRD = b"h" * 16, b"o" * 16, b"t" * 16
@@ -56,7 +56,7 @@ class Node:
 
 def node_whose_owner_has_exited():
     node = Node(draining=True)
-    node.successors.on_owner_state(CLIENT, Bequeath((b"holder",), False), b"state")
+    node.successors.on_owner_state(CLIENT, TransferOwnership((b"holder",), False), b"state")
     assert node.successors.on_client_gone(CLIENT)
     return node
 
@@ -67,7 +67,7 @@ def test_the_request_waits_while_all_other_nodes_are_suspect():
     assert node.successors.is_pending(OWNER)
     node.responsive = {OTHER: 0.0}
     node.tick()
-    assert node.peers[OTHER].link.sent == [HostOwner(OWNER, JOB)]
+    assert node.peers[OTHER].link.sent == [StartSuccessor(OWNER, JOB)]
 
 
 def test_the_request_is_repeated_on_a_new_link_and_goes_elsewhere_only_after_a_death():
@@ -78,21 +78,21 @@ def test_the_request_is_repeated_on_a_new_link_and_goes_elsewhere_only_after_a_d
     node.tick()
     node.peers[OTHER].link = Link()
     node.tick()
-    assert (node.peers[OTHER].link.sent, node.peers[THIRD].link.sent) == ([HostOwner(OWNER, JOB)], [])
+    assert (node.peers[OTHER].link.sent, node.peers[THIRD].link.sent) == ([StartSuccessor(OWNER, JOB)], [])
     node.successors.on_node_death(node.peers.pop(OTHER))
-    assert node.peers[THIRD].link.sent == [HostOwner(OWNER, JOB)]
-    node.successors.on_hosted(None, OwnerHosted(OWNER))
+    assert node.peers[THIRD].link.sent == [StartSuccessor(OWNER, JOB)]
+    node.successors.on_hosted(None, SuccessorStarted(OWNER))
     node.tick()
     assert not node.successors.pending() and not node.timers
 
 
 def test_a_repeated_request_is_answered_again_and_starts_no_second_successor():
     node = Node(draining=False)
-    node.successors.on_host_request(SimpleNamespace(peer=OTHER), HostOwner(OWNER, JOB), b"state")
-    node.successors.on_host_request(SimpleNamespace(peer=OTHER), HostOwner(OWNER, JOB), b"state")
-    node.successors.on_inherited(CLIENT, Inherited())
+    node.successors.on_host_request(SimpleNamespace(peer=OTHER), StartSuccessor(OWNER, JOB), b"state")
+    node.successors.on_host_request(SimpleNamespace(peer=OTHER), StartSuccessor(OWNER, JOB), b"state")
+    node.successors.on_inherited(CLIENT, SuccessorReady())
     node.successors.on_client_gone(CLIENT)  # nobody needs it any more
-    node.successors.on_host_request(SimpleNamespace(peer=OTHER), HostOwner(OWNER, JOB), b"state")
+    node.successors.on_host_request(SimpleNamespace(peer=OTHER), StartSuccessor(OWNER, JOB), b"state")
     assert (node.forked, node.replies) == ([OWNER], [])
     node.questions[-1]()  # all nodes know of it
-    assert node.replies == [(OTHER, OwnerHosted(OWNER))]
+    assert node.replies == [(OTHER, SuccessorStarted(OWNER))]

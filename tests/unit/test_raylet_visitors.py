@@ -38,14 +38,14 @@ def connect(node: NodeProcess, peer: Peer) -> Link:
     return peer.connect(node.ready["gcs_endpoints"][1], ROLE_RAYLET)
 
 
-def says(message: m.Message, job_id: bytes = b"") -> n.ClientSays:
-    return n.ClientSays(CLIENT, job_id, m.encode(message))
+def says(message: m.Message, job_id: bytes = b"") -> n.FromRemoteClient:
+    return n.FromRemoteClient(CLIENT, job_id, m.encode(message))
 
 
 @pytest.mark.parametrize(
     "first",
     [
-        n.AskLoad(),
+        n.GetNodeLoad(),
         n.NodeHello(b"short", {}),
         m.LeaseDemand(1, 1, {"CPU": 1.0}),
         m.ToolQuery(1, "status", {}),
@@ -63,7 +63,7 @@ def test_a_node_that_takes_this_ones_name_is_cut_off(node: NodeProcess, peer: Pe
     peer.until_closed(link)
 
 
-@pytest.mark.parametrize("wrong", [n.ClientSays(CLIENT, b"", b"\xc1nothing"), m.WorkerBlocked()])
+@pytest.mark.parametrize("wrong", [n.FromRemoteClient(CLIENT, b"", b"\xc1nothing"), m.WorkerBlocked()])
 def test_what_is_no_message_between_nodes_costs_the_connection(node: NodeProcess, peer: Peer, wrong: Any) -> None:
     link = connect(node, peer)
     peer.send(link, n.NodeHello(OTHER, {}))
@@ -85,13 +85,13 @@ def test_what_a_client_says_wrong_costs_its_node_nothing(node: NodeProcess, peer
         says(m.KillWorker(os.urandom(16), "")),
         says(m.WorkerBlocked()),
         n.CopiesFreed(CLIENT, (unknown,)),
-        n.KeepCopies((unknown,)),
-        n.ClientGone(os.urandom(16)),
+        n.PromoteCopies((unknown,)),
+        n.ClientDied(os.urandom(16)),
     ):
         peer.send(link, message)
     peer.send(link, n.FindObjects(7, (unknown, b"short")))
     assert peer.take(n.ObjectsFound)[0] == n.ObjectsFound(7, ())
-    peer.send(link, n.AskLoad())
+    peer.send(link, n.GetNodeLoad())
     while not (load := peer.take(n.NodeLoad)[0]).asked:
         pass
     assert load.available["CPU"] == 1.0

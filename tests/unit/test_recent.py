@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from ftray.wire.node_messages import Numbered
-from ftray.wire.resend_buffer import Recent
+from ftray.wire.node_messages import SequencedMessage
+from ftray.wire.resend_buffer import ResendBuffer
 
 
 def test_what_is_said_again_is_as_young_as_its_link() -> None:
-    recent = Recent()
+    recent = ResendBuffer()
     for number in (1, 2, 3):
-        recent.add(Numbered(number, b""), 100.0 * number)
+        recent.add(SequencedMessage(number, b""), 100.0 * number)
     recent.forget(150.0)
-    assert [each.number for each in recent.again(1000.0)] == [2, 3]
+    assert [each.number for each in recent.resend(1000.0)] == [2, 3]
     recent.forget(999.0)  # this link may break too
     assert [each.number for each in recent] == [2, 3]
     recent.forget(1001.0)

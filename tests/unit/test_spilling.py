@@ -15,16 +15,16 @@ from ftray.store.spilling import (
     WRITERS_TIMEOUT_MS,
     WRITES_MAX,
     AskHolders,
+    CreateAnswer,
     Limits,
     Move,
     PinAnswer,
     Refusal,
     Refused,
-    RoomAnswer,
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FilePlace, Job, Lost, Place
+from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Job, Lost, MemoryLocation
 
 P = 4096
 A, B, C, OWNER = b"a", b"b", b"c", b"owner"
@@ -65,7 +65,7 @@ class World:
     def put(self, name: str, pages: int, client: bytes = A, keep: bool = False) -> None:
         """A sealed primary, which its creator has pinned only if it keeps it."""
         answer = self.create(name, pages, client)[0]
-        assert isinstance(answer, RoomAnswer), answer
+        assert isinstance(answer, CreateAnswer), answer
         assert isinstance(answer.outcome, Created), answer
         self.store.seal(name.encode(), client)
         if not keep:
@@ -96,11 +96,11 @@ class World:
 
 
 def outcomes(effects: Sequence[Any]) -> list[Any]:
-    return [effect.outcome for effect in effects if isinstance(effect, RoomAnswer)]
+    return [effect.outcome for effect in effects if isinstance(effect, CreateAnswer)]
 
 
 def served(effects: Sequence[Any]) -> list[Any]:
-    return [effect.token[0] for effect in effects if isinstance(effect, RoomAnswer)]
+    return [effect.token[0] for effect in effects if isinstance(effect, CreateAnswer)]
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ def test_a_restored_object_is_dropped_without_being_written_again() -> None:
     (read,) = world.jobs(effects)
     assert (read.file, read.checksum, read.size) == (1, 1, 2 * P)
     world.store.read(read.number)
-    assert world.settle() == [PinAnswer(3, (Place(0, 2 * P),))]
+    assert world.settle() == [PinAnswer(3, (MemoryLocation(0, 2 * P),))]
     world.release("x")
     assert write.file == 0
     effects = world.create("z", 2)
@@ -218,7 +218,7 @@ def test_an_object_that_does_not_fit_beside_pinned_ones_goes_to_a_file() -> None
     assert world.store.table.stats().spill_file_bytes == 3 * P
     world.store.seal(b"l", B, 77)
     (answer,) = world.settle()
-    assert answer.results == (FilePlace(1, 3 * P, 77),)
+    assert answer.results == (FileLocation(1, 3 * P, 77),)
     world.store.release(b"l", B)
     world.release("l")
     # With room in memory it is read back, like anything that was spilled.
@@ -227,7 +227,7 @@ def test_an_object_that_does_not_fit_beside_pinned_ones_goes_to_a_file() -> None
     (job,) = world.jobs(world.pin("l"))
     assert (job.file, job.checksum) == (1, 77)
     world.store.read(job.number)
-    assert isinstance(world.settle()[0].results[0], Place)
+    assert isinstance(world.settle()[0].results[0], MemoryLocation)
     world.release("l")
     world.store.free(b"l")
     assert world.settle() == [Unlink((1,))]
@@ -236,10 +236,10 @@ def test_an_object_that_does_not_fit_beside_pinned_ones_goes_to_a_file() -> None
 def test_an_object_larger_than_the_store_goes_to_a_file_at_once() -> None:
     world = World(2)
     world.put("x", 1, keep=True)
-    assert world.create("y", 3) == [RoomAnswer(("y", 2), CreatedFile(1))]
+    assert world.create("y", 3) == [CreateAnswer(("y", 2), CreatedFile(1))]
     world.store.seal(b"y", A, 77)
     (answer,) = world.pin("y")
-    assert answer.results == (FilePlace(1, 3 * P, 77),)
+    assert answer.results == (FileLocation(1, 3 * P, 77),)
 
 
 def test_a_creation_waits_for_a_moment_for_others_that_are_being_written() -> None:
@@ -360,7 +360,7 @@ def test_readers_of_one_object_share_one_restore() -> None:
     effects = world.pin("x", B) + world.pin("x", C)
     (job,) = world.jobs(effects)
     world.store.read(job.number)
-    assert [answer.results for answer in world.settle()] == [(Place(0, P),), (Place(0, P),)]
+    assert [answer.results for answer in world.settle()] == [(MemoryLocation(0, P),), (MemoryLocation(0, P),)]
 
 
 def test_a_request_for_more_than_fits_is_answered_without_waiting_for_itself() -> None:
@@ -372,7 +372,13 @@ def test_a_request_for_more_than_fits_is_answered_without_waiting_for_itself() -
             world.store.read(job.number)
         effects = world.settle(0 if jobs else ASK_TIMEOUT_MS)
     (answer,) = answers
-    assert [type(found) for found in answer.results] == [Place, Place, FilePlace, FilePlace, FilePlace]
+    assert [type(found) for found in answer.results] == [
+        MemoryLocation,
+        MemoryLocation,
+        FileLocation,
+        FileLocation,
+        FileLocation,
+    ]
     # A file that is being read stays, even when it is freed.
     world.store.free(b"z")
     assert world.settle() == []
@@ -390,8 +396,8 @@ def test_restores_and_creations_take_turns() -> None:
     effects = world.release("p", A)
     assert len(world.jobs(effects)) == 2
     assert served(effects) == ["1", "2"]
-    kinds = [type(effect) for effect in effects if isinstance(effect, RoomAnswer | Move)]
-    assert kinds == [Move, RoomAnswer, Move, RoomAnswer]
+    kinds = [type(effect) for effect in effects if isinstance(effect, CreateAnswer | Move)]
+    assert kinds == [Move, CreateAnswer, Move, CreateAnswer]
 
 
 def test_no_more_is_read_at_once_than_the_lane_takes() -> None:
@@ -412,7 +418,7 @@ def test_a_damaged_file_is_a_lost_object_until_it_is_reconstructed() -> None:
     assert world.pin("x")[0].results == (Lost("torn"),)
     assert [row.state for row in world.store.table.rows()] == ["lost"]
     world.put("x", 1)
-    assert isinstance(world.pin("x")[0].results[0], Place)
+    assert isinstance(world.pin("x")[0].results[0], MemoryLocation)
     assert world.store.table.stats().objects == 1
 
 
@@ -421,7 +427,7 @@ def test_a_read_that_fails_for_the_moment_sends_readers_to_the_file() -> None:
     (job,) = world.jobs(world.pin("x"))
     world.store.read_failed(job.number, "")
     (answer,) = world.settle()
-    assert isinstance(answer.results[0], FilePlace)
+    assert isinstance(answer.results[0], FileLocation)
     assert world.store.read_direct_bytes_total == P
     assert world.on_disk() == ["x"]
 
@@ -448,7 +454,7 @@ def test_a_full_disk_refuses_creators_after_a_while_and_is_tried_again() -> None
     assert files == 1
     assert WAIT_MS <= world.now_ms < WAIT_MS + 100
     # Nothing is lost, nothing is tried without need, and the disk is used again when there is room on it.
-    assert isinstance(world.pin("x")[0].results[0], Place)
+    assert isinstance(world.pin("x")[0].results[0], MemoryLocation)
     world.release("x")
     assert not world.jobs(world.settle(1e6))
     effects = world.create("y", 1)
@@ -529,17 +535,17 @@ def test_holders_that_keep_or_do_not_answer_are_waited_for_once() -> None:
     assert world.settle() == []
     world.store.holder_answered(A, ask.request)
     (answer,) = world.settle()
-    assert isinstance(answer.results[0], FilePlace)
+    assert isinstance(answer.results[0], FileLocation)
     world.release("x")
     # Soon after a futile request they are not asked at all, and later again.
     (answer,) = world.pin("x", B)
-    assert isinstance(answer.results[0], FilePlace)
+    assert isinstance(answer.results[0], FileLocation)
     world.release("x")
     world.settle(ASK_PAUSE_MS)
     (ask,) = asks(world.pin("x", B))
     assert world.settle(ASK_TIMEOUT_MS - 1) == []
     (answer,) = world.settle(1)
-    assert isinstance(answer.results[0], FilePlace)
+    assert isinstance(answer.results[0], FileLocation)
 
 
 def test_a_holder_that_dies_has_answered() -> None:

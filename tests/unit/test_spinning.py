@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from ftray import system
-from ftray.wire.busy_poll import PAUSE_MAX, Spinner
+from ftray.wire.busy_poll import PAUSE_MAX, BusyPoller
 
 
 class Epoll:
@@ -23,7 +23,7 @@ class Epoll:
 
 def test_what_comes_soon_is_found() -> None:
     epoll = Epoll()
-    spinner = Spinner(epoll.poll)
+    spinner = BusyPoller(epoll.poll)
     for _ in range(5):
         epoll.looks, epoll.at = 0, system.busy_polls
         assert spinner.look() == [(7, 1)]
@@ -31,7 +31,7 @@ def test_what_comes_soon_is_found() -> None:
 
 def test_looks_in_vain_become_rare_until_one_is_not() -> None:
     epoll = Epoll()
-    spinner = Spinner(epoll.poll)
+    spinner = BusyPoller(epoll.poll)
     looked = []
     for number in range(5_000):
         before = epoll.looks

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftray.raylet.objects.chunk_protocol import CHUNK_BYTES
-from ftray.store.broadcast import Arrival, Takers
+from ftray.store.broadcast import Arrival, Requesters
 
 SIZE = 100_000_000
 BYTES_PER_MS = 1_250_000
@@ -41,7 +41,7 @@ class Network:
 
     def __init__(self, asked_ms: Iterable[float]) -> None:
         self.now_ms = 0.0
-        self.takers = Takers()
+        self.takers = Requesters()
         self.nodes = {b"node%d" % number: Node() for number, _ in enumerate(asked_ms)}
         self.free_ms: dict[tuple[bytes, bool], float] = {}
         """When each link is free, by direction."""
@@ -81,15 +81,15 @@ class Network:
             place = self.takers.enter(name)
             instead = self.takers.instead(name, arrival.tried, self.nodes.__contains__)
             if instead is not None:
-                arrival.sent_on(instead, place)
+                arrival.on_redirect(instead, place)
                 self.at(self.now_ms + DELAY_MS, lambda: self.ask(name))
                 return
-            arrival.told_place(place)
+            arrival.set_position(place)
             self.takers.sends += 1
         else:
             other = self.nodes.get(asked)
             if other is None or not (
-                other.arrival.whole or other.arrival.may_feed(arrival.have, arrival.origin, arrival.place)
+                other.arrival.whole or other.arrival.may_serve(arrival.have, arrival.origin, arrival.place)
             ):
                 self.lost(name)
                 return

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from ftray.ownership.ownership_transfer import Need, estate_of, inherit, is_needed, let_go
+from ftray.ownership.ownership_transfer import (
+    Need,
+    export_references,
+    import_references,
+    is_needed,
+    release_own_references,
+)
 from ftray.ownership.reference_types import REGISTERING
 from ftray.ownership.references import ReferenceTable
 
@@ -40,9 +46,9 @@ def test_arguments_of_a_call_that_still_runs_are_registered_or_forgotten() -> No
     table.set_contains(b"box", [b"kept"])
     table.borrower_added(b"box", b"holder")
 
-    let_go(table)
+    release_own_references(table)
     successor = ReferenceTable(b"actor")
-    inherit(successor, estate_of(table))
+    import_references(successor, export_references(table))
 
     successor.check()
     assert set(successor.entries) == {b"box", b"kept"}

@@ -25,7 +25,7 @@ from ftray.raylet.objects.chunk_protocol import ANSWER, CHUNK, ELSEWHERE, PRESEN
 from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
 from ftray.store.arena import Arena
-from ftray.store.same_machine import PLACE, Place
+from ftray.store.same_machine import PLACE, ArenaAddress
 from ftray.wire.handshake import NONCE_BYTES, ServerHandshake, cluster_id_of
 from ftray.wire.reactor import Reactor
 
@@ -149,8 +149,8 @@ def test_neighbours_copy_from_memory_to_memory(here: Node) -> None:
 def test_a_neighbour_with_inaccessible_memory_uses_the_socket(here: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is in another container, say."""
     near = Node(host="127.0.0.1")
-    real = transfers.place_in
-    monkeypatch.setattr(transfers, "place_in", lambda fd, offset: bytes(4) + real(fd, offset)[4:])
+    real = transfers.pack_arena_address
+    monkeypatch.setattr(transfers, "pack_arena_address", lambda fd, offset: bytes(4) + real(fd, offset)[4:])
     near.arena.write_view(0, SIZE)[:] = bytes_of(3)
     here.fetch(near)
     near.transfers.send(near.next().number, Source(SIZE))
@@ -162,16 +162,20 @@ def test_a_neighbour_with_inaccessible_memory_uses_the_socket(here: Node, monkey
 @pytest.mark.parametrize("found", ["another arena", "a mapped arena", "an inode of an older release", "a pipe"])
 def test_a_twin_machine_sends_over_the_socket(here: Node, monkeypatch: pytest.MonkeyPatch, found: str) -> None:
     """The sender's pid and descriptor lead to something else on this machine."""
-    twin, real = Node(host="127.0.0.1"), transfers.place_in
+    twin, real = Node(host="127.0.0.1"), transfers.pack_arena_address
     pipe, writer = os.pipe()
     os.close(writer)
-    place = Place(*PLACE.unpack(real(twin.arena.fd, 0)))._replace(fd=pipe if found == "a pipe" else here.arena.fd)
+    place = ArenaAddress(*PLACE.unpack(real(twin.arena.fd, 0)))._replace(
+        fd=pipe if found == "a pipe" else here.arena.fd
+    )
     if found == "a mapped arena":
-        here.transfers._neighbours[twin.address] = transfers.Neighbour(Place(*PLACE.unpack(real(here.arena.fd, 0))))
+        here.transfers._neighbours[twin.address] = transfers.Neighbour(
+            ArenaAddress(*PLACE.unpack(real(here.arena.fd, 0)))
+        )
     elif found == "an inode of an older release":
         stat = os.fstat(here.arena.fd)
         place = place._replace(identity=stat.st_dev.to_bytes(8, "little") + stat.st_ino.to_bytes(8, "little"))
-    monkeypatch.setattr(transfers, "place_in", lambda fd, offset: PLACE.pack(*place))
+    monkeypatch.setattr(transfers, "pack_arena_address", lambda fd, offset: PLACE.pack(*place))
     twin.arena.write_view(0, SIZE)[:] = bytes_of(3)
     here.fetch(twin, offset=SIZE)
     twin.transfers.send(twin.next().number, Source(SIZE))

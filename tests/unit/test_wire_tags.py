@@ -9,23 +9,23 @@ import msgspec
 from ftray.wire.messages import ANY_MESSAGE
 
 TAGS = """
-1:PeerHello 2:PushTask 3:PushActorTask 4:TaskDone 5:TaskReturns 6:TaskFailed 7:TasksReturned 8:TaskYield
-10:AddBorrowers 11:BorrowersAdded 12:RemoveBorrowers 13:ReturnsHeld 14:ResolveObjects 15:ObjectResolved
-16:RecallTasks 17:CancelTask 18:PinForever 19:CancelObject 20:RegisterClient 21:LeaseDemand 22:ReturnLeases
-23:WorkerBlocked 24:WorkerUnblocked 25:CreateObject 26:SealObject 27:AbortObject 28:PinObjects 29:ReleaseObjects
-30:FreeObjects 31:AskDeathCause 33:ActorReady 34:KillWorker 35:Unregister 36:ClientAnswer 37:EnvironmentReady
-38:DoomedSeen 39:WorkerOwns 40:Registered 41:LeaseGranted 42:LeaseInfeasible 43:LeaseReclaim 44:ObjectCreated
-45:ObjectsPinned 46:DeathCauseKnown 47:LogLines 48:WorkerAssigned 49:CreateActor 50:ExitWorker 51:WorkerKeeps
-52:WorkerDoomed 53:LeaseEnvironmentFailed 54:AskClient 55:StorePressure 56:GcsEndpoints 57:OwnerGone 58:WorkerFree
-60:GcsHello 61:GcsCommand 62:GcsRead 63:GcsWatch 64:GcsResult 65:GcsChanges 66:GcsHeartbeat 67:GcsHeads
-68:GcsFollower 69:GcsPing 70:StartActor 71:StopActor 72:JobEnded 73:NodeFenced 74:PrepareBundles 75:CommitBundles
-76:ReturnBundles 77:BundlesHeld 80:ToolQuery 81:ToolReply 82:StreamRead 83:PeerPing 84:PeerPong 86:AskLife
-87:LifeKnown 89:GcsUnwatch 90:RaftPacket 99:OpenStore 100:NodeHello 101:NodeLoad 102:CopiesFreed 103:ClientGone
-104:ClientSays 105:ClientTold 106:LeasesOver 107:FindObjects 108:ObjectsFound 109:NodeGone 110:FindCopies
-111:CopiesFound 112:ObjectsLost 113:KeepCopies 114:AskLoad 115:TraceEvents 116:FileDamaged 117:TakeObjects
-118:ObjectsTaken 119:ObjectsMoved 120:MoveSeen 121:CallsReturned 122:Bequeath 123:Inherit 124:Inherited
-125:HostOwner 126:OwnerHosted 127:OwnerHere 128:EndInOrder 130:PrefetchObjects 131:ObjectsPrefetched 140:SpareCopies
-141:DropCopies 142:Numbered 143:LeaseCutOff 150:PeerStates 151:AvoidNode
+1:PeerHello 2:PushTask 3:PushActorTask 4:TaskDone 5:TaskReturns 6:TaskFailed 7:TasksReturned 8:TaskYield 10:AddBorrowers
+11:BorrowersAdded 12:RemoveBorrowers 13:ReturnsHeld 14:ResolveObjects 15:ObjectResolved 16:RecallTasks 17:CancelTask
+18:PinForever 19:CancelObject 20:RegisterClient 21:LeaseDemand 22:ReturnLeases 23:WorkerBlocked 24:WorkerUnblocked
+25:CreateObject 26:SealObject 27:AbortObject 28:PinObjects 29:ReleaseObjects 30:FreeObjects 31:GetDeathCause
+33:ActorReady 34:KillWorker 35:Unregister 36:ClientReply 37:EnvironmentReady 38:WorkerKillAck 39:WorkerOwnsState
+40:Registered 41:LeaseGranted 42:LeaseInfeasible 43:LeaseReclaim 44:ObjectCreated 45:ObjectsPinned 46:DeathCauseReply
+47:LogLines 48:WorkerAssigned 49:CreateActor 50:ExitWorker 51:WorkerOwnerOnly 52:WorkerKillNotice
+53:LeaseEnvironmentFailed 54:ClientQuery 55:StorePressure 56:GcsEndpoints 57:LeaseHolderDied 58:WorkerIdle 60:GcsHello
+61:GcsCommand 62:GcsRead 63:GcsWatch 64:GcsResult 65:GcsChanges 66:GcsHeartbeat 67:GcsHeads 68:GcsFollower 69:GcsPing
+70:StartActor 71:StopActor 72:JobEnded 73:NodeFenced 74:PrepareBundles 75:CommitBundles 76:ReturnBundles 77:BundlesHeld
+80:ToolQuery 81:ToolReply 82:StreamRead 83:PeerPing 84:PeerPong 86:CheckLiveness 87:LivenessReply 89:GcsUnwatch
+90:RaftPacket 99:OpenStore 100:NodeHello 101:NodeLoad 102:CopiesFreed 103:ClientDied 104:FromRemoteClient
+105:ToRemoteClient 106:LeasesEnded 107:FindObjects 108:ObjectsFound 109:NodeRemoved 110:FindCopies 111:CopiesFound
+112:ObjectsLost 113:PromoteCopies 114:GetNodeLoad 115:TraceEvents 116:FileDamaged 117:TakeObjects 118:ObjectsTaken
+119:ObjectsMoved 120:ObjectsMovedAck 121:CallsReturned 122:Bequeath 123:Inherit 124:Inherited 125:StartSuccessor
+126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 130:PrefetchObjects 131:ObjectsPrefetched
+140:ReplicateObjects 141:DropCopies 142:Numbered 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
 """
 
 

@@ -34,8 +34,8 @@ from ftray.worker.execution.generators import iterate
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import death_error
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore
@@ -112,7 +112,7 @@ def _raise_exit() -> None:
     raise ActorExit
 
 
-class LocalActors(ActorClient):
+class LocalActors(ActorSubmitter):
     """Runs, restarts and kills actors in this process."""
 
     core: LocalCore
@@ -137,7 +137,7 @@ class LocalActors(ActorClient):
         local_actor = self.alive.get(calls.actor_id)
         if calls.state == DEAD or local_actor is None:
             with core.runtime.lock:
-                core.outcomes.fail(task, death_error(calls, task))
+                core.task_manager.fail(task, death_error(calls, task))
                 core.runtime.flush()
             return
         call = MethodCall(core, local_actor, task, payload)
@@ -223,7 +223,7 @@ class LocalActors(ActorClient):
         unfinished += [producer.call.task for producer in core.streams.producers.values()]
         for task in unfinished:
             if calls is not None and task.actor is calls:
-                core.outcomes.fail(task, death_error(calls, task))
+                core.task_manager.fail(task, death_error(calls, task))
                 task.cancelled = True  # its further results are ignored
                 core.streams.producers.pop(task.task_id, None)
         self._release(local_actor)
@@ -299,7 +299,7 @@ class LocalCreator(ActorCreator):
         return made
 
 
-class LocalCanceller(Canceller):
+class LocalCanceller(TaskCanceller):
     """Cancels suspended calls. All other calls finish before they can be cancelled."""
 
     core: LocalCore
@@ -326,4 +326,4 @@ class LocalCanceller(Canceller):
         _, cancel = core.actors.running.pop(task.task_id, (task, None))
         if cancel is not None:
             cancel()
-        core.outcomes.fail(task, None)
+        core.task_manager.fail(task, None)

@@ -29,7 +29,7 @@ from ftray.worker.execution.generators import iterate
 from ftray.worker.execution.results import explain_unserializable
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
     from ftray.api.local.core import LocalCore
@@ -46,7 +46,7 @@ class IdRef:
         self._id = object_id
 
 
-class LocalSubmitter(Submitter):
+class LocalSubmitter(TaskSubmitter):
     """Runs tasks when they are submitted."""
 
     core: LocalCore
@@ -149,7 +149,7 @@ class Call:
         failed = core.objects.wait_ready([IdRef(object_id) for _, object_id in task.deps], None) if task.deps else None
         if failed is not None:
             with core.runtime.lock:
-                core.outcomes.fail(task, failed.value)
+                core.task_manager.fail(task, failed.value)
                 core.runtime.flush()
         return failed is None
 
@@ -245,7 +245,7 @@ class Call:
     def done(self) -> None:
         """Releases the call's arguments."""
         with self.core.runtime.lock:
-            self.core.outcomes.release(self.task)
+            self.core.task_manager.release(self.task)
             self.core.runtime.flush()
 
     def failed(self, error: BaseException) -> bool:
@@ -259,7 +259,7 @@ class Call:
             return True
         packed = task_error_payload(error, self.name, os.getpid(), core.runtime.node_id)
         with core.runtime.lock:
-            core.outcomes.fail(task, packed)
+            core.task_manager.fail(task, packed)
             core.runtime.flush()
         if ends:
             raise error

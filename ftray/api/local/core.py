@@ -25,7 +25,7 @@ from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import add_submission
 from ftray.worker.core import Core
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -142,7 +142,7 @@ class LocalCore(Core):
         return {name: amount - sum(needs.get(name, 0.0) for needs in held) for name, amount in total.items()}
 
 
-class LocalObjects(ObjectPlane):
+class LocalObjects(ObjectAccess):
     """Local-mode objects. Results are ready when a call returns, except for unfinished coroutines and generators."""
 
     streams: LocalStreams

@@ -16,7 +16,7 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
 from ftray.worker.execution.generators import close_quietly
-from ftray.worker.submission.streams import StreamRecord, Streams
+from ftray.worker.submission.streams import StreamManager, StreamRecord
 
 if TYPE_CHECKING:
     from ftray.api.local.calls import Call
@@ -140,7 +140,7 @@ class LoopProducer(Producer):
             self._loop.begin(end)
 
 
-class LocalStreams(Streams):
+class LocalStreams(StreamManager):
     """Advances local generators when their items are requested."""
 
     core: LocalCore
@@ -176,8 +176,8 @@ class LocalStreams(Streams):
             self.drive([record.head_id])
         return super().step(record, make_waiter)
 
-    def tell(self, record: StreamRecord, hungry: bool) -> None:
-        while (read := record.state.say(hungry)) is not None:
+    def report_progress(self, record: StreamRecord, reader_waits: bool) -> None:
+        while (read := record.state.next_report(reader_waits)) is not None:
             producer = self.producers.get(record.task_id)
             if producer is not None and read in (DROPPED, FREE):
                 # Use another thread, because this runs user code.

@@ -185,7 +185,7 @@ class Placement:
             return able
         able = {node_id: node for node_id, node in able.items() if where.allows(node_id, node.labels)}
         able = {node_id: node for node_id, node in able.items() if not node.leaving} or able
-        return {node_id: node for node_id, node in able.items() if where.likes(node_id, node.labels)} or able
+        return {node_id: node for node_id, node in able.items() if where.prefers(node_id, node.labels)} or able
 
     def choose(
         self, asked: dict[str, int], prefer: bytes, where: Where | None = None, crashed_on: str = ""

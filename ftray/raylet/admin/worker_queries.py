@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from ftray import system
 from ftray.raylet.base.clients import Client
-from ftray.wire.messages import AskClient, ClientAnswer
+from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Reactor, Timer
 
 EXITED_EVENTS_MAX = 100_000
@@ -64,14 +64,14 @@ class WorkerQueries:
         request = self._next
         for client in clients:
             query.waiting[client.worker_id] = client
-            client.link.send(AskClient(request, what, arguments))
+            client.link.send(ClientQuery(request, what, arguments))
         if not query.waiting:
             done([])
             return
         self._queries[request] = query
         query.timer = self._reactor.call_later(timeout_ms, lambda: self._on_timeout(request))
 
-    def on_reply(self, client: Client, message: ClientAnswer, payload: bytes) -> None:
+    def on_reply(self, client: Client, message: ClientReply, payload: bytes) -> None:
         """Handles a reply. Request 0 is the unsolicited report of an exiting process."""
         if message.request == 0:
             for row in json.loads(payload).get("events", ()):

@@ -8,7 +8,7 @@ import os
 import msgspec
 
 from ftray.session.gpus import NO_GPUS, Gpus
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 
 
 class NodeInfo(msgspec.Struct, kw_only=True):
@@ -31,7 +31,7 @@ class NodeInfo(msgspec.Struct, kw_only=True):
 
     def local_socket(self, endpoint: str) -> str:
         """The path of the endpoint's socket file if it belongs to a process of this node, else ''."""
-        path = place_of(endpoint).socket.removeprefix("unix:")
+        path = parse_process_endpoint(endpoint).socket.removeprefix("unix:")
         return path if os.path.dirname(path) == os.path.join(self.session_dir, "sockets") else ""
 
 

@@ -24,9 +24,9 @@ from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.descriptors import give_memory
+from ftray.wire.descriptors import send_store_fd
 from ftray.wire.messages import ExitWorker, Message, OpenStore, RegisterClient, Registered, Unregister
-from ftray.wire.process_endpoints import Place, endpoint_at
+from ftray.wire.process_endpoints import ProcessEndpoint, format_process_endpoint
 from ftray.wire.reactor import Link, Reactor
 
 
@@ -48,7 +48,7 @@ class ClientServer:
         if link.peer is not None:
             self.router.dispatch(link.peer, message, payload)
         elif type(message) is OpenStore:
-            give_memory(link, self._info.arena_fd)
+            send_store_fd(link, self._info.arena_fd)
         elif type(message) is RegisterClient:
             self._register(link, message)
         else:
@@ -66,7 +66,9 @@ class ClientServer:
         if len(hello.worker_id) != WORKER_ID_BYTES or hello.worker_id in self._clients.by_id:
             raise ProtocolError(f"a client registers with the invalid or duplicate id {hello.worker_id.hex()!r}")
         client = Client(link, hello)
-        client.endpoint = endpoint_at(Place(hello.endpoint, self._info.address, self._info.node_id))
+        client.endpoint = format_process_endpoint(
+            ProcessEndpoint(hello.endpoint, self._info.address, self._info.node_id)
+        )
         if not hello.driver:
             process = self._processes.by_id.get(client.worker_id)
             if process is None or process.pid not in (0, client.pid):
@@ -81,11 +83,11 @@ class ClientServer:
         else:
             raise ProtocolError(f"worker {short(client.worker_id)} registers again")
 
-    def _reply(self, client: Client, namespace: str, error: str, gcs_away: bool) -> None:
+    def _reply(self, client: Client, namespace: str, error: str, gcs_unavailable: bool) -> None:
         info = self._info
         registered = Registered(
             info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints, info.session_dir,
-            info.resources, namespace, error, gcs_away, client.endpoint,
+            info.resources, namespace, error, gcs_unavailable, client.endpoint,
         )  # fmt: skip
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

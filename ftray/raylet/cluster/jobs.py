@@ -53,7 +53,8 @@ class Jobs:
     # --- drivers here ------------------------------------------------------------------------------------------------
 
     def add(self, client: Client, hello: RegisterClient, reply: Callable[[str, str, bool], None]) -> None:
-        """Registers a driver's job. `reply(namespace, error, gcs_away)` is called when the GCS has committed it."""
+        """Registers a driver's job. `reply(namespace, error, gcs_unavailable)` is called when the GCS has committed
+        it."""
         job_id = self._reactor.draw(JOB_ID_BYTES)
         # The default namespace is unique, so that names of different drivers never collide.
         namespace = hello.namespace or self._reactor.draw(16).hex()

@@ -9,7 +9,7 @@ from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
-from ftray.wire.node_messages import AskLoad, NodeLoad
+from ftray.wire.node_messages import GetNodeLoad, NodeLoad
 from ftray.wire.reactor import Link, Reactor
 
 PERIOD_MS = 300.0
@@ -38,7 +38,7 @@ class LoadReports:
 
     def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
         """Calls `done` when all peers have processed earlier messages and reported their load, or at the timeout."""
-        self.queries.start(lambda peer: peer.link.send(AskLoad()) if peer.link else None, done, timeout_ms)
+        self.queries.start(lambda peer: peer.link.send(GetNodeLoad()) if peer.link else None, done, timeout_ms)
 
     def on_report(self, peer: Peer, message: NodeLoad) -> None:
         peer.avoidable = message.avoided is not None
@@ -46,7 +46,7 @@ class LoadReports:
         if message.asked:
             self.queries.on_reply(peer)
 
-    def on_request(self, link: Link, message: AskLoad) -> None:
+    def on_request(self, link: Link, message: GetNodeLoad) -> None:
         link.send(self._measure(True))
 
     def on_hello(self, link: Link, leases: object) -> None:

@@ -24,7 +24,7 @@ from ftray.raylet.base.router import Router
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import LeaseDemand, Message, RegisterClient, decode
-from ftray.wire.node_messages import ClientGone, ClientSays, NodeHello, Numbered
+from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeHello, SequencedMessage
 from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -55,10 +55,10 @@ class PeerServer:
         self.on_owner_gone: Event[[bytes]] = Event()
         """A remote process is dead, and has no successor."""
         self._received: dict[bytes, int] = {}
-        """The newest `Numbered` from each node."""
-        self.router.register_with_payload(Numbered, self._on_numbered)
-        self.router.register(ClientSays, self._on_client_message)
-        self.router.register(ClientGone, self._on_client_gone)
+        """The newest `SequencedMessage` from each node."""
+        self.router.register_with_payload(SequencedMessage, self._on_numbered)
+        self.router.register(FromRemoteClient, self._on_client_message)
+        self.router.register(ClientDied, self._on_client_gone)
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if link.peer is None:
@@ -87,7 +87,7 @@ class PeerServer:
         self._release(node_id, keep=message.leases)
         self.on_hello.emit(link, message.leases)
 
-    def _on_numbered(self, link: Link, message: Numbered, payload: bytes) -> None:
+    def _on_numbered(self, link: Link, message: SequencedMessage, payload: bytes) -> None:
         if message.number > self._received.get(link.peer, 0):
             self._received[link.peer] = message.number
             self.router.dispatch(link, decode(message.header), payload)
@@ -107,7 +107,7 @@ class PeerServer:
 
     # --- their clients -----------------------------------------------------------------------------------------------
 
-    def _on_client_message(self, link: Link, relayed: ClientSays) -> None:
+    def _on_client_message(self, link: Link, relayed: FromRemoteClient) -> None:
         worker_id = relayed.worker_id
         client = self._clients.remote.get(worker_id)
         if client is None:
@@ -128,9 +128,9 @@ class PeerServer:
         except ProtocolError as error:
             log.warning("client %s of another node: %s", short(client.worker_id), error)
 
-    def _on_client_gone(self, link: Link, message: ClientGone) -> None:
-        self._remove_client(message.worker_id, message.heir)
-        if not message.heir and message.worker_id not in self._clients.by_id:
+    def _on_client_gone(self, link: Link, message: ClientDied) -> None:
+        self._remove_client(message.worker_id, message.has_successor)
+        if not message.has_successor and message.worker_id not in self._clients.by_id:
             self._owners.note_dead(message.worker_id)
 
     def _release(self, node_id: bytes, keep: dict[bytes, tuple[int, ...]]) -> None:

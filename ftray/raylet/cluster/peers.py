@@ -32,9 +32,9 @@ from ftray.raylet.base.router import Router
 from ftray.raylet.base.services import Services
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import Message, encode
-from ftray.wire.node_messages import ClientSays, ClientTold, Numbered
+from ftray.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.resend_buffer import Recent
+from ftray.wire.resend_buffer import ResendBuffer
 
 log = logging.getLogger("ftray.raylet")
 
@@ -55,7 +55,7 @@ class Peer:
         self.routine_exit = False
         """Set at its death: it was drained, or had no CPUs."""
         self.received_ms = 0.0
-        self.recent = Recent()
+        self.recent = ResendBuffer()
 
 
 class ProxyLink:
@@ -67,7 +67,7 @@ class ProxyLink:
     def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
         link = self._inbound.get(self._node_id)
         if link is not None:
-            link.send(ClientTold(self._worker_id, encode(message)), payload)
+            link.send(ToRemoteClient(self._worker_id, encode(message)), payload)
 
     @property
     def out(self) -> bytes | bytearray:
@@ -143,7 +143,7 @@ class PeerNodes:
         peer = self.alive.get(node_id)
         if peer is not None:
             self._sequence += 1
-            numbered = Numbered(self._sequence, encode(message))
+            numbered = SequencedMessage(self._sequence, encode(message))
             peer.recent.add(numbered, self._reactor.now_ms())
             if peer.link is not None:
                 peer.link.send(numbered)
@@ -153,7 +153,7 @@ class PeerNodes:
     def forward(self, peer: Peer, client: Client, message: Message) -> None:
         """Forwards a local client's message, if the peer is connected."""
         if peer.link is not None:
-            peer.link.send(ClientSays(client.worker_id, client.job_id, encode(message)))
+            peer.link.send(FromRemoteClient(client.worker_id, client.job_id, encode(message)))
 
     def broadcast(self, message: Message) -> None:
         """Sends a message to the connected peers."""
@@ -249,7 +249,7 @@ class PeerNodes:
             link.close("the node is dead")
             return
         peer.link, peer.failed_dials, peer.received_ms = link, 0, self._reactor.now_ms()
-        for message in (*self._greeting(peer.node_id), *peer.recent.again(peer.received_ms)):
+        for message in (*self._greeting(peer.node_id), *peer.recent.resend(peer.received_ms)):
             link.send(message)
         self.on_connected.emit(peer)
 

@@ -1,4 +1,4 @@
-"""Relays local clients' requests to other nodes (`ClientSays`), and the replies back (`ClientTold`).
+"""Relays local clients' requests to other nodes (`FromRemoteClient`), and the replies back (`ToRemoteClient`).
 
 Role: shell, under the reactor's lock. Clients talk only to their own node, which also notifies them of suspect and dead
 nodes. A query that cannot reach its node is answered here, or resent after the reconnect.
@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from msgspec.structs import asdict
 
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ownership.failure_detector import Word
+from ftray.ownership.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo
@@ -21,8 +21,8 @@ from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness, SuccessorTable
 from ftray.wire import messages as m
-from ftray.wire.node_messages import ClientGone, ClientSays, ClientTold, NodeGone, PeerStates
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import ObjectsPrefetched
 
@@ -53,7 +53,7 @@ class ClientRelay:
         """Remote worker that a local client has or had leased -> its node."""
         self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
         """By node: (local client, remote process) -> its endpoint."""
-        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.AskDeathCause]] = defaultdict(dict)
+        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.GetDeathCause]] = defaultdict(dict)
         """By node, then by local client and request."""
 
     # --- from local clients ------------------------------------------------------------------------------------------
@@ -63,20 +63,20 @@ class ClientRelay:
         node_id = self._workers.get(message.worker_id)
         if node_id is None:
             local(client, message)
-        elif not isinstance(message, m.AskDeathCause):
-            self._peers.send(node_id, ClientSays(client.worker_id, client.job_id, m.encode(message)))
+        elif not isinstance(message, m.GetDeathCause):
+            self._peers.send(node_id, FromRemoteClient(client.worker_id, client.job_id, m.encode(message)))
         elif (peer := self._peers.reachable(node_id)) is not None and peer.link is not None:
             self._cause_queries[node_id][client.worker_id, message.request] = message
             self._peers.forward(peer, client, message)
         else:
             self._reply_node_lost(node_id, client, message)
 
-    def on_ask_life(self, client: Client, message: m.AskLife) -> None:
+    def on_ask_life(self, client: Client, message: m.CheckLiveness) -> None:
         message.endpoint = self._successors.endpoints.get(message.worker_id, message.endpoint)
-        node_id = place_of(message.endpoint).node_id or self._workers.get(message.worker_id, b"")
+        node_id = parse_process_endpoint(message.endpoint).node_id or self._workers.get(message.worker_id, b"")
         peer = self._peers.alive.get(node_id)
         if node_id in self._peers.dead:
-            client.link.send(m.LifeKnown(message.worker_id, Word.GONE, self._peers.dead[node_id]))
+            client.link.send(m.LivenessReply(message.worker_id, ProcessStatus.GONE, self._peers.dead[node_id]))
         elif peer is None:
             self._liveness.on_ask_life(client, message)
         else:
@@ -84,9 +84,9 @@ class ClientRelay:
             if peer.link is not None:
                 self._peers.forward(peer, client, message)
             else:  # its node is not known to be dead
-                client.link.send(m.LifeKnown(message.worker_id, Word.HERE))
+                client.link.send(m.LivenessReply(message.worker_id, ProcessStatus.HERE))
 
-    def on_move_seen(self, client: Client, message: m.MoveSeen) -> None:
+    def on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
         if (peer := self._peers.alive.get(message.from_node)) is not None:
             self._peers.forward(peer, client, message)
 
@@ -99,11 +99,11 @@ class ClientRelay:
         for queries in self._liveness_queries.values():
             for key in [key for key in queries if key[0] == client.worker_id]:
                 del queries[key]
-        self._peers.broadcast(ClientGone(client.worker_id, has_successor))
+        self._peers.broadcast(ClientDied(client.worker_id, has_successor))
 
     # --- from other nodes --------------------------------------------------------------------------------------------
 
-    def on_reply(self, peer: Peer, reply: ClientTold, payload: bytes) -> None:
+    def on_reply(self, peer: Peer, reply: ToRemoteClient, payload: bytes) -> None:
         client, message, node_id = self._clients.by_id.get(reply.worker_id), m.decode(reply.header), peer.node_id
         if type(message) is m.LogLines and not message.lines and not message.dropped:
             self.output_queries.on_reply(peer)
@@ -129,15 +129,15 @@ class ClientRelay:
             host = peer.address.rpartition(":")[0]
             if host != self._info.address.rpartition(":")[0]:
                 message.host = host.removeprefix("tcp:")
-        elif isinstance(message, m.DeathCauseKnown):
+        elif isinstance(message, m.DeathCauseReply):
             self._cause_queries[node_id].pop((reply.worker_id, message.request), None)
-        elif isinstance(message, m.LifeKnown) and message.word != Word.HERE:
+        elif isinstance(message, m.LivenessReply) and message.state != ProcessStatus.HERE:
             self._liveness_queries[node_id].pop((reply.worker_id, message.worker_id), None)
         client.link.send(message, payload)
 
     def on_connected(self, peer: Peer) -> None:
         for (client_id, worker_id), endpoint in self._liveness_queries[peer.node_id].items():
-            self._peers.forward(peer, self._clients.by_id[client_id], m.AskLife(worker_id, endpoint))
+            self._peers.forward(peer, self._clients.by_id[client_id], m.CheckLiveness(worker_id, endpoint))
 
     def on_unreachable(self, peer: Peer) -> None:
         """Answers the peer's pending death-cause queries, since tasks wait for them before they fail."""
@@ -146,10 +146,10 @@ class ClientRelay:
                 self._reply_node_lost(peer.node_id, self._clients.by_id[client_id], message)
 
     def on_node_death(self, peer: Peer) -> None:
-        self.on_unreachable(peer)  # before `NodeGone`, whose summary counts these tasks
+        self.on_unreachable(peer)  # before `NodeRemoved`, whose summary counts these tasks
         self._liveness_queries.pop(peer.node_id, None)
         why = self._peers.dead[peer.node_id]
-        self._clients.broadcast(NodeGone(peer.node_id, why, self._successors.endpoints, peer.routine_exit))
+        self._clients.broadcast(NodeRemoved(peer.node_id, why, self._successors.endpoints, peer.routine_exit))
 
     def on_suspects_changed(self) -> None:
         for client in self._clients.by_id.values():
@@ -159,8 +159,8 @@ class ClientRelay:
         if self._peers.alive and client.wants_peer_states:
             client.link.send(PeerStates(tuple(self._peers.suspicion.suspects)))
 
-    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.AskDeathCause) -> None:
+    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause) -> None:
         self._leases.write_off(client.worker_id, message.lease_id)
         why = self._peers.dead.get(node_id, "its node can't be reached")
         cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)
-        client.link.send(m.DeathCauseKnown(message.request, asdict(cause), node_lost=True))
+        client.link.send(m.DeathCauseReply(message.request, asdict(cause), node_lost=True))

@@ -58,10 +58,10 @@ class DrainProgress(msgspec.Struct):
 class Drainable(Protocol):
     """A part of the node whose contents must move before the node stops."""
 
-    def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
+    def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         """`here` with this part's contents, except those of the jobs that end with the node."""
 
-    def evict(self, effects: Sequence[d.Effect], here: d.Here, progress: DrainProgress) -> None:
+    def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: DrainProgress) -> None:
         """Runs those effects that concern this part. Called after each poll."""
 
 
@@ -131,9 +131,9 @@ class NodeDrain:
         else:
             self._control.declare_draining(reason, on_declared)
 
-    def _contents(self, with_drivers: bool) -> d.Here:
+    def _contents(self, with_drivers: bool) -> d.NodeContents:
         jobs = [client.job_id for client in self._clients.by_id.values() if client.driver]
-        here, ending_jobs = d.Here(drivers=len(jobs) if with_drivers else 0), set(() if with_drivers else jobs)
+        here, ending_jobs = d.NodeContents(drivers=len(jobs) if with_drivers else 0), set(() if with_drivers else jobs)
         for part in self._parts:
             here = part.remaining(here, ending_jobs)
         return here
@@ -171,7 +171,7 @@ class NodeDrain:
 
     def on_object_refused(self, object_id: bytes) -> None:
         if self._planner is not None:
-            self._planner.not_taken(object_id)
+            self._planner.on_send_failed(object_id)
 
     def on_disconnected(self, peer: Peer) -> None:
         if self._planner is not None:

@@ -1,7 +1,7 @@
 """Moves primary copies off a draining node, and takes them over from other nodes. A shell, under the reactor's lock.
 
     draining node ──TakeObjects──► another node ──fetches, keeps──► ObjectsTaken
-    draining node ──ObjectsMoved──► their owner ──► MoveSeen: the copy here may go
+    draining node ──ObjectsMoved──► their owner ──► ObjectsMovedAck: the copy here may go
 
 Rules
 - Requests to owners go through their nodes, and may be delivered twice.
@@ -23,10 +23,10 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling import draining as d
-from ftray.wire.messages import MoveSeen
+from ftray.wire.messages import ObjectsMovedAck
 from ftray.wire.node_messages import ObjectsTaken, TakeObjects
 from ftray.wire.reactor import Link, Reactor
-from ftray.wire.store_messages import Whereabouts
+from ftray.wire.store_messages import RemoteLocation
 
 log = logging.getLogger("ftray.raylet")
 
@@ -49,7 +49,7 @@ class ObjectMigration:
         self._received: dict[bytes, list[bytes]] = {}
         """Primary copies that this node has taken over, by the draining node that they came from."""
 
-    def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
+    def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         objects = {
             object_id: d.Primary(size, self._pulls.requesters_of(object_id))
             for object_id, size, owner in self._store.primaries()
@@ -57,12 +57,12 @@ class ObjectMigration:
         }
         return here._replace(objects=objects)
 
-    def evict(self, effects: Sequence[d.Effect], here: d.Here, progress: DrainProgress) -> None:
+    def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: DrainProgress) -> None:
         for effect in effects:
             if isinstance(effect, d.Send) and (peer := self._peers.alive.get(effect.node_id)) and peer.link:
                 owners = {object_id: owner for object_id, _, owner in self._store.primaries()}
                 objects = {
-                    x: Whereabouts(self._node_id, here.objects[x].size, owners[x], self._store.home_of(owners[x]))
+                    x: RemoteLocation(self._node_id, here.objects[x].size, owners[x], self._store.home_of(owners[x]))
                     for x in effect.object_ids
                 }
                 peer.link.send(TakeObjects(objects))
@@ -85,7 +85,7 @@ class ObjectMigration:
         sent = self._copies.announce_primaries(self._node_id, node_id, object_ids)
         self._unacknowledged.update(dict.fromkeys(sent, (node_id, self._reactor.now_ms())))
 
-    def on_move_seen(self, owner: Client, message: MoveSeen) -> None:
+    def on_move_seen(self, owner: Client, message: ObjectsMovedAck) -> None:
         for object_id in message.object_ids:
             self._unacknowledged.pop(object_id, None)
         self._store.demote(message.object_ids)

@@ -1,10 +1,10 @@
 """Starts a successor process that takes over the objects of an owner that exits gracefully.
 
 Role: shell, under the reactor's lock. An exiting driver or worker whose objects are still held sends its state
-(`Bequeath`, `worker/submission/ownership_transfer.py`). After the exit, the node passes that to a new worker with the
-same id. A draining node delegates this to another node, which notifies all others.
+(`TransferOwnership`, `worker/submission/ownership_transfer.py`). After the exit, the node passes that to a new worker
+with the same id. A draining node delegates this to another node, which notifies all others.
 
-    process ──Bequeath──► its node ──(HostOwner──► another node)──► a new worker with its id ──Inherited──► ready
+    process ──Bequeath──► its node ──(StartSuccessor──► another node)──► a new worker with its id ──Inherited──► ready
 
 Rules
 - Until the successor is ready, the process counts as alive, and disconnected peers retry.
@@ -40,9 +40,9 @@ from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.draining import OWNERS_STUCK_MS
-from ftray.wire.messages import Bequeath, Inherit, Inherited
-from ftray.wire.node_messages import ClientGone, HostOwner, OwnerHere, OwnerHosted
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership
+from ftray.wire.node_messages import ClientDied, StartSuccessor, SuccessorLocation, SuccessorStarted
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -92,13 +92,13 @@ class Successors:
 
     # --- a process of this node ends ---------------------------------------------------------------------------------
 
-    def on_owner_state(self, client: Client, message: Bequeath, payload: bytes) -> None:
+    def on_owner_state(self, client: Client, message: TransferOwnership, payload: bytes) -> None:
         """Stores the state of an exiting driver or worker, which may itself be a successor."""
         self._local.discard(client.worker_id)
         job = self._clients.jobs.get(client.job_id)
         job_ended = client.driver or (job is not None and job.ended)
         self._pending[client.worker_id] = _OwnerState(
-            client.job_id, payload, message.holders, optional=job_ended and not message.repeats
+            client.job_id, payload, message.holders, optional=job_ended and not message.needed_for_restart
         )
 
     def is_pending(self, worker_id: bytes) -> bool:
@@ -165,13 +165,13 @@ class Successors:
         else:
             self._drop(worker_id)
 
-    def _request_hosting(self, worker_id: bytes, node_id: bytes, sent_on: Link | None) -> None:
+    def _request_hosting(self, worker_id: bytes, node_id: bytes, on_redirect: Link | None) -> None:
         """Sends the request once on each link to that node, until it is answered or the node is dead."""
         state, peer = self._pending.get(worker_id), self._peers.alive.get(node_id)
         if state is None or peer is None or self._delegated.get(worker_id) != node_id:
             return
-        if peer.link is not None and peer.link is not sent_on:
-            peer.link.send(HostOwner(worker_id, state.job_id), state.payload)
+        if peer.link is not None and peer.link is not on_redirect:
+            peer.link.send(StartSuccessor(worker_id, state.job_id), state.payload)
         self._reactor.call_later(WAIT_MS, partial(self._request_hosting, worker_id, node_id, peer.link))
 
     def _borrower_need(self, worker_id: bytes) -> Need:
@@ -190,7 +190,7 @@ class Successors:
         cause = self._exits.get(worker_id) or DeathCauseRecord(self._gcs.node_id.hex(), worker_id=worker_id.hex())
         self._gcs.command(WorkerDied(worker_id, self._gcs.node_id, cause), lambda result: None)
         self._store.owner_gone(worker_id)
-        self._peers.broadcast(ClientGone(worker_id))
+        self._peers.broadcast(ClientDied(worker_id))
         self.on_owner_gone(worker_id)
 
     def on_owner_gone(self, worker_id: bytes) -> None:
@@ -210,9 +210,9 @@ class Successors:
         if state is not None:
             client.job_id = state.job_id
             self._pool.keep(client.worker_id, self._reactor.now_ms(), False)
-            client.link.send(Inherit(), state.payload)
+            client.link.send(BecomeSuccessor(), state.payload)
 
-    def on_inherited(self, client: Client, message: Inherited) -> None:
+    def on_inherited(self, client: Client, message: SuccessorReady) -> None:
         """The successor is ready."""
         worker_id = client.worker_id
         state = self._pending.pop(worker_id, None)
@@ -221,7 +221,7 @@ class Successors:
         log.info("a successor has taken over the objects of process %s", short(worker_id))
         self._store.owner_at(worker_id, b"")
         self.endpoints[worker_id] = client.endpoint
-        self._peers.broadcast(OwnerHere(worker_id, client.endpoint))
+        self._peers.broadcast(SuccessorLocation(worker_id, client.endpoint))
         if state.requester:
             self._gcs.command(
                 OwnerMoved(worker_id, self._gcs.node_id), lambda _: self._confirm(worker_id, state.requester)
@@ -230,11 +230,11 @@ class Successors:
 
     def _confirm(self, worker_id: bytes, requester: bytes) -> None:
         # A load report in reply confirms that a node has received the earlier messages.
-        self._loads.request_all(partial(self._peers.reply, requester, OwnerHosted(worker_id)), OWNERS_STUCK_MS)
+        self._loads.request_all(partial(self._peers.reply, requester, SuccessorStarted(worker_id)), OWNERS_STUCK_MS)
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
-    def on_host_request(self, link: Link, message: HostOwner, payload: bytes) -> None:
+    def on_host_request(self, link: Link, message: StartSuccessor, payload: bytes) -> None:
         """Starts a successor for a draining node. Idempotent."""
         worker_id, node_id = message.worker_id, link.peer
         if (worker_id, node_id) in self._hosted:
@@ -247,16 +247,16 @@ class Successors:
         self._pending[worker_id] = _OwnerState(message.job_id, payload, (), requester=node_id)
         self._start(worker_id)
 
-    def on_hosted(self, sender: object, message: OwnerHosted) -> None:
+    def on_hosted(self, sender: object, message: SuccessorStarted) -> None:
         """A delegated successor is ready, and all nodes know."""
         self._pending.pop(message.worker_id, None)
         self._delegated.pop(message.worker_id, None)
 
-    def on_announcement(self, link: Link, message: OwnerHere) -> None:
+    def on_announcement(self, link: Link, message: SuccessorLocation) -> None:
         """A node announces a successor that runs there."""
         node_id = link.peer
         if self._delegated.get(message.worker_id, node_id) != node_id:  # the requested node has passed it on
-            self.on_hosted(link, OwnerHosted(message.worker_id))
+            self.on_hosted(link, SuccessorStarted(message.worker_id))
         self.endpoints[message.worker_id] = message.endpoint
         self._store.owner_at(message.worker_id, node_id)
         self.on_ready.emit(message.worker_id, message.endpoint)
@@ -269,7 +269,9 @@ class Successors:
         """Forgets the dead node's successors, and starts its pending ones elsewhere."""
         node_id = peer.node_id
         self._hosted = {key: None for key in self._hosted if key[1] != node_id}
-        for worker_id in [x for x, endpoint in self.endpoints.items() if place_of(endpoint).node_id == node_id]:
+        for worker_id in [
+            x for x, endpoint in self.endpoints.items() if parse_process_endpoint(endpoint).node_id == node_id
+        ]:
             del self.endpoints[worker_id]
         for worker_id in [x for x, at in self._delegated.items() if at == node_id]:
             del self._delegated[worker_id]

@@ -23,7 +23,7 @@ from ftray.raylet.workers.processes import Processes
 from ftray.scheduling import draining as d
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.messages import ExitWorker, LeaseReclaim, WorkerDoomed
+from ftray.wire.messages import ExitWorker, LeaseReclaim, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 
 ACK_WAIT_MS = 1_000.0
@@ -52,7 +52,7 @@ class WorkerEviction:
         self._transferring: dict[bytes, Client] = {}
         """The exiting workers that were idle."""
 
-    def remaining(self, here: d.Here, ending_jobs: Set[bytes]) -> d.Here:
+    def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         hosted = self._actors.hosted.values()
         actors: dict[Hashable, bool] = {
             actor.token: actor.restartable or not actor.owner or not actor.worker_id
@@ -72,7 +72,7 @@ class WorkerEviction:
             actors=actors,
             bundles={d.Bundles(*token): busy for token, busy in self._groups.bundles.in_use().items()},
             owners=sorted(owners | self._successors.pending()),
-            homeless={actor.token for actor in hosted if self._is_unschedulable(actor)},
+            unschedulable={actor.token for actor in hosted if self._is_unschedulable(actor)},
         )
 
     def _is_exiting(self, client: Client) -> bool:
@@ -83,16 +83,16 @@ class WorkerEviction:
         """Whether no other node could host the actor. One in a placement group waits for the group indefinitely."""
         if not actor.worker_id or group_among(actor.resources) is not None:
             return False
-        return not self._view.has_place_for(ResourceSet.of(actor.resources), actor.where)
+        return not self._view.can_host(ResourceSet.of(actor.resources), actor.where)
 
-    def evict(self, effects: Sequence[d.Effect], here: d.Here, progress: DrainProgress) -> None:
+    def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: DrainProgress) -> None:
         why = self._why = f"its node is drained ({progress.reason})"
         hosted = self._actors.hosted.values()
         ending = {each.token for each in effects if isinstance(each, d.MoveActor | d.EndActor)}
         progress.not_moved += [text for actor in hosted if actor.token in ending and (text := _obstacle(actor, here))]
         for effect in effects:
             match effect:
-                case d.AskBack(lease_id):
+                case d.RecallLease(lease_id):
                     self._reclaim(lease_id)
                 case d.EndTask(lease_id):
                     self._end_task(lease_id, progress)
@@ -105,9 +105,9 @@ class WorkerEviction:
                     reason = f"{why}, and it may not be restarted"
                     if client := self._actors.begin_move(token, reason):
                         self._interrupt(client, reason)
-                case d.GiveBack(bundles):
+                case d.ReturnBundles(bundles):
                     self._groups.return_bundles(bundles.group_id, bundles.attempt, why)
-                case d.HandOver(worker_id, now):
+                case d.StartOwnerTransfer(worker_id, now):
                     self._transfer_ownership(worker_id, now)
         progress.staying = [text for actor in hosted if not actor.moving and (text := _obstacle(actor, here))]
 
@@ -156,7 +156,7 @@ class WorkerEviction:
         self._marked.add(lease.worker_id)
         if not lease.retriable and self._clients.owner(lease.client_id) is not None:
             progress.not_moved.append(f"a task in worker {short(lease.worker_id)}, which may not be retried")
-        self._clients.send(lease.client_id, WorkerDoomed(lease.worker_id, self._why, drained=True))
+        self._clients.send(lease.client_id, WorkerKillNotice(lease.worker_id, self._why, drained=True))
         self._reactor.call_later(ACK_WAIT_MS, partial(self.interrupt_marked, lease.worker_id))
 
     def interrupt_marked(self, worker_id: bytes) -> None:
@@ -168,10 +168,10 @@ class WorkerEviction:
                 self._interrupt(client, self._why)
 
 
-def _obstacle(actor: HostedActor, here: d.Here) -> str:
+def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
     """For display; empty if the actor can move, or ends with its driver."""
     movable = here.actors.get(actor.token)
-    if movable is None or (movable and actor.token not in here.homeless):
+    if movable is None or (movable and actor.token not in here.unschedulable):
         return ""
     why = "no other node could host" if movable else "may not be restarted"
     return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"

@@ -26,14 +26,14 @@ from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.cluster import ClusterView
-from ftray.scheduling.demands import Demands, Key, Level
+from ftray.scheduling.demands import Demands, Key, LeaseTarget
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases
-from ftray.wire.node_messages import LeaseCutOff, LeasesOver, NodeLoad
+from ftray.wire.node_messages import LeasesEnded, LeaseUnreachable, NodeLoad
 from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import Whereabouts
+from ftray.wire.store_messages import RemoteLocation
 
-NOTHING: Mapping[bytes, Whereabouts] = {}
+NOTHING: Mapping[bytes, RemoteLocation] = {}
 AWAITING_SHOWN = 10
 
 
@@ -111,7 +111,7 @@ class ClusterDemand:
     def on_lease_lost(self, lease: TaskLease) -> None:
         """This node may be unable to replace the lease, so the owner's node must divide the demand again."""
         if (client := self._clients.remote.get(lease.client_id)) is not None:
-            self._peers.reply(client.node_id, LeasesOver((lease.lease_id,)))
+            self._peers.reply(client.node_id, LeasesEnded((lease.lease_id,)))
         if (key := (lease.client_id, lease.class_id)) in self._demands:
             self._demands.ended_here(key)
             self._divide_soon()
@@ -179,7 +179,7 @@ class ClusterDemand:
         """Cuts off the retriable leases on a node that has long been unreachable."""
         for key, lease_id in self._demands.replaceable_at(node_id):
             if self._declared[key].retriable:
-                self._clients.by_id[key[0]].link.send(LeaseCutOff(lease_id))
+                self._clients.by_id[key[0]].link.send(LeaseUnreachable(lease_id))
                 self.write_off(key[0], lease_id)
 
     def write_off(self, worker_id: bytes, lease_id: int) -> None:
@@ -265,7 +265,7 @@ class ClusterDemand:
         if not self._status.stopping:
             self._divide()
 
-    def _divide(self, arguments: Mapping[bytes, Whereabouts] = NOTHING) -> None:
+    def _divide(self, arguments: Mapping[bytes, RemoteLocation] = NOTHING) -> None:
         """Sends each node its demand. `arguments` go to the node of the next task; if there are several candidates, the
         chosen one fetches them later."""
         if self._own_changed:
@@ -293,7 +293,7 @@ class ClusterDemand:
                 why = self._peers.dead.get(where.node) if where is not None else None
                 client.link.send(LeaseInfeasible(key[1], f"{missing}: {why}" if why else missing, why is not None))
 
-    def _send(self, level: Level, arguments: Mapping[bytes, Whereabouts] = NOTHING) -> None:
+    def _send(self, level: LeaseTarget, arguments: Mapping[bytes, RemoteLocation] = NOTHING) -> None:
         client = self._clients.by_id.get(level.key[0])
         if client is None:
             return

@@ -25,7 +25,7 @@ from ftray.raylet.workers.pool import State, Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import DemandError, Grant, LeaseScheduler
 from ftray.wire import messages as m
-from ftray.wire.node_messages import LeasesOver
+from ftray.wire.node_messages import LeasesEnded
 from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -57,7 +57,7 @@ class Leases:
         self.by_id: dict[int, TaskLease] = {}
         """Task leases; actor leases are in `actors.py`."""
         self._gone_owners: dict[bytes, set[bytes]] = {}
-        """Worker -> the owners whose tasks it drops since `OwnerGone`. A successor has its predecessor's id."""
+        """Worker -> the owners whose tasks it drops since `LeaseHolderDied`. A successor has its predecessor's id."""
         self.infeasible: dict[tuple[bytes, int], str] = {}
         """For status: the demand last reported as infeasible."""
         self._suspended = SuspendedOwners(scheduler, self._is_waiting)
@@ -144,7 +144,7 @@ class Leases:
                 if lease.lease_id not in held[lease.client_id]:
                     self._end(lease)
         if ended := tuple(x for ids in held.values() for x in ids if x not in self.by_id):
-            link.send(LeasesOver(ended))
+            link.send(LeasesEnded(ended))
 
     def _is_waiting(self, lease_id: int) -> bool:
         lease = self.by_id.get(lease_id)
@@ -175,7 +175,7 @@ class Leases:
             if worker is None or self._setups.is_under_way(worker):
                 self.revoke(lease, OWNER_GONE)
             else:
-                worker.link.send(m.OwnerGone(client.worker_id))
+                worker.link.send(m.LeaseHolderDied(client.worker_id))
                 self._gone_owners.setdefault(lease.worker_id, set()).add(client.worker_id)
                 self._reactor.call_later(FREE_WAIT_MS, partial(self._on_free_timeout, lease))
         for key in [key for key in self.infeasible if key[0] == client.worker_id]:
@@ -183,7 +183,7 @@ class Leases:
         self._setups.on_client_gone(client)
         self.dispatch_soon()
 
-    def on_worker_free(self, client: Client, message: m.WorkerFree) -> None:
+    def on_worker_free(self, client: Client, message: m.WorkerIdle) -> None:
         """A worker has stopped running a dead owner's tasks."""
         lease = self.by_id.get(client.lease_id)
         if lease is not None and self._clients.owner(lease.client_id) is None:
@@ -212,11 +212,11 @@ class Leases:
         self.pool.block(client.worker_id, blocked)
         self.dispatch_soon()
 
-    def on_worker_owns(self, client: Client, message: m.WorkerOwns) -> None:
+    def on_worker_owns(self, client: Client, message: m.WorkerOwnsState) -> None:
         self.pool.owns(client.worker_id, message.owns)
         self.dispatch_soon()
 
-    def on_worker_keeps(self, client: Client, message: m.WorkerKeeps) -> None:
+    def on_worker_keeps(self, client: Client, message: m.WorkerOwnerOnly) -> None:
         """Ends the lease of a worker that stays only as an owner."""
         if client.lease_id in self.by_id:
             self._detach(self.by_id[client.lease_id], client)

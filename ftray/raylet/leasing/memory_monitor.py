@@ -3,7 +3,7 @@
 Role: shell, under the reactor's lock. It polls memory usage every `memory_monitor_period_ms`: four times as often near
 the threshold, a quarter as often far from it. `scheduling/memory.py` decides whether to kill, and which worker.
 
-Rules: the task's owner is notified first (`WorkerDoomed`) and acknowledges, so it charges a separate retry budget
+Rules: the task's owner is notified first (`WorkerKillNotice`) and acknowledges, so it charges a separate retry budget
 (`task_oom_retries`) instead of assuming a crash. The monitor waits at most `ACK_WAIT_MS` for that. It kills one worker
 at a time, and keeps polling after any error.
 
@@ -28,7 +28,7 @@ from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.memory import Candidate, Usage, choose, explain, is_short
-from ftray.wire.messages import DoomedSeen, WorkerDoomed
+from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -129,10 +129,10 @@ class MemoryMonitor:
         if owner is None:
             self._kill(victim.worker_id)
             return
-        owner.link.send(WorkerDoomed(victim.worker_id, reason))
+        owner.link.send(WorkerKillNotice(victim.worker_id, reason))
         self._reactor.call_later(ACK_WAIT_MS, lambda: self._kill(victim.worker_id))
 
-    def on_kill_acknowledged(self, client: Client, message: DoomedSeen) -> None:
+    def on_kill_acknowledged(self, client: Client, message: WorkerKillAck) -> None:
         worker = self._clients.by_id.get(message.worker_id)
         if worker is not None and self._leases.holder_of(worker) != client.worker_id:
             log.warning("client %s acknowledges the kill of a worker that it has not leased", short(client.worker_id))

@@ -58,10 +58,10 @@ class PartialObject:
         self._fed = 0
         """The number of nodes waiting for more data."""
 
-    def goes_on_at(self, fetch: Fetch) -> None:
+    def resume_from(self, fetch: Fetch) -> None:
         """Switches to another node that has a complete copy."""
         self.fetch = fetch
-        self.plan.goes_on_at(fetch.node_id)
+        self.plan.resume_from(fetch.node_id)
 
     @property
     def checksum(self) -> int:
@@ -123,9 +123,9 @@ class PartialObject:
 
     # --- forwarding --------------------------------------------------------------------------------------------------
 
-    def may_feed(self, start: int, origin: bytes, place: int) -> bool:
-        """Whether a node may wait here for the data after `start`; see `Arrival.may_feed`."""
-        return self.whole is True or (self.whole is None and self.plan.may_feed(start, origin, place))
+    def may_serve(self, start: int, origin: bytes, place: int) -> bool:
+        """Whether a node may wait here for the data after `start`; see `Arrival.may_serve`."""
+        return self.whole is True or (self.whole is None and self.plan.may_serve(start, origin, place))
 
     async def feed(self, stream: Stream, start: int) -> None:
         """Forwards the data from `start` as it arrives. Raises OSError if either side fails."""

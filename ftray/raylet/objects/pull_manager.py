@@ -39,7 +39,7 @@ from ftray.raylet.objects.partial_object import Fetch
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import PullFailure, StoreService
 from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requested, Sent, Source, Transfers
-from ftray.store.broadcast import SPREAD_BYTES, Takers
+from ftray.store.broadcast import BROADCAST_BYTES, Requesters
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
 from ftray.wire.messages import (
@@ -57,7 +57,7 @@ from ftray.wire.messages import (
     SealObject,
     StorePressure,
 )
-from ftray.wire.node_messages import CopiesFreed, KeepCopies
+from ftray.wire.node_messages import CopiesFreed, PromoteCopies
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import (
     EVERYWHERE,
@@ -67,8 +67,8 @@ from ftray.wire.store_messages import (
     UNREACHABLE,
     ObjectsPrefetched,
     PrefetchObjects,
-    SpareCopies,
-    Whereabouts,
+    ReplicateObjects,
+    RemoteLocation,
 )
 
 log = logging.getLogger("ftray.raylet")
@@ -123,7 +123,7 @@ class _Sending:
 
     __slots__ = ("arriving", "near", "object_id", "requesters")
 
-    def __init__(self, object_id: bytes, requesters: Takers, near: bool, arriving: _Receiving | None = None) -> None:
+    def __init__(self, object_id: bytes, requesters: Requesters, near: bool, arriving: _Receiving | None = None) -> None:
         self.object_id = object_id
         self.requesters = requesters
         self.near = near
@@ -141,7 +141,7 @@ class PullManager:
         self._reactor, self._node_id, self._status, self._traces = reactor, node_id, status, traces
         self._peers, self._store, self._copies, self._demand = peers, store, copies, demand
         self._queue = PullQueue(store.arena.size_bytes // STORE_SHARE)
-        self._places: dict[bytes, Whereabouts] = {}
+        self._places: dict[bytes, RemoteLocation] = {}
         self._requests: dict[bytes, list[_Request]] = {}
         """By client."""
         self._fetching: dict[int, bytes] = {}
@@ -159,7 +159,7 @@ class PullManager:
         self._sender: Any = _InternalClient(b"sent", self._on_pinned)
         self._requested: dict[int, Requested] = {}
         self._sending: dict[int, _Sending] = {}
-        self._requesters: dict[bytes, Takers] = {}
+        self._requesters: dict[bytes, Requesters] = {}
         """Object -> the nodes that have requested it here."""
         self._requesters_max = SENT_MAX
         self._arriving: dict[bytes, _Receiving] = {}
@@ -219,13 +219,13 @@ class PullManager:
         if not self._wait(_Request(client, done), message.objects, AHEAD):
             done({})
 
-    def fetch_spares(self, client: Client, message: SpareCopies) -> None:
+    def fetch_spares(self, client: Client, message: ReplicateObjects) -> None:
         """Fetches spare copies for a local owner, unless that would cause spilling."""
         share = self._reactor.config.spill_threshold_percent / 100 - self._store.used_share
         if sum(place.size for place in message.objects.values()) <= share * self._store.arena.size_bytes:
             self._wait(_Request(client, lambda lost: None), message.objects, AHEAD)
 
-    def _wait(self, request: _Request, wanted: Mapping[bytes, Whereabouts], urgency: int) -> bool:
+    def _wait(self, request: _Request, wanted: Mapping[bytes, RemoteLocation], urgency: int) -> bool:
         """Starts pulls for the missing objects. False if none is missing."""
         request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
@@ -238,7 +238,7 @@ class PullManager:
         self._reactor.call_later(0, self._start_pulls)  # not before the caller knows that it waits
         return True
 
-    def take_over(self, objects: Mapping[bytes, Whereabouts], done: Callable[[bytes, str], None]) -> None:
+    def take_over(self, objects: Mapping[bytes, RemoteLocation], done: Callable[[bytes, str], None]) -> None:
         """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
@@ -338,7 +338,7 @@ class PullManager:
                     sizes[left[object_id]] = size
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
-                self._peers.send(node_id, KeepCopies(tuple(ids)))
+                self._peers.send(node_id, PromoteCopies(tuple(ids)))
             client.link.send(CopiesFound(message.request, found, unanswered, sizes))
 
         if left:
@@ -440,7 +440,7 @@ class PullManager:
             self.transfers.cancel(number)
             return
         place = self._places[object_id]
-        self._places[object_id] = Whereabouts(other.node_id, place.size, place.owner, place.owner_node)
+        self._places[object_id] = RemoteLocation(other.node_id, place.size, place.owner, place.owner_node)
         self.transfers.fetch(self._arriving[object_id].fetch._replace(address=other.address, node_id=other.node_id))
 
     def _stop_forwarding(self, number: int) -> _Receiving | None:
@@ -487,7 +487,7 @@ class PullManager:
             self._release_hold(object_id)
         self._start_pulls()
 
-    def _trace(self, object_id: bytes, event: str, place: Whereabouts) -> None:
+    def _trace(self, object_id: bytes, event: str, place: RemoteLocation) -> None:
         """Records a trace event for each waiting job that is traced."""
         traces = self._traces
         if traces.jobs:
@@ -578,7 +578,7 @@ class PullManager:
         if sent.damaged:
             self._store.damaged(object_id, "its spilled copy was damaged")
 
-    def _requesters_of(self, object_id: bytes) -> Takers:
+    def _requesters_of(self, object_id: bytes) -> Requesters:
         requesters = self._requesters.get(object_id)
         if requesters is None:
             if len(self._requesters) >= self._requesters_max:
@@ -586,7 +586,7 @@ class PullManager:
                     x: each for x, each in self._requesters.items() if self._store.has(x) or x in self._arriving
                 }
                 self._requesters_max = max(SENT_MAX, 2 * len(self._requesters))
-            requesters = self._requesters[object_id] = Takers()
+            requesters = self._requesters[object_id] = Requesters()
         return requesters
 
     def _on_pinned(self, message: Message, payload: bytes = b"") -> None:
@@ -602,7 +602,7 @@ class PullManager:
             self.transfers.send(request.number, None)
             return
         requesters, place = self._requesters_of(object_id), 0
-        if request.near or request.origin or size < SPREAD_BYTES:
+        if request.near or request.origin or size < BROADCAST_BYTES:
             requesters.copied.add(request.node_id)
         else:
             place = requesters.enter(request.node_id)

@@ -12,7 +12,7 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.raylet.objects.copy_search import Copy, CopySearches
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.messages import ObjectsMoved, decode
-from ftray.wire.node_messages import CopiesFreed, DropCopies, FindObjects, KeepCopies, ObjectsFound
+from ftray.wire.node_messages import CopiesFreed, DropCopies, FindObjects, ObjectsFound, PromoteCopies
 from ftray.wire.reactor import Link, Reactor
 
 
@@ -71,7 +71,7 @@ class RemoteCopies:
     def on_found(self, peer: Peer, message: ObjectsFound) -> None:
         self._searches.on_answer(peer.node_id, message)
 
-    def on_keep(self, link: Link, message: KeepCopies) -> None:
+    def on_keep(self, link: Link, message: PromoteCopies) -> None:
         for object_id in message.object_ids:
             self._store.promote(object_id)
 

@@ -31,17 +31,17 @@ from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
 from ftray.store.spilling import (
     AskHolders,
+    CreateAnswer,
     Limits,
     Move,
     Outcome,
     PinAnswer,
     Refusal,
     Refused,
-    RoomAnswer,
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FilePlace, Lost, Place, StoreError
+from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Lost, MemoryLocation, StoreError
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED
@@ -152,7 +152,7 @@ class StoreService:
         if object_id not in table or table.owner_of_copy(object_id) is None:
             return False
         self._clients[client.worker_id] = client
-        if not isinstance(table.pin(object_id, client.worker_id), Place):
+        if not isinstance(table.pin(object_id, client.worker_id), MemoryLocation):
             return table.pin_file(object_id, client.worker_id) is not None
         return True
 
@@ -242,7 +242,7 @@ class StoreService:
             store.limits = limits_of(self._config, store.table.capacity_bytes)
         store.settle(self._reactor.now_ms())
         for effect in store.take_effects():
-            if isinstance(effect, RoomAnswer):
+            if isinstance(effect, CreateAnswer):
                 self._answer_creation(*effect)
             elif isinstance(effect, PinAnswer):
                 self._answer_pins(effect)
@@ -307,9 +307,9 @@ class StoreService:
         lost: dict[int, str] = {}
         codes: dict[int, int] = {}
         for position, found in enumerate(answer.results):
-            if isinstance(found, Place):
+            if isinstance(found, MemoryLocation):
                 places.append((found.offset, found.size))
-            elif isinstance(found, FilePlace):
+            elif isinstance(found, FileLocation):
                 places.append((_READ_FILE, found.size))
                 files[position] = self._files.path(found.number), found.checksum
             else:
@@ -355,7 +355,7 @@ class StoreService:
     def used_share(self) -> float:
         """The fraction of memory that evicting copies cannot free."""
         table = self._store.table
-        return table.solid_bytes / table.capacity_bytes
+        return table.resident_bytes / table.capacity_bytes
 
     # --- for the CLI --------------------------------------------------------------------------------------------------
 

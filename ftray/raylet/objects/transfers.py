@@ -37,7 +37,7 @@ from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER
 from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
-from ftray.store.same_machine import PLACE, Neighbour, Place, place_in
+from ftray.store.same_machine import PLACE, Neighbour, ArenaAddress, pack_arena_address
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
 from ftray.wire.reactor import Reactor
 
@@ -150,7 +150,7 @@ class Transfers:
         if arriving is None:
             arriving = self._arriving[fetch.number] = PartialObject(fetch, self._arena, self._services)
         elif arriving.whole is None:
-            arriving.goes_on_at(fetch)
+            arriving.resume_from(fetch)
         else:
             return  # It was cancelled meanwhile, which is reported.
         self._scopes[fetch.number] = self._services.start(self._fetch, arriving)
@@ -271,14 +271,14 @@ class Transfers:
                 node_id = await stream.receive_exactly(NODE_ID_BYTES)
                 whole = True
                 try:
-                    plan.sent_on(node_id, place)
+                    plan.on_redirect(node_id, place)
                 except ValueError as error:
                     raise OSError(str(error)) from None
                 return False
-            plan.told_place(place)
+            plan.set_position(place)
             if what == SHARED:
                 copied = await self._copy(
-                    Place(*PLACE.unpack(await stream.receive_exactly(PLACE.size))), address, arriving
+                    ArenaAddress(*PLACE.unpack(await stream.receive_exactly(PLACE.size))), address, arriving
                 )
                 await stream.send_all(bytes([copied]))
                 if copied:
@@ -298,7 +298,7 @@ class Transfers:
             else:
                 stream.sock.close()
 
-    async def _copy(self, place: Place, address: str, arriving: PartialObject) -> bool:
+    async def _copy(self, place: ArenaAddress, address: str, arriving: PartialObject) -> bool:
         """Copies from the other node's shared memory. False if that is not accessible."""
         if arriving.fetch.path:
             return False
@@ -399,7 +399,7 @@ class Transfers:
                 await stream.send_all(ANSWER.pack(OTHER, source.size, 0))
                 return
         if near:
-            shared = ANSWER.pack(SHARED, source.size, source.place) + place_in(self._arena.fd, source.offset)
+            shared = ANSWER.pack(SHARED, source.size, source.place) + pack_arena_address(self._arena.fd, source.offset)
             await stream.send_all(shared)
             if (await stream.receive_exactly(1))[0]:
                 return
@@ -411,7 +411,7 @@ class Transfers:
     async def _feed(self, stream: Stream, arriving: PartialObject, request: Request) -> None:
         """Forwards an object that is still arriving."""
         start, size = request.start, arriving.fetch.size
-        if not arriving.may_feed(start, request.origin, request.place):
+        if not arriving.may_serve(start, request.origin, request.place):
             await stream.send_all(ANSWER.pack(ABSENT, 0, 0))
         elif start and await arriving.digest(start) != request.digest:
             await stream.send_all(ANSWER.pack(OTHER, size, 0))

@@ -11,18 +11,18 @@ from typing import Protocol
 from msgspec.structs import asdict
 
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ownership.failure_detector import Word
+from ftray.ownership.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death
 from ftray.raylet.workers.processes import Processes
-from ftray.wire.messages import AskDeathCause, AskLife, DeathCauseKnown, LifeKnown
+from ftray.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
 from ftray.wire.reactor import Reactor
 
 CAUSE_MS = 20
 """The longest wait for the cause. A process is usually reaped a millisecond after its connections close."""
 ASK_CAUSE_MS = 500
-"""The same for `AskDeathCause`."""
+"""The same for `GetDeathCause`."""
 
 
 class SuccessorTable(Protocol):
@@ -45,7 +45,7 @@ class Liveness:
         self._watchers: dict[bytes, set[bytes]] = {}
         """Live local process -> the clients to notify when it ends."""
 
-    def on_ask_life(self, client: Client, message: AskLife) -> None:
+    def on_ask_life(self, client: Client, message: CheckLiveness) -> None:
         worker_id = message.worker_id
         target = self._clients.by_id.get(worker_id)
         if target is not None and target.link.hung_up:
@@ -53,18 +53,18 @@ class Liveness:
             target = self._clients.by_id.get(worker_id)
         if target is not None or self._successors.is_pending(worker_id):
             self._watchers.setdefault(worker_id, set()).add(client.worker_id)
-            client.link.send(LifeKnown(worker_id, Word.HERE, endpoint=target.endpoint if target else ""))
+            client.link.send(LivenessReply(worker_id, ProcessStatus.HERE, endpoint=target.endpoint if target else ""))
         elif (endpoint := self._successors.endpoints.get(worker_id)) is not None:
-            client.link.send(LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
+            client.link.send(LivenessReply(worker_id, ProcessStatus.HERE, endpoint=endpoint))
         elif self._exits.get(worker_id) is not None or self._info.local_socket(message.endpoint):
             self._report_death(worker_id, {client.worker_id})
         else:
-            client.link.send(LifeKnown(worker_id, Word.UNKNOWN))
+            client.link.send(LivenessReply(worker_id, ProcessStatus.UNKNOWN))
 
-    def on_ask_death_cause(self, client: Client, message: AskDeathCause) -> None:
+    def on_ask_death_cause(self, client: Client, message: GetDeathCause) -> None:
         def reply(record: DeathCauseRecord | None) -> None:
             cause = asdict(record) if record is not None else None
-            client.link.send(DeathCauseKnown(message.request, cause, node_lost=self._status.ending_workers))
+            client.link.send(DeathCauseReply(message.request, cause, node_lost=self._status.ending_workers))
 
         self._exits.wait(message.worker_id, ASK_CAUSE_MS, reply)
 
@@ -75,13 +75,13 @@ class Liveness:
 
     def on_successor_ready(self, worker_id: bytes, endpoint: str) -> None:
         for watcher in sorted(self._watchers.get(worker_id, ())):
-            self._clients.send(watcher, LifeKnown(worker_id, Word.HERE, endpoint=endpoint))
+            self._clients.send(watcher, LivenessReply(worker_id, ProcessStatus.HERE, endpoint=endpoint))
 
     def _report_death(self, worker_id: bytes, watchers: set[bytes]) -> None:
         def report(record: DeathCauseRecord | None) -> None:
             why = f"its process, pid {record.pid}, {describe_death(record)}" if record is not None else "it is gone"
             for watcher in sorted(watchers):
-                self._clients.send(watcher, LifeKnown(worker_id, Word.GONE, why))
+                self._clients.send(watcher, LivenessReply(worker_id, ProcessStatus.GONE, why))
 
         if worker_id in self._processes.by_id:
             self._exits.wait(worker_id, CAUSE_MS, report)

@@ -24,7 +24,7 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_server import End, Fork, Forked, ForkFailed, Kill, Report
-from ftray.wire.messages import EndInOrder, LogLines
+from ftray.wire.messages import LogLines, PrepareExit
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -119,7 +119,7 @@ class Processes:
             gracefully = self.is_left_over(worker_id)
             client = self._clients.by_id.get(worker_id)
             if gracefully and client is not None:
-                client.link.send(EndInOrder())
+                client.link.send(PrepareExit())
                 client.link.flush()  # must arrive before the signal
             self.forker.send(End(worker_id) if gracefully else Kill(worker_id))
         return True

@@ -21,7 +21,7 @@ from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.printing import OutputCapture, actor_display_name
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import ActorMode
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import current_task, task_context
@@ -31,7 +31,7 @@ from ftray.worker.runtime.state import Runtime
 class ActorStartup:
     def __init__(
         self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
-        replies: ReplySender, output: OutputCapture, objects: ObjectPlane, raylet: RayletClient,
+        replies: ReplySender, output: OutputCapture, objects: ObjectAccess, raylet: RayletClient,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._host = host

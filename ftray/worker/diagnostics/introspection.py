@@ -18,11 +18,11 @@ from ftray.ownership.reference_audit import reasons
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 LIMIT = 1_000
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
@@ -37,7 +37,7 @@ class TaskActivity(Protocol):
 
 class Introspector:
     def __init__(
-        self, runtime: Runtime, objects: ObjectPlane, submitter: Submitter, actors: ActorClient,
+        self, runtime: Runtime, objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
         activity: TaskActivity | None,
     ) -> None:  # fmt: skip
         self._runtime = runtime

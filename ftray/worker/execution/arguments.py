@@ -14,12 +14,12 @@ from ftray.serialization.codec import deserialize, deserialize_args, loading_ref
 from ftray.serialization.errors import load_task_error
 from ftray.wire.messages import ERROR, INLINE
 from ftray.worker.execution.state import Push
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
 
 class ArgumentLoader:
-    def __init__(self, runtime: Runtime, objects: ObjectPlane) -> None:
+    def __init__(self, runtime: Runtime, objects: ObjectAccess) -> None:
         self._runtime = runtime
         self._objects = objects
 

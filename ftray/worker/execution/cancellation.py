@@ -18,7 +18,7 @@ import signal
 
 from ftray import system
 from ftray.ownership.streams import DROPPED
-from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerFree
+from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerIdle
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
@@ -30,7 +30,7 @@ from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.cancellation import TaskCanceller
 
 GRACE_MS = 200.0
 """How long an interrupted task may take to end, in a worker that owns objects held by others."""
@@ -51,7 +51,7 @@ class CancelHandler:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender,
         generators: GeneratorRunner, owned: OwnedState, interrupts: TaskInterrupts, functions: FunctionCache,
-        raylet: RayletClient, peers: Peers, canceller: Canceller, deferred: DeferredCalls,
+        raylet: RayletClient, peers: Peers, canceller: TaskCanceller, deferred: DeferredCalls,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -84,7 +84,7 @@ class CancelHandler:
         self._receiver.remove(lambda link, _: link.peer.worker_id == owner)
         running = self._state.running
         if running is None:
-            self._raylet.send(WorkerFree())
+            self._raylet.send(WorkerIdle())
         elif not self._owned.is_borrowed():
             self._raylet.send(KillWorker(self._runtime.worker_id, OWNER_GONE))
         else:
@@ -94,7 +94,7 @@ class CancelHandler:
 
             def check() -> None:
                 if self._state.running is not running:
-                    self._raylet.send(WorkerFree())
+                    self._raylet.send(WorkerIdle())
                 elif self._runtime.reactor.now_ms() < deadline_ms:
                     self._runtime.reactor.call_later(POLL_MS, check)
                 else:

@@ -24,7 +24,7 @@ from ftray.wire.messages import IN_STORE, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.execution.receiver import TaskReceiver, Termination
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback
 
@@ -46,7 +46,7 @@ class DeferredCalls:
     """The calls that wait for lost arguments, or behind such a call. `ordered_group` is a call's concurrency group if
     that runs one call at a time, else None."""
 
-    def __init__(self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, objects: ObjectPlane) -> None:
+    def __init__(self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, objects: ObjectAccess) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -142,7 +142,7 @@ class DeferredCalls:
         for ref in call.refs:
             entry = self._runtime.entries[ref.binary()]
             if entry.state is PENDING:
-                self._objects.hang(ref.binary(), entry, Callback(lambda *_: self._resume_when_ready(call)))
+                self._objects.add_waiter(ref.binary(), entry, Callback(lambda *_: self._resume_when_ready(call)))
                 return
         self._resume(call)
 

@@ -36,7 +36,7 @@ from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.fork_guard import end_child
@@ -79,7 +79,7 @@ class GeneratorRunner:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, cpu: CpuRelease,
-        objects: ObjectPlane, liveness: Liveness,
+        objects: ObjectAccess, liveness: Liveness,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -313,7 +313,7 @@ class GeneratorRunner:
         """Records an owner's read progress, under the runtime's lock. Ignored if the generator has ended."""
         run = self.active.get((message.task_id, message.attempt))
         if run is not None:
-            run.window.told(message.read)
+            run.window.on_report(message.read)
             wake = run.wake  # not cleared: it may be a newer one by then
             if wake is not None:
                 wake()

@@ -33,7 +33,7 @@ class Migration:
     def return_calls(self, started: set[bytes]) -> None:
         """Notifies all present and future callers, under the runtime's lock."""
         receiver = self._receiver
-        notice = receiver.notice = CallsReturned(begun=tuple(sorted(started)))
+        notice = receiver.notice = CallsReturned(started=tuple(sorted(started)))
         for link in list(self._runtime.reactor.links.values()):
             if link.incoming and link.role == ROLE_TASK and link.handshake is None:
                 link.send(notice)

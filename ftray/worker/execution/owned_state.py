@@ -1,8 +1,8 @@
 """Tracks what others would lose if this worker exited: its objects, actors and submitted tasks.
 
-Role: shell, in workers. The node is notified (`WorkerOwns`) so that it runs other work elsewhere. So is the running
-task's owner (`TasksReturned.owns`), before the reply that makes it true. A retiring worker lingers until nothing of the
-kind is left, and takes no tasks meanwhile (`WorkerKeeps`).
+Role: shell, in workers. The node is notified (`WorkerOwnsState`) so that it runs other work elsewhere. So is the
+running task's owner (`TasksReturned.owns`), before the reply that makes it true. A retiring worker lingers until
+nothing of the kind is left, and takes no tasks meanwhile (`WorkerOwnerOnly`).
 
 Rules:
 - Only what *others* hold counts. References in this process's globals do not, once it runs nothing.
@@ -21,18 +21,18 @@ from collections.abc import Callable, Sized
 
 from ftray import system
 from ftray.ownership.objects import PENDING
-from ftray.wire.messages import ExitWorker, TasksReturned, WorkerKeeps, WorkerOwns
+from ftray.wire.messages import ExitWorker, TasksReturned, WorkerOwnerOnly, WorkerOwnsState
 from ftray.wire.reactor import Link
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter
 from ftray.worker.submission.actor_creation import INDEX0
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 QUIET_MS = 200.0
 LINGER_POLL_S = 0.5
@@ -44,7 +44,7 @@ class OwnedState:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, raylet: RayletClient, gcs: GcsAccess,
-        objects: ObjectPlane, submitter: Submitter, actors: ActorClient,
+        objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -74,7 +74,7 @@ class OwnedState:
         runtime, receiver = self._runtime, self._receiver
         self.reported = True
         self._owned_ms = runtime.reactor.now_ms()
-        self._raylet.send(WorkerOwns(True))
+        self._raylet.send(WorkerOwnsState(True))
         runtime.flush()
         if self._state.actor is not None:
             return  # an actor only ever serves its own callers
@@ -107,7 +107,7 @@ class OwnedState:
         if self._runtime.reactor.now_ms() - self._owned_ms < QUIET_MS:
             return True
         self.reported = False
-        self._raylet.send(WorkerOwns(False))
+        self._raylet.send(WorkerOwnsState(False))
         return False
 
     def has_unfinished_tasks(self) -> bool:
@@ -130,7 +130,7 @@ class OwnedState:
             pending = self.pending_borrowed()
             waiter = Waiter(len(pending))
             for object_id in pending:
-                self._objects.hang(object_id, runtime.entries[object_id], waiter)
+                self._objects.add_waiter(object_id, runtime.entries[object_id], waiter)
             runtime.flush()
         if pending:
             self._objects.block(waiter, None, pending)
@@ -152,13 +152,13 @@ class OwnedState:
         return pending
 
     def needs_successor(self) -> bool:
-        return bool(self._runtime.table.holders()) or self._actors.creation.may_repeat()
+        return bool(self._runtime.table.holders()) or self._actors.creation.may_restart_detached()
 
     def linger(self, deferred_replies: Sized, free_memory: Callable[[], None]) -> None:
         """After the last reply, waits until this process is not needed or is asked to exit. In the main thread, not
         under the lock."""
         runtime = self._runtime
-        reported: WorkerKeeps | None = None
+        reported: WorkerOwnerOnly | None = None
         while True:
             with runtime.lock:
                 runtime.process_releases()
@@ -170,7 +170,7 @@ class OwnedState:
                 )
                 if not needed and not any(entry.pinned and entry.owner is None for entry in runtime.entries.values()):
                     return
-                keeps = WorkerKeeps(spare=not needed)
+                keeps = WorkerOwnerOnly(spare=not needed)
                 if keeps != reported:
                     self._raylet.send(keeps)
                 runtime.flush()

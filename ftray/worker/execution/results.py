@@ -20,7 +20,7 @@ from ftray.wire.reactor import Link
 from ftray.worker.execution.generators import GeneratorRunner, yields_returns
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
@@ -57,7 +57,7 @@ class ResultWriter:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, replies: ReplySender, generators: GeneratorRunner,
-        objects: ObjectPlane, liveness: Liveness,
+        objects: ObjectAccess, liveness: Liveness,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state

@@ -29,8 +29,8 @@ from typing import NoReturn
 import msgspec
 
 from ftray import system
-from ftray.wire.messages import ClientAnswer, Unregister
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.messages import ClientReply, Unregister
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.termination import termination_flags
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.migration import Migration
@@ -100,7 +100,7 @@ class Shutdown:
         """Installs the handlers before user code first runs. In the main thread."""
         if not self._installed:
             self._installed = True
-            interrupts.install(self._runtime.ask_loop, self._runtime.inside)
+            interrupts.install(self._runtime.run_in_loop, self._runtime.inside)
             system.set_signal_handler(signal.SIGTERM, self._on_signal)
             system.set_signal_handler(EXIT_SIGNAL, self._on_signal)
             system.register_at_fork(
@@ -134,7 +134,7 @@ class Shutdown:
         self._wait_for_submitted()
         with runtime.lock:
             if self._raylet.link is not None and (rows := self._events.rows(self._events.capacity)):
-                self._raylet.link.send(ClientAnswer(0), msgspec.json.encode({"events": rows}))
+                self._raylet.link.send(ClientReply(0), msgspec.json.encode({"events": rows}))
             self._raylet.send(Unregister(state.exit_reason, state.exit_code))
             runtime.flush()
         self._run_exit_functions()
@@ -174,9 +174,13 @@ class Shutdown:
             try:
                 system.start_new_thread(self._resend, (signum,))
             except RuntimeError:  # no thread could be started
-                runtime.ask_loop(partial(self._resend, signum))
+                runtime.run_in_loop(partial(self._resend, signum))
             return
-        if signum == signal.SIGTERM and place_of(runtime.endpoint).address and not termination_flags().should_exit():
+        if (
+            signum == signal.SIGTERM
+            and parse_process_endpoint(runtime.endpoint).address
+            and not termination_flags().should_exit()
+        ):
             return
         if site is wait_events.__code__:  # the wait never resumes, and exit functions may need the reactor
             runtime.reactor.open_gate()
@@ -221,7 +225,7 @@ class Shutdown:
     def _needs_successor(self) -> bool:
         with self._runtime.lock:
             if self._raylet.link is not None:
-                self._runtime.reactor.read_rest(self._raylet.link)  # `EndInOrder` was sent before the signal
+                self._runtime.reactor.read_rest(self._raylet.link)  # `PrepareExit` was sent before the signal
             return self.graceful and self._owned.needs_successor()
 
     def _start_deadline(self) -> None:

@@ -41,7 +41,7 @@ from ftray.wire.store_messages import UNREACHABLE
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.objects.store_client import (
-    ARGUMENT_PATIENCE_S,
+    ARGUMENT_WAIT_S,
     ArgumentsPendingError,
     StoreClient,
     UnreadableError,
@@ -56,7 +56,7 @@ from ftray.worker.runtime.waiting import Callback, GetWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
 
-READ_PATIENCE_S = 1.0
+READ_TIMEOUT_MIN_S = 1.0
 """Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
 perhaps a restore from disk. With less, `get(..., timeout=0)` would fail for an object that `wait` reports ready."""
 PAUSE_S, PAUSE_MAX_S = 0.01, 0.5
@@ -65,14 +65,14 @@ TRIES_MAX = 12
 
 
 class LossHandler(Protocol):
-    """The owner's recovery of lost objects, as `ObjectPlane` uses it."""
+    """The owner's recovery of lost objects, as `ObjectAccess` uses it."""
 
     def enable(self) -> None: ...
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None: ...
 
 
-class ObjectPlane(StoreClient):
+class ObjectAccess(StoreClient):
     """Implements `put`, `get` and `wait` over the reference table and the store."""
 
     recovery: LossHandler
@@ -96,7 +96,7 @@ class ObjectPlane(StoreClient):
         self.waits: dict[Waiter, tuple[str, list[bytes]]] = {}
         """Threads that wait in a call (`get`, `wait`) for objects, for `ftray list pending`."""
         self._rest = (0, 0, 0)
-        """How `is_rest` recognises a list: its identity, length and last reference."""
+        """How `is_remainder` recognises a list: its identity, length and last reference."""
 
     # --- values arrive -----------------------------------------------------------------------------------------------
 
@@ -109,7 +109,7 @@ class ObjectPlane(StoreClient):
             return
         if entry.state is not PENDING:
             if entry.owner is None:
-                self.unwanted(object_id, value)
+                self.free_unwanted(object_id, value)
             return
         states = self.runtime.states
         if value.kind == kinds.INLINE:
@@ -123,7 +123,7 @@ class ObjectPlane(StoreClient):
         else:
             states.fail(object_id, entry, ObjectFreedError(object_id.hex(), "its owner has freed it"))
 
-    def unwanted(self, object_id: bytes, value: Value) -> None:
+    def free_unwanted(self, object_id: bytes, value: Value) -> None:
         """Frees an unneeded value on its node, unless it is the recorded copy."""
         if value.kind == kinds.IN_STORE:
             location = self.runtime.states.location(object_id)
@@ -231,10 +231,10 @@ class ObjectPlane(StoreClient):
                     self.report_unreadable(object_id, entry, why)
                 if entry.state is PENDING:
                     pending.append(object_id)
-                    self.hang(object_id, entry, waiter)
+                    self.add_waiter(object_id, entry, waiter)
             waiter.remaining += len(pending)
             runtime.flush()
-        if pending and not self.block(waiter, timeout_s if patient else ARGUMENT_PATIENCE_S, pending):
+        if pending and not self.block(waiter, timeout_s if patient else ARGUMENT_WAIT_S, pending):
             self.remove_waiter(pending, waiter)
             if not patient:
                 raise ArgumentsPendingError(pending) from None
@@ -244,7 +244,7 @@ class ObjectPlane(StoreClient):
         """Waits until all of these objects are ready, or one had failed already. Not under the lock."""
         waiter = Waiter(0)
         with self.runtime.lock:
-            waiter.remaining, _ = self.hang_all(object_ids, waiter)
+            waiter.remaining, _ = self.add_waiter_to_all(object_ids, waiter)
             self.runtime.flush()
         self.block(waiter, None)
 
@@ -374,7 +374,7 @@ class ObjectPlane(StoreClient):
         head = f"{len(left)} of the objects were not ready within {timeout_s} s; waiting for:\n"
         return head + "\n".join(lines) + more
 
-    def hang(self, object_id: bytes, entry: Entry, waiter: Any) -> None:
+    def add_waiter(self, object_id: bytes, entry: Entry, waiter: Any) -> None:
         """Calls `waiter.ready` when a pending object is ready, requesting it if borrowed. Under the lock."""
         if entry.waiters is None:
             entry.waiters = [waiter]
@@ -383,7 +383,7 @@ class ObjectPlane(StoreClient):
         if entry.owner is not None:
             self.request(object_id, entry)
 
-    def hang_all(self, object_ids: Iterable[bytes], waiter: Any) -> tuple[int, Entry | None]:
+    def add_waiter_to_all(self, object_ids: Iterable[bytes], waiter: Any) -> tuple[int, Entry | None]:
         """Registers `waiter` on each pending object and returns their count. Under the lock.
 
         If one has failed, returns it instead and registers nothing: the dependent work fails with it.
@@ -449,7 +449,7 @@ class ObjectPlane(StoreClient):
             if entry.state is INLINE:
                 return self.load(ref._id, entry.value)
             if entry.state is IN_STORE:
-                left = None if timeout_s is None else max(READ_PATIENCE_S, timeout_s)
+                left = None if timeout_s is None else max(READ_TIMEOUT_MIN_S, timeout_s)
                 return self.load_stored([ref._id], left)[0]
         return self.get((ref,), timeout_s)[0]
 
@@ -477,7 +477,7 @@ class ObjectPlane(StoreClient):
                 raise self.error_of(entry)
         if stored:
             ids = [refs[index]._id for index in stored]
-            left = None if deadline is None else max(READ_PATIENCE_S, deadline - system.monotonic())
+            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
             for index, value in zip(stored, self.load_stored(ids, left), strict=True):
                 values[index] = value
         return values
@@ -539,9 +539,9 @@ class ObjectPlane(StoreClient):
         views.reverse()
         load: Callable[..., Any] = loads
         if system.get_ident() in self.callbacks.threads:  # an event loop may be waiting for this one
-            from ftray.serialization.chunked_load import loads_gently
+            from ftray.serialization.chunked_load import loads_chunked
 
-            load = loads_gently
+            load = loads_chunked
         values = []
         for object_id in object_ids:
             with loading_refs(self.ref_loader(object_id)):
@@ -585,7 +585,7 @@ class ObjectPlane(StoreClient):
                 for object_id in pending:
                     entry = entries[object_id]
                     if entry.state is PENDING:
-                        self.hang(object_id, entry, waiter)
+                        self.add_waiter(object_id, entry, waiter)
             runtime.flush()
         if len(ready) < num_returns:
             self.waits[waiter] = ("wait", pending)
@@ -620,7 +620,7 @@ class ObjectPlane(StoreClient):
                     break
         return ready
 
-    def is_rest(self, refs: list[Any]) -> bool:
+    def is_remainder(self, refs: list[Any]) -> bool:
         """Whether this is the same not-ready list that `wait` last returned.
 
         Programs call `wait` in a loop on the remainder. Scanning all of it each time would dominate the cost. The list
@@ -628,7 +628,7 @@ class ObjectPlane(StoreClient):
         """
         return bool(refs) and self._rest == (id(refs), len(refs), id(refs[-1]))
 
-    def next_of_rest(self, refs: Any) -> tuple[list[Any], list[Any]] | None:
+    def next_of_remainder(self, refs: Any) -> tuple[list[Any], list[Any]] | None:
         """Fast path of `wait` for the list it last returned, if the first item is ready; else None."""
         known = self._rest
         if known[0] != id(refs) or type(refs) is not list or known[1] != len(refs) or known[2] != id(refs[-1]):
@@ -651,7 +651,7 @@ class ObjectPlane(StoreClient):
             if entry is None or entry.state is not PENDING:
                 fn()
             else:
-                self.hang(object_id, entry, Callback(lambda _object_id, _entry: fn()))
+                self.add_waiter(object_id, entry, Callback(lambda _object_id, _entry: fn()))
             runtime.flush()
 
     # --- references that arrive inside values ------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from ftray.wire.messages import (
     Value,
 )
 from ftray.wire.reactor import Link
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback
@@ -34,7 +34,7 @@ from ftray.worker.runtime.waiting import Callback
 class Borrowing:
     """Sends the messages that the reference table asks for, and applies those of peers."""
 
-    def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectPlane) -> None:
+    def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectAccess) -> None:
         self._table = runtime.table
         self._peers = peers
         self._objects = objects
@@ -114,7 +114,7 @@ class Borrowing:
             if entry is None:
                 link.send(ObjectResolved(object_id, Value(kinds.MISSING, 0)))
             elif entry.state is PENDING:
-                self._objects.hang(object_id, entry, Callback(partial(_send_value, link)))
+                self._objects.add_waiter(object_id, entry, Callback(partial(_send_value, link)))
             else:
                 _send_value(link, object_id, entry)
 

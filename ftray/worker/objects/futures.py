@@ -20,7 +20,7 @@ T = TypeVar("T")
 _NOTIFIED = "CANCELLED_AND_NOTIFIED"
 
 
-class PromptFuture(Future[T]):
+class NotifyingFuture(Future[T]):
     """A future whose cancellation wakes `wait` and `as_completed` at once, not when it would have run."""
 
     def cancel(self) -> bool:
@@ -38,7 +38,7 @@ class PromptFuture(Future[T]):
             return self._state != _NOTIFIED and super().set_running_or_notify_cancel()
 
 
-class ObjectFuture(PromptFuture[T]):
+class ObjectFuture(NotifyingFuture[T]):
     """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
 
     def __init__(self, get: Callable[[], list[T]], callbacks: Callbacks) -> None:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import LocalRayletDiedError, ObjectFetchTimedOutError
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
-from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects, Whereabouts
-from ftray.worker.objects.access import ObjectPlane
+from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects, RemoteLocation
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.raylet_client import RayletClient
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Prefetch:
     """One prefetch request. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self, objects: ObjectPlane, raylet: RayletClient, refs: Sequence[ObjectRef[Any]], node_ids: Iterable[bytes]
+        self, objects: ObjectAccess, raylet: RayletClient, refs: Sequence[ObjectRef[Any]], node_ids: Iterable[bytes]
     ) -> None:
         self.future: Future[None] = Future()
         self.future.set_running_or_notify_cancel()
@@ -65,7 +65,7 @@ class Prefetch:
         if object_id not in self._missing:
             return
         if entry is not None and entry.state is PENDING:
-            self._objects.hang(object_id, entry, self)
+            self._objects.add_waiter(object_id, entry, self)
         elif entry is not None and entry.state is IN_STORE:
             if not self._ready:
                 self._runtime.reactor.call_later(0, self._send_requests)
@@ -82,20 +82,20 @@ class Prefetch:
     def _send_requests(self) -> None:
         runtime = self._runtime
         ids, self._ready = self._ready, []
-        by_node: dict[bytes, dict[bytes, Whereabouts]] = {}
+        by_node: dict[bytes, dict[bytes, RemoteLocation]] = {}
         for object_id in ids:
             entry = runtime.entries.get(object_id)
             if entry is None or entry.state is not IN_STORE:
                 self._advance(object_id)
                 continue
-            place = self._objects.whereabouts(entry)
+            place = self._objects.locate(entry)
             for node_id in sorted(self._missing.get(object_id, ())):
                 by_node.setdefault(node_id, {})[object_id] = place
         for node_id, objects in by_node.items():
             self._raylet.request(partial(_request, objects, node_id), partial(self._on_reply, node_id, objects))
         runtime.flush()
 
-    def _on_reply(self, node_id: bytes, asked: dict[bytes, Whereabouts], message: Any, payload: Any) -> None:
+    def _on_reply(self, node_id: bytes, asked: dict[bytes, RemoteLocation], message: Any, payload: Any) -> None:
         if not isinstance(message, ObjectsPrefetched):
             self._end(LocalRayletDiedError(self._runtime.close_reason))
             return
@@ -107,7 +107,7 @@ class Prefetch:
                 self._on_fetch_failed(object_id, node_id, asked[object_id], why, object_id in message.unreachable)
 
     def _on_fetch_failed(
-        self, object_id: bytes, node_id: bytes, place: Whereabouts, why: str, unreachable: bool
+        self, object_id: bytes, node_id: bytes, place: RemoteLocation, why: str, unreachable: bool
     ) -> None:
         """A node could not fetch the object from its location."""
         runtime = self._runtime
@@ -116,7 +116,7 @@ class Prefetch:
             self._end(ObjectFetchTimedOutError(object_id.hex(), why, node_id=node_id.hex()))
             return
         entry = runtime.entries.get(object_id)
-        if entry is not None and entry.state is IN_STORE and self._objects.whereabouts(entry).node_id == place.node_id:
+        if entry is not None and entry.state is IN_STORE and self._objects.locate(entry).node_id == place.node_id:
             self._objects.report_unreadable(object_id, entry, why)
         runtime.reactor.call_later(min(PAUSE_MS * 2.0**tries, PAUSE_MAX_MS), partial(self._retry, object_id))
 
@@ -155,5 +155,5 @@ class Prefetch:
             self.future.set_exception(error)
 
 
-def _request(objects: dict[bytes, Whereabouts], node_id: bytes, request: int) -> PrefetchObjects:
+def _request(objects: dict[bytes, RemoteLocation], node_id: bytes, request: int) -> PrefetchObjects:
     return PrefetchObjects(request, objects, node_id)

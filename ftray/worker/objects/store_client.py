@@ -34,8 +34,8 @@ from ftray.wire.messages import (
     SealObject,
     StorePressure,
 )
-from ftray.wire.process_endpoints import place_of
-from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, Whereabouts
+from ftray.wire.process_endpoints import parse_process_endpoint
+from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, RemoteLocation
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from ftray.store.arena import Arena
 
 
-ARGUMENT_PATIENCE_S = 0.25
+ARGUMENT_WAIT_S = 0.25
 """How long a task or a constructor keeps its resources while it waits for lost arguments."""
 
 
@@ -107,7 +107,7 @@ class StoreClient:
             self._freeing_at[len(self.freeing)] = node_id
         self.freeing.append(object_id)
 
-    def free_run(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
+    def free_attempt(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
         """Frees the values that one attempt stored on a node. Other attempts' values stay."""
         nodes = {} if node_id == self.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
         self._raylet.send(FreeObjects(object_ids, nodes, attempt))
@@ -225,7 +225,7 @@ class StoreClient:
         """Writes an object that does not fit in memory to a file. False if the write fails."""
         runtime = self.runtime
         try:
-            checksum = write_file(path, serialized.pieces(), lambda: runtime.closed)
+            checksum = write_file(path, serialized.chunks(), lambda: runtime.closed)
         except OSError as error:
             self._abort(AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False
@@ -338,7 +338,7 @@ class StoreClient:
                 del lost  # a cycle would keep this frame, and the retrying caller's views, until a GC
         return found, files
 
-    def _remote_locations(self, wanted: tuple[bytes, ...]) -> dict[int, Whereabouts]:
+    def _remote_locations(self, wanted: tuple[bytes, ...]) -> dict[int, RemoteLocation]:
         """The locations of the objects on other nodes, by position."""
         runtime = self.runtime
         found = {}
@@ -346,16 +346,16 @@ class StoreClient:
             entry = runtime.entries.get(object_id)
             location = location_of(entry)
             if entry is not None and location is not None and location.node_id != runtime.node_id:
-                found[position] = self.whereabouts(entry, location)
+                found[position] = self.locate(entry, location)
         return found
 
-    def whereabouts(self, entry: Entry, location: Location | None = None) -> Whereabouts:
+    def locate(self, entry: Entry, location: Location | None = None) -> RemoteLocation:
         """A stored object's location and owner. A caller without the lock passes the `location` it has read."""
         runtime = self.runtime
         node_id, size = location or entry.value
         if entry.owner is None:
-            return Whereabouts(node_id, size, runtime.worker_id, runtime.node_id)
-        return Whereabouts(node_id, size, entry.owner, place_of(entry.owner_endpoint).node_id)
+            return RemoteLocation(node_id, size, runtime.worker_id, runtime.node_id)
+        return RemoteLocation(node_id, size, entry.owner, parse_process_endpoint(entry.owner_endpoint).node_id)
 
     def _lost(self, object_id: bytes, why: str) -> ObjectLostError:
         """Why an object that is ready is not in the store, under the lock."""

@@ -17,7 +17,7 @@ from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.tables import Code
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.serialization.pickled_names import stable_name
-from ftray.wire.messages import AskClient, ClientAnswer
+from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.import_paths import stamped, unstamped
@@ -126,7 +126,7 @@ class FunctionTable:
             raise FtrayError(function.why)
         return interruptible(function)
 
-    def on_query(self, link: Link, message: AskClient) -> None:
+    def on_query(self, link: Link, message: ClientQuery) -> None:
         """Sends a worker the function that it could not fetch from the GCS. Under the lock."""
         data = self.recent.get(bytes.fromhex(message.arguments.get("id", "")))
-        link.send(ClientAnswer(message.request, "" if data else "the function is not cached here"), data or b"")
+        link.send(ClientReply(message.request, "" if data else "the function is not cached here"), data or b"")

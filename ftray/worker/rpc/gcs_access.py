@@ -47,7 +47,7 @@ class GcsAccess:
 
     def set_endpoints(self, endpoints: Sequence[str]) -> None:
         """Sets the heads, as the raylet reports them."""
-        self.client.heads_are(endpoints)
+        self.client.set_relayed_heads(endpoints)
 
     def trouble(self) -> str:
         """If a request waits for a leader: why there is none, and which heads respond."""

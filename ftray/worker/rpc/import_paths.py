@@ -27,7 +27,7 @@ import msgspec
 from ftray import system
 from ftray.exceptions import FtrayError
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
-from ftray.wire.paths import received, sendable
+from ftray.wire.paths import encode_path, received
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.state import Runtime
@@ -66,7 +66,7 @@ def present() -> tuple[str, ...]:
     """This process's import path, in sendable form."""
     entries = system.import_path()
     paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
-    return tuple(sendable(path) for path in paths if path)
+    return tuple(encode_path(path) for path in paths if path)
 
 
 def _cwd() -> str:

@@ -14,9 +14,17 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from ftray import system
-from ftray.ownership.failure_detector import AskNode, AskService, Died, Lives, TryAgain, Word, pause_ms
-from ftray.wire.messages import AskLife, LifeKnown
-from ftray.wire.process_endpoints import place_of
+from ftray.ownership.failure_detector import (
+    Died,
+    FailureDetector,
+    ProcessStatus,
+    QueryNode,
+    RetryConnection,
+    WatchGcs,
+    pause_ms,
+)
+from ftray.wire.messages import CheckLiveness, LivenessReply
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -53,7 +61,7 @@ class Liveness:
         self._raylet = raylet
         self._gcs = gcs
         self._on_death = on_death
-        self.lives = Lives()
+        self.lives = FailureDetector()
         self.dead = self.lives.dead
         """Processes known to be dead, and why."""
         self._dials: dict[bytes, list[_Dial]] = {}
@@ -61,7 +69,7 @@ class Liveness:
         """The endpoints of successors, by the id of the process they replace."""
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
         """Reconnect callbacks, run once a process is known to be alive."""
-        raylet.router.register(LifeKnown, self.on_raylet_report)
+        raylet.router.register(LivenessReply, self.on_raylet_report)
 
     # --- connections -------------------------------------------------------------------------------------------------
 
@@ -82,7 +90,7 @@ class Liveness:
     def _route(self, dial: _Dial) -> tuple[str, bytes]:
         """The address to dial and, if that is a node, the target process. A process whose socket exists is on this
         machine, possibly in another node."""
-        place = place_of(self._successors.get(dial.worker_id, dial.endpoint))
+        place = parse_process_endpoint(self._successors.get(dial.worker_id, dial.endpoint))
         if not place.address or place.node_id == self._runtime.node_id:
             return place.socket, b""
         if not dial.by_node and system.exists(place.socket.removeprefix("unix:")):
@@ -106,7 +114,7 @@ class Liveness:
                 del self._dials[dial.worker_id]
 
     def _failed(self, dial: _Dial, link: Link, reason: str, refused: bool) -> None:
-        place = place_of(self._successors.get(dial.worker_id, dial.endpoint))
+        place = parse_process_endpoint(self._successors.get(dial.worker_id, dial.endpoint))
         if refused and not link.process and place.address and place.node_id != self._runtime.node_id:
             dial.by_node = True  # the socket file may be stale, or shared by several machines
             self._redial(dial, link)
@@ -150,28 +158,28 @@ class Liveness:
         dialled = {
             worker_id
             for worker_id, dials in self._dials.items()
-            if any(place_of(dial.endpoint).node_id == node_id for dial in dials)
+            if any(parse_process_endpoint(dial.endpoint).node_id == node_id for dial in dials)
         }
-        return dialled | self.lives.doubted(lambda endpoint: place_of(endpoint).node_id == node_id)
+        return dialled | self.lives.suspected(lambda endpoint: parse_process_endpoint(endpoint).node_id == node_id)
 
     def on_node_dead(self, node_id: bytes, why: str, processes: set[bytes], successors: Mapping[bytes, str]) -> None:
         """Declares the `processes` of a dead node dead, except those with a successor elsewhere. Their connections
         prove nothing: those of a vanished machine never close."""
         self._successors.update(successors)
-        at = {worker_id: place_of(endpoint).node_id for worker_id, endpoint in self._successors.items()}
+        at = {worker_id: parse_process_endpoint(endpoint).node_id for worker_id, endpoint in self._successors.items()}
         for worker_id in sorted(x for x in processes | at.keys() if at.get(x, node_id) == node_id):
-            self.lives.service_says(worker_id, why)
+            self.lives.on_gcs_death(worker_id, why)
         for worker_id, endpoint in successors.items():
             self.lives.moved(worker_id, endpoint)
         self._run_effects()
 
     # --- verdicts ----------------------------------------------------------------------------------------------------
 
-    def on_raylet_report(self, message: LifeKnown) -> None:
+    def on_raylet_report(self, message: LivenessReply) -> None:
         """Handles this node's report about a process."""
         if message.endpoint:
             self._successors[message.worker_id] = message.endpoint
-        self.lives.node_says(message.worker_id, Word(message.word), message.why)
+        self.lives.on_node_status(message.worker_id, ProcessStatus(message.state), message.why)
         self._run_effects()
 
     def _run_effects(self) -> None:
@@ -179,11 +187,11 @@ class Liveness:
         while self.lives.effects:
             for effect in self.lives.take_effects():
                 match effect:
-                    case AskNode(worker_id, endpoint):
-                        self._raylet.send(AskLife(worker_id, endpoint))
-                    case AskService(worker_id, node_id):
+                    case QueryNode(worker_id, endpoint):
+                        self._raylet.send(CheckLiveness(worker_id, endpoint))
+                    case WatchGcs(worker_id, node_id):
                         self._gcs.watch_death(worker_id, node_id, partial(self._on_gcs_death, worker_id))
-                    case TryAgain(worker_id):
+                    case RetryConnection(worker_id):
                         self._schedule_reconnects(worker_id)
                     case Died():
                         self._died(effect)
@@ -191,7 +199,7 @@ class Liveness:
             runtime.reactor.flush_dirty()
 
     def _on_gcs_death(self, worker_id: bytes, why: str) -> None:
-        self.lives.service_says(worker_id, why)
+        self.lives.on_gcs_death(worker_id, why)
         self._run_effects()
 
     def _schedule_reconnects(self, worker_id: bytes) -> None:

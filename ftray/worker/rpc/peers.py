@@ -13,14 +13,14 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray import system
-from ftray.ownership.failure_detector import Word
+from ftray.ownership.failure_detector import ProcessStatus
 from ftray.ownership.outbox import Outbox
 from ftray.wire.handshake import ROLE_PEER
 from ftray.wire.messages import (
     AddBorrowers,
-    AskClient,
-    ClientAnswer,
-    LifeKnown,
+    ClientQuery,
+    ClientReply,
+    LivenessReply,
     Message,
     PeerHello,
     PeerPing,
@@ -28,7 +28,7 @@ from ftray.wire.messages import (
     RecallTasks,
     ResolveObjects,
 )
-from ftray.wire.process_endpoints import place_of
+from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.router import Router
@@ -55,7 +55,7 @@ class Line:
             self.link.send(message)
         if type(message) is ResolveObjects:
             return  # `resolving` tracks the unanswered ones
-        if self.outbox.tell(message):
+        if self.outbox.add(message):
             self.ask(AddBorrowers(()))
 
     def ask(self, message: AddBorrowers) -> None:
@@ -89,8 +89,8 @@ class Peers:
         self._queries: dict[int, Callable[[bytes | None], None]] = {}
         self.router = Router()
         self.router.register_raw(PeerPing, lambda link, ping, _: link.send(PeerPong(ping.number)))
-        self.router.register_raw(LifeKnown, self._on_declared_dead)
-        self.router.register_raw(ClientAnswer, self._on_query_reply)
+        self.router.register_raw(LivenessReply, self._on_declared_dead)
+        self.router.register_raw(ClientReply, self._on_query_reply)
 
     def hello(self) -> PeerHello:
         runtime = self._runtime
@@ -122,7 +122,11 @@ class Peers:
 
     def processes_on(self, node_id: bytes) -> set[bytes]:
         """The processes of a node with which this one has a link."""
-        outgoing = {line.worker_id for line in self.outgoing.values() if place_of(line.endpoint).node_id == node_id}
+        outgoing = {
+            line.worker_id
+            for line in self.outgoing.values()
+            if parse_process_endpoint(line.endpoint).node_id == node_id
+        }
         return outgoing | {worker_id for worker_id, link in self.incoming.items() if link.peer.node_id == node_id}
 
     def close_dead(self, worker_id: bytes, why: str) -> str:
@@ -151,7 +155,7 @@ class Peers:
         if line.link is not None or self.outgoing.get(line.worker_id) is not line:
             return
         link = self._connect(line)
-        unconfirmed = line.outbox.again()
+        unconfirmed = line.outbox.to_resend()
         for message in unconfirmed:
             link.send(message)
         registering = self._runtime.table.registering(line.worker_id)
@@ -168,13 +172,13 @@ class Peers:
         called if the peer dies."""
         number = next(self._query_numbers)
         self._queries[number] = callback
-        line.send(AskClient(number, what, arguments))
+        line.send(ClientQuery(number, what, arguments))
         return number
 
     def cancel_query(self, number: int) -> None:
         self._queries.pop(number, None)
 
-    def _on_query_reply(self, link: Link, message: ClientAnswer, payload: bytes | bytearray) -> None:
+    def _on_query_reply(self, link: Link, message: ClientReply, payload: bytes | bytearray) -> None:
         callback = self._queries.pop(message.request, None)  # A reply may arrive twice.
         if callback is not None:
             callback(None if message.error else bytes(payload))
@@ -197,7 +201,7 @@ class Peers:
         if not isinstance(message, PeerHello):
             reactor.drop(link, "a peer must identify itself first")
         elif (why := self.dead.get(message.worker_id)) is not None:
-            link.send(LifeKnown(message.worker_id, Word.GONE, why))
+            link.send(LivenessReply(message.worker_id, ProcessStatus.GONE, why))
             reactor.flush_dirty()
             reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
         else:
@@ -206,12 +210,14 @@ class Peers:
             if former is not None:
                 former.close("the peer has reconnected")  # the peer resends its unanswered requests
 
-    def _on_declared_dead(self, link: Link, message: LifeKnown, payload: bytes | bytearray) -> None:
+    def _on_declared_dead(self, link: Link, message: LivenessReply, payload: bytes | bytearray) -> None:
         if self.is_successor and not link.incoming:
             # The peer saw the former node die before it learned of this process. It will never release anything.
-            self._liveness.on_raylet_report(LifeKnown(link.tag.worker_id, Word.GONE, "it considers this process dead"))
+            self._liveness.on_raylet_report(
+                LivenessReply(link.tag.worker_id, ProcessStatus.GONE, "it considers this process dead")
+            )
         else:
-            self._runtime.reactor.drop(link, "a peer sent an unexpected LifeKnown")
+            self._runtime.reactor.drop(link, "a peer sent an unexpected LivenessReply")
 
     def on_closed(self, link: Link, reason: str) -> None:
         liveness = self._liveness

@@ -20,7 +20,7 @@ from ftray.wire.messages import (
     AbortObject,
     CopiesFound,
     CreateObject,
-    DeathCauseKnown,
+    DeathCauseReply,
     ExitWorker,
     LogLines,
     Message,
@@ -62,7 +62,7 @@ class RayletClient:
         self.trace_sink: Callable[[bytes], None] | None = None
         """Receives event log lines, in a driver that traces."""
         self.router = router = Router()
-        for reply in (ObjectCreated, ObjectsPinned, DeathCauseKnown, CopiesFound, ObjectsPrefetched):
+        for reply in (ObjectCreated, ObjectsPinned, DeathCauseReply, CopiesFound, ObjectsPrefetched):
             router.register_raw(reply, self._on_reply)
         router.register_raw(Registered, self._on_registered)
         router.register(LogLines, self._on_log_lines)

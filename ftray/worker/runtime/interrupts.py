@@ -146,12 +146,12 @@ def _get_handler(signalnum: int) -> Any:
     return _unwrap(_getsignal(signalnum))
 
 
-def install(ask_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
+def install(run_in_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bool) -> None:
     """Starts deferring the program's signal handlers. Wraps them only if called in the main thread."""
     global _ask_loop, _holds_lock
     if not system.owns_interpreter:
         return
-    _ask_loop, _holds_lock = ask_loop, holds_lock
+    _ask_loop, _holds_lock = run_in_loop, holds_lock
     if system.current_thread() is system.main_thread() and signal.signal is _signal:
         _signal(RETRY_SIGNAL, _on_retry)
         signal.signal, signal.getsignal = _set_handler, _get_handler

@@ -161,7 +161,7 @@ class Runtime:
         self._loop = BackgroundLoop(self.reactor)
         self._loop.start()
 
-    def ask_loop(self, callback: Callable[[], object]) -> bool:
+    def run_in_loop(self, callback: Callable[[], object]) -> bool:
         """Runs a function in that thread. Safe anywhere, even in signal handlers. False if there is no thread."""
         return self._loop is not None and self._loop.ask(callback)
 

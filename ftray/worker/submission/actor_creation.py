@@ -25,7 +25,7 @@ from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import load_task_error
 from ftray.wire.messages import ActorCreation, Dependency
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.runtime.state import Runtime
@@ -67,7 +67,7 @@ class CreationWaiter:
 class ActorCreator:
     """Registers actors and holds their arguments. Methods run under the core's lock unless noted."""
 
-    def __init__(self, runtime: Runtime, gcs: GcsAccess, objects: ObjectPlane, actors: ActorRegistry) -> None:
+    def __init__(self, runtime: Runtime, gcs: GcsAccess, objects: ObjectAccess, actors: ActorRegistry) -> None:
         self._runtime = runtime
         self._gcs = gcs
         self._objects = objects
@@ -116,7 +116,7 @@ class ActorCreator:
         if calls is None or calls.state == DEAD:
             return  # killed, or its last handle was released, while waiting for arguments: nothing would end it
         waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
-        waiter.left, failed = self._objects.hang_all([object_id for _, object_id in deps], waiter)
+        waiter.left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in deps], waiter)
         if waiter.left:
             self.waiting.add(actor_id)
             return
@@ -158,7 +158,7 @@ class ActorCreator:
         with self._runtime.lock:
             calls = self._actors.calls.get(actor_id)
             cause = calls.cause if calls is not None else None
-            self.not_made(actor_id)
+            self.abort_creation(actor_id)
             self._runtime.table.remove_local(actor_id + INDEX0)
             self._runtime.flush()
         if result is not None:
@@ -171,7 +171,7 @@ class ActorCreator:
             raise cause
         raise GcsUnavailableError(f"actor {creation.class_name} could not be registered")
 
-    def not_made(self, actor_id: bytes) -> None:
+    def abort_creation(self, actor_id: bytes) -> None:
         """Another actor has the name, so there is nothing to kill."""
         self.release_arguments(actor_id)
         self.owned.discard(actor_id)
@@ -189,7 +189,7 @@ class ActorCreator:
         else:
             self._runtime.states.fail(object_id, entry, error)
 
-    def may_repeat(self) -> bool:
+    def may_restart_detached(self) -> bool:
         """Whether detached actors may restart from arguments held here."""
         return not self.holds.keys() <= self.owned
 

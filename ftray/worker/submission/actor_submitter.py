@@ -43,7 +43,7 @@ from ftray.wire.messages import (
     encode,
 )
 from ftray.wire.reactor import Link
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -55,8 +55,8 @@ from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import cause_of, death_error, unregistered_error
 from ftray.worker.submission.dependencies import DependencyResolver
-from ftray.worker.submission.streams import Streams
-from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
 
 log = logging.getLogger("ftray.worker")
@@ -67,12 +67,12 @@ OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
 
 
-class ActorClient:
+class ActorSubmitter:
     """Sends actor calls and tracks actor state. Methods run under the core's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectPlane, peers: Peers,
-        streams: Streams, tasks: Outcomes, resolver: DependencyResolver,
+        self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectAccess, peers: Peers,
+        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._gcs = gcs
@@ -103,7 +103,7 @@ class ActorClient:
         calls.unowned = False
         return calls
 
-    def handle_freed(self, object_id: bytes) -> None:
+    def on_handle_freed(self, object_id: bytes) -> None:
         """No handle is left here or, for an actor created here, anywhere."""
         calls = self.calls.get(object_id[:16])
         if calls is None:
@@ -205,7 +205,7 @@ class ActorClient:
                     calls.submit(task)
                     if link is not None:
                         self.pump(calls)
-            elif link is not None and len(link.out) < self._out_bytes_max and calls.go(task):
+            elif link is not None and len(link.out) < self._out_bytes_max and calls.try_push(task):
                 out = link.out
                 out += task.frame
                 if len(calls.inflight) == 1 or len(out) > FLUSH_BYTES:
@@ -318,7 +318,7 @@ class ActorClient:
             return
         task.cancelled = task.cancelled or message.cancelled
         if is_retriable(task, message) and task.spend_retry():
-            calls.again(task)
+            calls.requeue(task)
             self.pump(calls)
         else:
             self._tasks.fail(task, bytes(payload))
@@ -326,7 +326,7 @@ class ActorClient:
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""
         link = calls.link
-        for task in calls.returned(message.begun):
+        for task in calls.returned(message.started):
             error = ActorUnavailableError(
                 f"its node was drained while it ran {calls.name}.{task.method}, which took too long and cannot be "
                 "retried (max_task_retries); it restarts on another node",
@@ -399,7 +399,7 @@ class ActorClient:
             self._runtime.flush()
 
         if entry.state is PENDING:
-            self._objects.hang(handle_id, entry, waiting.Callback(on_settled))
+            self._objects.add_waiter(handle_id, entry, waiting.Callback(on_settled))
         else:
             on_settled(handle_id, entry)
 

@@ -13,8 +13,8 @@ from ftray.ownership.dispatch import TaskDispatcher
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.wire import messages
-from ftray.wire.node_messages import LeaseCutOff, PeerStates
-from ftray.worker.objects.access import ObjectPlane
+from ftray.wire.node_messages import LeaseUnreachable, PeerStates
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
@@ -23,18 +23,18 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
-from ftray.worker.submission.cancellation import Canceller
+from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.lease_requests import LeaseRequests
 from ftray.worker.submission.oom_retries import OomRetries
-from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.resubmission import Resubmitter
-from ftray.worker.submission.streams import Streams
-from ftray.worker.submission.task_manager import Outcomes
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.wait_reasons import describe
 from ftray.worker.submission.worker_failures import WorkerFailures
 
@@ -47,9 +47,9 @@ class Submission:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
-        functions: FunctionTable, objects: ObjectPlane, borrowing: Borrowing, callbacks: Callbacks,
-        streams_type: type[Streams] = Streams, submitter_type: type[Submitter] = Submitter,
-        actors_type: type[ActorClient] = ActorClient, canceller_type: type[Canceller] = Canceller,
+        functions: FunctionTable, objects: ObjectAccess, borrowing: Borrowing, callbacks: Callbacks,
+        streams_type: type[StreamManager] = StreamManager, submitter_type: type[TaskSubmitter] = TaskSubmitter,
+        actors_type: type[ActorSubmitter] = ActorSubmitter, canceller_type: type[TaskCanceller] = TaskCanceller,
     ) -> None:  # fmt: skip
         def dispatch() -> None:
             self.submitter.dispatch()
@@ -71,14 +71,14 @@ class Submission:
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
         self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter)
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
-        self.outcomes = tasks = Outcomes(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
+        self.task_manager = tasks = TaskManager(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
         resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery)
-        self.groups = groups = Groups(
+        self.groups = groups = GroupWatcher(
             runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
         )
         self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, tasks, logic, groups, dispatch)
         attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
-        self.submitter: Submitter = submitter_type(
+        self.submitter: TaskSubmitter = submitter_type(
             runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, tasks, logic, recovery,
             resolver, leases, attempts,
         )  # fmt: skip
@@ -100,8 +100,8 @@ class Submission:
         register(messages.LeaseReclaim, submitter.on_reclaim)
         register(messages.LeaseInfeasible, leases.on_infeasible)
         register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)
-        register(messages.WorkerDoomed, oom.on_kill_announced)
+        register(messages.WorkerKillNotice, oom.on_kill_announced)
         register(messages.ObjectsMoved, recovery.on_objects_moved)
-        register(LeaseCutOff, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
+        register(LeaseUnreachable, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
         register(PeerStates, lambda message: failures.on_suspects(frozenset(message.suspects)))
         peers.router.register(messages.CancelObject, self.canceller.on_cancel_object)

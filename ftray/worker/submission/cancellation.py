@@ -21,21 +21,21 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import CancelObject, CancelTask
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
+from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
-from ftray.worker.submission.task_manager import Outcomes
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 INDEX_MS = 1_000.0
 """How long the indexes of queued tasks are kept."""
 
 
-class Canceller:
+class TaskCanceller:
     """Finds a submitted task and cancels it."""
 
     def __init__(
-        self, runtime: Runtime, peers: Peers, tasks: Outcomes, attempts: AttemptCanceller, submitter: Submitter,
-        actors: ActorClient,
+        self, runtime: Runtime, peers: Peers, tasks: TaskManager, attempts: AttemptCanceller, submitter: TaskSubmitter,
+        actors: ActorSubmitter,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._peers = peers

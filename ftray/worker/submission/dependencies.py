@@ -16,12 +16,12 @@ from ftray.serialization.errors import error_payload
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, PushTask, Value, decode, encode
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.streams import Streams
-from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_manager import TaskManager
 
 OnResolved = Callable[[TaskRecord, Entry | None], None]
 """Called with a task whose dependencies are all ready (None), or with the one that has failed."""
@@ -60,7 +60,7 @@ class DependencyResolver:
     """Resolves a task's top-level references, and inlines the small values."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectPlane, streams: Streams, tasks: Outcomes,
+        self, runtime: Runtime, objects: ObjectAccess, streams: StreamManager, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery,
     ) -> None:  # fmt: skip
         self._runtime = runtime
@@ -78,7 +78,7 @@ class DependencyResolver:
         if self._reconstruction.stranded:
             self._recovery.on_arguments_needed(task)
         waiter = DependencyWaiter(self, task, on_resolved)
-        task.deps_left, failed = self._objects.hang_all([object_id for _, object_id in task.deps], waiter)
+        task.deps_left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:
             self.unfinished[task.task_id] = task
         elif failed is not None:

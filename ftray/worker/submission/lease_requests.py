@@ -15,12 +15,12 @@ from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
-from ftray.wire.store_messages import Whereabouts
-from ftray.worker.objects.access import ObjectPlane
+from ftray.wire.store_messages import RemoteLocation
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.placement_groups import Groups
-from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.placement_groups import GroupWatcher
+from ftray.worker.submission.task_manager import TaskManager
 
 log = logging.getLogger("ftray.worker")
 
@@ -42,8 +42,8 @@ class LeaseRequests:
     """The owner's side of the lease protocol. `dispatch` carries out the dispatcher's decisions."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, objects: ObjectPlane, dispatcher: TaskDispatcher,
-        tasks: Outcomes, reconstruction: Reconstruction, groups: Groups, dispatch: Callable[[], None],
+        self, runtime: Runtime, raylet: RayletClient, objects: ObjectAccess, dispatcher: TaskDispatcher,
+        tasks: TaskManager, reconstruction: Reconstruction, groups: GroupWatcher, dispatch: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -66,7 +66,7 @@ class LeaseRequests:
         if dispatcher.demands:
             self._groups.fail_removed()
             for cls in dispatcher.demands.values():
-                cls.said = cls.want
+                cls.sent_want = cls.want
                 if observer is not None:
                     observer.on_leases_requested(cls.name, cls.want)
                 raylet.send(
@@ -91,13 +91,13 @@ class LeaseRequests:
         if raylet.link is not None and raylet.link.dirty:
             raylet.link.flush()
 
-    def _next_arguments(self, cls: ClassQueue) -> dict[bytes, Whereabouts]:
+    def _next_arguments(self, cls: ClassQueue) -> dict[bytes, RemoteLocation]:
         """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
         found = {}
         for _, object_id in cls.queue[0].deps:
             entry = self._runtime.entries[object_id]
             if entry.state is IN_STORE:
-                found[object_id] = self._objects.whereabouts(entry)
+                found[object_id] = self._objects.locate(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
 
     def on_infeasible(self, message: LeaseInfeasible) -> None:

@@ -1,6 +1,6 @@
 """Retries tasks whose worker the node killed, for lack of memory or for a drain.
 
-Role: shell, under the core's lock. The node announces the kill (`WorkerDoomed`). After an OOM kill the running task
+Role: shell, under the core's lock. The node announces the kill (`WorkerKillNotice`). After an OOM kill the running task
 backs off exponentially, since memory is probably still short. It is then requeued, to run alone on its worker; these
 retries are counted separately. After a drain the task runs elsewhere at once, without spending a retry.
 """
@@ -12,11 +12,11 @@ import logging
 from ftray.exceptions import OutOfMemoryError, WorkerCrashedError
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import DoomedSeen, WorkerDoomed
+from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.task_manager import Outcomes
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 log = logging.getLogger("ftray.worker")
 
@@ -30,23 +30,23 @@ class Drained(str):
 class OomRetries:
     """Counts OOM kills per task, and schedules the retries."""
 
-    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: Outcomes, submitter: Submitter) -> None:
+    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, submitter: TaskSubmitter) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._tasks = tasks
         self._submitter = submitter
 
-    def on_kill_announced(self, message: WorkerDoomed) -> None:
+    def on_kill_announced(self, message: WorkerKillNotice) -> None:
         """A worker leased here is about to be killed."""
         for lease in self._submitter.dispatcher.leases.values():
             if lease.worker_id == message.worker_id:
-                lease.doomed = Drained(message.reason) if message.drained else message.reason
-        self._raylet.send(DoomedSeen(message.worker_id))
+                lease.kill_pending = Drained(message.reason) if message.drained else message.reason
+        self._raylet.send(WorkerKillAck(message.worker_id))
         self._runtime.reactor.flush_dirty()
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
         """Retries or fails a task whose worker was killed."""
-        if isinstance(lease.doomed, Drained):
+        if isinstance(lease.kill_pending, Drained):
             self._retry_after_drain(lease, task)
             return
         config = self._runtime.config
@@ -55,12 +55,13 @@ class OomRetries:
         if task.cancelled or task.retries_left == 0 or 0 <= allowed <= kills:
             self._tasks.oom_kills.pop(task.task_id, None)
             times = f" {kills + 1} times" if kills else ""
-            self._tasks.fail(task, OutOfMemoryError(f"{task.function.name} was killed{times}: {lease.doomed}"))
+            self._tasks.fail(task, OutOfMemoryError(f"{task.function.name} was killed{times}: {lease.kill_pending}"))
             return
         pause_ms = min(config.task_oom_pause_ms * 2**kills, PAUSE_MAX_MS)
         log.warning(
             "%s was killed for lack of memory, and is retried in %.1f s (retry %d of %s): %s",
-            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "unlimited", lease.doomed,
+            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "unlimited",
+            lease.kill_pending,
         )  # fmt: skip
         self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
@@ -72,7 +73,7 @@ class OomRetries:
             task.next_attempt()
             self._submitter.dispatcher.requeue([task])
             return
-        why = f"{task.function.name} was killed, and cannot be retried (max_retries=0): {lease.doomed}"
+        why = f"{task.function.name} was killed, and cannot be retried (max_retries=0): {lease.kill_pending}"
         self._tasks.fail(task, WorkerCrashedError(why))
 
     def _requeue(self, task: TaskRecord) -> None:

@@ -1,8 +1,8 @@
 """Transfers ownership to a successor when a driver or worker exits gracefully while others hold its objects.
 
 Role: shell around `ownership/ownership_transfer.py`, which explains why this suffices. The exiting process packs its
-state and sends it to its node (`Bequeath`). The successor is a new worker with the same id. It unpacks the state,
-reconnects, and stays until none of its objects is held (`worker/execution/owned_state.py`).
+state and sends it to its node (`TransferOwnership`). The successor is a new worker with the same id. It unpacks the
+state, reconnects, and stays until none of its objects is held (`worker/execution/owned_state.py`).
 
 Rules:
 - Objects still pending when their owner exits fail, since the tasks were the owner's. Workers wait for them first.
@@ -27,19 +27,25 @@ from ftray.exceptions import OwnerDiedError
 from ftray.ownership.dispatch import TaskDispatcher
 from ftray.ownership.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location
-from ftray.ownership.ownership_transfer import Estate, Left, estate_of, inherit, let_go
+from ftray.ownership.ownership_transfer import (
+    Estate,
+    Left,
+    export_references,
+    import_references,
+    release_own_references,
+)
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import stable_name
-from ftray.wire.messages import Bequeath, Inherited, decode, encode
+from ftray.wire.messages import SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import Line, Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 
 log = logging.getLogger("ftray.worker")
@@ -73,8 +79,8 @@ class OwnershipTransfer:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, peers: Peers, functions: FunctionTable,
-        dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery, groups: Groups,
-        actors: ActorClient,
+        dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher,
+        actors: ActorSubmitter,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -112,30 +118,35 @@ class OwnershipTransfer:
             lambda x: x.actor is not None or x.function.function_id in functions
         )
         held = Counter(x for _, _, holds in actors.values() for x in holds)
-        let_go(self._runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds))
+        release_own_references(
+            self._runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds)
+        )
         self._runtime.run_effects()
-        may_restart = self._actors.creation.may_repeat()
+        may_restart = self._actors.creation.may_restart_detached()
         holders = sorted(self._runtime.table.holders())
         if not holders and not may_restart:
             return
         self._runtime.reactor.flush_dirty()
         incoming = {worker_id: link.peer for worker_id, link in self._peers.incoming.items()}
         state = Will(
-            estate_of(self._runtime.table),
+            export_references(self._runtime.table),
             {
                 object_id: self._value(object_id, entry)
                 for object_id, entry in self._runtime.entries.items()
                 if _is_transferred(entry)
             },
             {
-                worker_id: (line.endpoint, [encode(message) for message in line.outbox.again()])
+                worker_id: (line.endpoint, [encode(message) for message in line.outbox.to_resend()])
                 for worker_id, line in self._peers.outgoing.items()
             },
             {x: (incoming[x].endpoint, incoming[x].node_id) for x in holders if x in incoming},
             actors,
         )
         self._peers.leave()
-        link.send(Bequeath(tuple(holders), may_restart), pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes))
+        link.send(
+            TransferOwnership(tuple(holders), may_restart),
+            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes),
+        )
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
         """The serialized functions of the lineage, as far as this process still has them."""
@@ -163,12 +174,12 @@ class OwnershipTransfer:
             return FAILED.value, error_payload(entry.value)
         return entry.state.value, tuple(entry.value) if entry.state is IN_STORE else bytes(entry.value)
 
-    def take_up(self, payload: bytes) -> None:
+    def restore(self, payload: bytes) -> None:
         """Makes this new worker the successor of an exited process. Under the core's lock."""
         stream = io.BytesIO(payload)
         received: Will = pickle.load(stream)
         self._peers.absent, self._peers.is_successor = False, True
-        inherit(self._runtime.table, received.estate)
+        import_references(self._runtime.table, received.estate)
         for object_id, (state, value) in received.values.items():
             entry = self._runtime.entries.get(object_id)
             if entry is not None and state == FAILED.value:
@@ -198,5 +209,5 @@ class OwnershipTransfer:
             if endpoint:
                 self._peers.link_to(worker_id, endpoint)  # a holder that considers this process dead reports that
             self._liveness.lost(worker_id, endpoint, "its connection to the previous owner process has closed", node_id)
-        self._raylet.send(Inherited())
+        self._raylet.send(SuccessorReady())
         self._runtime.flush()

@@ -22,7 +22,7 @@ from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.tasks import TaskRecord
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.task_manager import Outcomes
+from ftray.worker.submission.task_manager import TaskManager
 
 log = logging.getLogger("ftray.worker")
 
@@ -42,12 +42,12 @@ class _WatchedGroup:
         self.classes: list[ClassQueue] = []
 
 
-class Groups:
+class GroupWatcher:
     """Watches the placement groups used here, and fails the tasks of removed ones. `on_created` receives each task
     class of a group that has all its bundles; `dispatch` carries out the dispatcher's decisions."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, tasks: Outcomes,
+        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, tasks: TaskManager,
         on_created: Callable[[ClassQueue], None], dispatch: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime

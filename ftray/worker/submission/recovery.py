@@ -31,8 +31,8 @@ from ftray.ownership.recovery_effects import (
     Wake,
 )
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import FindCopies, MoveSeen, ObjectsMoved
-from ftray.wire.store_messages import EVERYWHERE, SpareCopies
+from ftray.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
+from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
 from ftray.worker.objects.store_client import StoreClient
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
@@ -88,7 +88,7 @@ class Recovery:
             self.enable()
         self._logic.on_objects_moved(message.object_ids, message.from_node, message.to_node)
         self._run_effects()
-        self._raylet.send(MoveSeen(message.from_node, message.object_ids))
+        self._raylet.send(ObjectsMovedAck(message.from_node, message.object_ids))
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         self._logic.on_unreadable(object_id, node_id, why)
@@ -160,6 +160,6 @@ class Recovery:
 
     def _copy_here(self, object_ids: tuple[bytes, ...]) -> None:
         entries = self._runtime.states.entries
-        stored = {x: self._store.whereabouts(entries[x]) for x in object_ids if location_of(entries.get(x))}
+        stored = {x: self._store.locate(entries[x]) for x in object_ids if location_of(entries.get(x))}
         if remote := {x: place for x, place in stored.items() if place.node_id != place.owner_node}:
-            self._raylet.send(SpareCopies(remote))
+            self._raylet.send(ReplicateObjects(remote))

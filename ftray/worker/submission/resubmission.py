@@ -6,11 +6,11 @@ Role: shell, under the core's lock. `Resubmitter` implements `ownership.recovery
 from __future__ import annotations
 
 from ftray.ownership.tasks import TaskRecord
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.cancellation import Canceller
-from ftray.worker.submission.streams import Streams
-from ftray.worker.submission.task_manager import Outcomes
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
+from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.worker_failures import WorkerFailures
 
 
@@ -18,8 +18,8 @@ class Resubmitter:
     """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
 
     def connect(
-        self, streams: Streams, tasks: Outcomes, submitter: Submitter, failures: WorkerFailures,
-        actors: ActorClient, canceller: Canceller,
+        self, streams: StreamManager, tasks: TaskManager, submitter: TaskSubmitter, failures: WorkerFailures,
+        actors: ActorSubmitter, canceller: TaskCanceller,
     ) -> None:  # fmt: skip
         """Completes the construction: these components depend on the recovery logic, which needs this object."""
         self._streams = streams

@@ -31,7 +31,7 @@ from ftray.serialization.codec import serialize
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire import values as kinds
 from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.peers import Peers
@@ -65,7 +65,7 @@ class DynamicObjectRefGenerator:
 class CompletionWaiters(list[Any]):
     """Waiters for a stream's end. The first lifts backpressure, because such a waiter reads no items."""
 
-    def __init__(self, streams: Streams, record: StreamRecord) -> None:
+    def __init__(self, streams: StreamManager, record: StreamRecord) -> None:
         super().__init__()
         self.streams = streams
         self.record = record
@@ -73,7 +73,7 @@ class CompletionWaiters(list[Any]):
     def append(self, waiter: Any) -> None:
         super().append(waiter)
         self.record.state.lift()
-        self.streams.tell(self.record, False)
+        self.streams.report_progress(self.record, False)
 
 
 class StreamRecord:
@@ -110,11 +110,11 @@ class StreamRecord:
         return return_id(self.task_id, index + self.offset)
 
 
-class Streams:
+class StreamManager:
     """Tracks the streams of tasks submitted here. Methods run under the core's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectPlane, borrowing: Borrowing, peers: Peers, callbacks: Callbacks,
+        self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, peers: Peers, callbacks: Callbacks,
         reconstruction: Reconstruction,
     ) -> None:  # fmt: skip
         self._runtime = runtime
@@ -184,7 +184,7 @@ class Streams:
                 self._stop(record, f"item {state.arrived} did not arrive, but item {message.index} did")
                 return
         if state.free or message.attempt:
-            self.tell(record, False)
+            self.report_progress(record, False)
 
     def _accept_replayed(
         self, record: StreamRecord, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str
@@ -222,7 +222,7 @@ class Streams:
         record = self.records.get(task.task_id)
         if record is not None:
             record.state.lift()
-            self.tell(record, False)
+            self.report_progress(record, False)
 
     def _reject(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         """Releases an unwanted item and the references in it."""
@@ -241,7 +241,7 @@ class Streams:
     def _stop(self, record: StreamRecord, why: str) -> None:
         """Fails the task and closes its generator after a protocol violation by the worker."""
         record.state.drop()
-        self.tell(record, False)
+        self.report_progress(record, False)
         task = record.task
         assert task is not None
         task.forbid_retries()
@@ -416,7 +416,7 @@ class Streams:
         index = state.take()
         if index >= 0:
             if not state.free:
-                self.tell(record, False)
+                self.report_progress(record, False)
             return record.item_id(index)
         head = record.head
         if head is not None and head.state is FAILED:
@@ -425,7 +425,7 @@ class Streams:
             state.fail()
             return record.item_id(state.take())
         if not state.over:
-            self.tell(record, True)
+            self.report_progress(record, True)
         return None
 
     def step(self, record: StreamRecord, make_waiter: Callable[[], W]) -> tuple[Any, bytes, W | None]:
@@ -443,14 +443,14 @@ class Streams:
             if head is None or head.state is not PENDING:
                 return None, b"", None
             waiter = make_waiter()
-            self._objects.hang(record.head_id, head, waiter)
+            self._objects.add_waiter(record.head_id, head, waiter)
             self._runtime.flush()
             return None, record.head_id, waiter
 
-    def tell(self, record: StreamRecord, reader_waits: bool) -> None:
+    def report_progress(self, record: StreamRecord, reader_waits: bool) -> None:
         """Sends the worker any due read progress."""
         keep_open = record.state.dropped and record.state.attempt > 0 and self._has_lost_items_ahead(record)
-        while (read := record.state.say(reader_waits, keep_open)) is not None:
+        while (read := record.state.next_report(reader_waits, keep_open)) is not None:
             link = self._peers.link_to(record.worker_id, record.endpoint)
             if link is not None:
                 link.send(StreamRead(record.task_id, record.state.attempt, read))
@@ -465,7 +465,7 @@ class Streams:
 
     # --- no reader left ----------------------------------------------------------------------------------------------
 
-    def let_go(self, object_id: bytes, record: StreamRecord) -> None:
+    def on_freed(self, object_id: bytes, record: StreamRecord) -> None:
         """The handle has been freed, or the completion while it was pending."""
         state = record.state
         if object_id[16:] == HANDLE_INDEX.to_bytes(4, "little"):
@@ -483,4 +483,4 @@ class Streams:
             state.drop()
             if record.task is not None:
                 record.task.forbid_retries()  # no reader needs a retry
-        self.tell(record, False)
+        self.report_progress(record, False)

@@ -20,11 +20,11 @@ from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire import values as kinds
 from ftray.wire.messages import TaskReturns, TaskYield
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.streams import Streams
+from ftray.worker.submission.streams import StreamManager
 
 INDEX0 = RETURN_INDEX[0]
 
@@ -33,12 +33,12 @@ def cancelled_error(task: TaskRecord) -> TaskCancelledError:
     return TaskCancelledError(task.task_id.hex(), task.function.name)
 
 
-class Outcomes:
+class TaskManager:
     """Records task results and errors, and releases task arguments."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectPlane, borrowing: Borrowing, dispatcher: TaskDispatcher,
-        streams: Streams, reconstruction: Reconstruction, recovery: Recovery,
+        self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
+        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -78,7 +78,7 @@ class Outcomes:
             self._replay_item(task, message, payload, worker_id, endpoint)
             return
         if message.attempt and task is not None and message.attempt == task.attempt and not task.cancelled:
-            self._reconstruction.on_made_again(task, message.index)
+            self._reconstruction.on_reproduced(task, message.index)
         if task is None or task.num_returns < 0:
             self._streams.item(message, payload, worker_id, endpoint)
             return
@@ -113,7 +113,7 @@ class Outcomes:
     def _reject_item(self, object_id: bytes, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         if message.value.refs:
             self._borrowing.ack_returns((worker_id, endpoint, message.task_id, message.attempt, message.index))
-        self._objects.unwanted(object_id, message.value)
+        self._objects.free_unwanted(object_id, message.value)
 
     def yields(self, task: TaskRecord) -> bool:
         """Whether the task delivers its results one by one."""
@@ -123,7 +123,7 @@ class Outcomes:
         """An item from a stale attempt, or from a backup that has not caught up. It may replace an unreachable one."""
         object_id = item_id(attempt.task_id, attempt.num_returns, message.index)
         if not attempt.cancelled:
-            self._reconstruction.on_made_again(attempt, message.index)
+            self._reconstruction.on_reproduced(attempt, message.index)
         self._streams.ack_unread(message, lease.worker_id, lease.endpoint, close=attempt.cancelled)
         entry = self._runtime.entries.get(object_id)
         if not attempt.cancelled and entry is not None and entry.state is PENDING:
@@ -163,7 +163,7 @@ class Outcomes:
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
         unused = tuple(x for x in object_ids if not self._reconstruction.may_be_on(x, node_id))
         if unused:
-            self._objects.free_run(unused, node_id, attempt)
+            self._objects.free_attempt(unused, node_id, attempt)
 
     def will_yield(self, task: TaskRecord, object_id: bytes) -> bool:
         """Whether one of our generator tasks is about to yield this object again, because it died with its items and is
@@ -185,7 +185,7 @@ class Outcomes:
         payload = bytes(payload)
         if task.rerun:
             for index in range(len(message.sizes) + len(message.returns)):
-                self._reconstruction.on_made_again(task, index)
+                self._reconstruction.on_reproduced(task, index)
         for object_id, size in zip(return_ids(task_id, len(message.sizes)), message.sizes):
             end = offset + size
             entry = entries.get(object_id)

@@ -39,7 +39,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
-from ftray.worker.objects.access import ObjectPlane
+from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import Peers
@@ -49,8 +49,8 @@ from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.streams import Streams
-from ftray.worker.submission.task_manager import Outcomes, cancelled_error
+from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_manager import TaskManager, cancelled_error
 
 log = logging.getLogger("ftray.worker")
 
@@ -58,15 +58,15 @@ INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
 
 
-class Submitter:
+class TaskSubmitter:
     """Manages leases, pushes tasks and handles their replies. Methods run under the core's lock unless noted."""
 
     on_lease_lost: Callable[[Lease, str], None]
     """Receives a lease whose task channel has closed, and the reason."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, objects: ObjectPlane, peers: Peers,
-        dispatcher: TaskDispatcher, retries: Retries, streams: Streams, tasks: Outcomes,
+        self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, objects: ObjectAccess, peers: Peers,
+        dispatcher: TaskDispatcher, retries: Retries, streams: StreamManager, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery, resolver: DependencyResolver, leases: LeaseRequests,
         attempts: AttemptCanceller,
     ) -> None:  # fmt: skip
@@ -384,7 +384,7 @@ class Submitter:
                 entry = self._runtime.entries.get(object_id)
                 if entry is not None and entry.owner is not None and entry.state is IN_STORE:
                     self._objects.report_unreadable(object_id, entry, "a worker could not read it")
-            self.dispatcher.handed_back(lease, message.task_ids, message.blocked)
+            self.dispatcher.on_tasks_returned(lease, message.task_ids, message.blocked)
             self.dispatch()
         else:
             self._runtime.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")

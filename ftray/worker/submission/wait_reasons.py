@@ -7,11 +7,11 @@ diagnostics.
 from __future__ import annotations
 
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorClient
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 
-def describe(runtime: Runtime, submitter: Submitter, actors: ActorClient, object_id: bytes) -> str:
+def describe(runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, object_id: bytes) -> str:
     """Why the object is not ready, as far as this process knows."""
     task_id = object_id[:16]
     task = submitter.unfinished.get(task_id)

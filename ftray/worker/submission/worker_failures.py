@@ -15,24 +15,24 @@ from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import AskDeathCause, KillWorker
+from ftray.wire.messages import GetDeathCause, KillWorker
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.oom_retries import OomRetries
-from ftray.worker.submission.placement_groups import Groups
+from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.task_manager import Outcomes
-from ftray.worker.submission.task_submitter import Submitter
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
 
 
 class WorkerFailures:
     """Gives up the leases of dead or unreachable workers, and decides the fate of their tasks."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: Outcomes,
-        reconstruction: Reconstruction, recovery: Recovery, groups: Groups, attempts: AttemptCanceller,
-        submitter: Submitter, oom: OomRetries,
+        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
+        reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher, attempts: AttemptCanceller,
+        submitter: TaskSubmitter, oom: OomRetries,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -102,7 +102,7 @@ class WorkerFailures:
                 self.interrupted[lease.node_id] += lease.node_lost
             elif task.cancelled:
                 self._tasks.fail(task, None)
-            elif index == 0 and lease.doomed:
+            elif index == 0 and lease.kill_pending:
                 self._oom.on_killed(lease, task)
             else:
                 task.solo = attempt.solo
@@ -119,7 +119,7 @@ class WorkerFailures:
                 lease.node_lost = message.node_lost
                 self._retry(lease, left, running if running in left else None, reason)
 
-        ask = partial(AskDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
+        ask = partial(GetDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
         if running is None or lease.node_lost:
             self._raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
             self._retry(lease, tasks, running, reason)
@@ -132,7 +132,7 @@ class WorkerFailures:
     def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
         """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
         failing: list[TaskRecord] = []
-        if lease.node_lost and not lease.ending and not lease.doomed:
+        if lease.node_lost and not lease.ending and not lease.kill_pending:
             self.interrupted[lease.node_id] += len(tasks)
             self._dispatcher.close_on(lease.cls.family, lease.node_id)
             failing = self._retries.on_node_lost(tasks)
@@ -166,4 +166,4 @@ class WorkerFailures:
                 self._tasks.fail(task, WorkerCrashedError(text))
             self._runtime.flush()
 
-        self._raylet.request(lambda request: AskDeathCause(request, worker_id), on_cause)
+        self._raylet.request(lambda request: GetDeathCause(request, worker_id), on_cause)
