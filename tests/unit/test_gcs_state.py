@@ -359,7 +359,7 @@ def test_a_constructor_that_raises_is_final_but_one_that_crashes_is_not() -> Non
     assert gcs.actor(B).kind is DeathKind.EXITED
 
 
-def test_names() -> None:
+def test_resolver() -> None:
     gcs = Gcs()
     assert gcs.register(A, name="x", namespace="ns").ok
     taken = gcs.register(B, name="x", namespace="ns")

@@ -1,6 +1,6 @@
 """How long an object is on its way to many nodes that have a link each: simulated, so that the times are exact.
 
-`property_tests/test_spreading.py` has the same decisions in any order.
+`property_tests/test_broadcast.py` has the same decisions in any order.
 """
 
 from __future__ import annotations
