@@ -31,9 +31,8 @@ from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any
 
-from ftray.chaos import signals
 from ftray.exceptions import FtrayError
-from ftray.session import launcher, scratch
+from ftray.session import launcher, scratch, signals
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -310,7 +309,7 @@ class Cluster:
 
     def _alive(self) -> set[int]:
         """Returns the pids of the nodes that the cluster considers alive; empty if no head responds."""
-        from ftray.cli.tool import ToolClient
+        from ftray.wire.tool_client import ToolClient
 
         for head in self.heads:
             if head is None or not head.ready:
@@ -381,7 +380,7 @@ class Cluster:
 
     def ask_head(self, index: int, what: str = "heads", timeout_s: float = 5.0, **arguments: Any) -> Any:
         """Queries one head, as `ftray heads` does. Raises OSError or FtrayError if it does not respond."""
-        from ftray.cli.tool import ToolClient
+        from ftray.wire.tool_client import ToolClient
 
         with ToolClient(self.endpoints[index], bytes.fromhex(self.token), timeout_s=timeout_s) as client:
             return client.query(what, **arguments)

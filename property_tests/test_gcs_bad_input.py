@@ -21,10 +21,11 @@ from hypothesis import strategies as st
 from raft_world import World
 
 from ftray.gcs.raft import messages as m
-from ftray.gcs.replica import Request, SingleReplica
+from ftray.gcs.replica import SingleReplica
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.checks import MESSAGE_CHARS_MAX
 from ftray.gcs.state.errors import CommandError, GcsError
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code, Result
 

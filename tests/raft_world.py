@@ -22,9 +22,9 @@ from raft_disk import CLUSTER as CLUSTER
 from raft_disk import CrashError, Disk, MemoryJournal
 
 from ftray.gcs.raft.replica import RaftReplica, Timing
-from ftray.gcs.replica import Request
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Code, Result
 
 

@@ -21,9 +21,9 @@ from typing import IO, NamedTuple
 
 import click
 
-from ftray.chaos import signals
 from ftray.chaos.record import EXIT_CODES
 from ftray.chaos.suites import names, read_named
+from ftray.session import signals
 from ftray.session.machine import usable_cpus
 from ftray.wire.user_files import suggest_names
 

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftray import __version__
-from ftray.chaos import final_checks, judging, machines, node_leaks, signals, task_marks
+from ftray.chaos import final_checks, judging, machines, node_leaks, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
 from ftray.chaos.control import GcsProbe
@@ -39,7 +39,7 @@ from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import FtrayError
-from ftray.session import dir_lock, scratch
+from ftray.session import dir_lock, scratch, signals
 from ftray.session.machine import usable_cpus
 
 STEP_S = 0.005

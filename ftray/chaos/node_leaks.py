@@ -11,10 +11,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ftray.chaos import signals
 from ftray.chaos.judging import Usage
 from ftray.chaos.target import FaultContext
-from ftray.session import dir_lock
+from ftray.session import dir_lock, signals
 
 MARK = "FTRAY_CHAOS_RUN"
 """An environment variable that all processes of a run have."""

@@ -15,15 +15,16 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ftray.chaos import signals, task_marks
+from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.logs import Logs
 from ftray.chaos.program import Program
 from ftray.chaos.trace import TraceReader
-from ftray.cli.tool import ToolClient, ToolError
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.exceptions import FtrayError
+from ftray.session import signals
+from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_S = 2.0
 LEADER_S = 0.3

@@ -14,9 +14,9 @@ import click
 
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import Failure, finish
-from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import FtrayError
 from ftray.wire.text import visible
+from ftray.wire.tool_client import ToolClient, ToolError
 
 DEADLINE_S = 300.0
 ASK_TIMEOUT_S = 15.0

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Any
 
 from ftray.cli.output import NOT_FOUND, Failure, no_cluster
-from ftray.cli.tool import ToolClient
 from ftray.exceptions import AuthenticationError, FtrayError
 from ftray.session.addresses import AUTO, sessions_at
 from ftray.session.dir_lock import State
 from ftray.session.folders import default_root, find_sessions
+from ftray.wire.tool_client import ToolClient
 
 
 def local_session(root: str | None, address: str | None = None) -> dict[str, Any]:

@@ -18,10 +18,10 @@ from ftray.cli.find import local_session
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import addresses, json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, FtrayError, ProtocolError
 from ftray.gcs.state.tables import Code
 from ftray.wire.messages import NO_CANDIDATE
+from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_TIMEOUT_S = 3.0
 CHANGE_TIMEOUT_S = 20.0

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.cli.output import NOT_FOUND, USAGE, Failure
-from ftray.cli.tool import ToolClient
 from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, ProtocolVersionError
 from ftray.session.launcher import FOLDERS, NodeProcess, NotStartedError
 from ftray.session.own_address import listen_address
@@ -22,6 +21,7 @@ from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.resolver import look_up
 from ftray.wire.text import is_text
+from ftray.wire.tool_client import ToolClient
 
 READY_TIMEOUT_S = 90.0
 PROBE_TIMEOUT_S = 5.0

@@ -11,13 +11,13 @@ import signal
 import threading
 from collections.abc import Callable
 
-from ftray.chaos import signals
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.demo.killer import LEADER, Kill
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Result
+from ftray.session import signals
 from ftray.worker.core import get_core
 
 NAMESPACE = "ftray.demo"

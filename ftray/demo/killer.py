@@ -21,9 +21,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ftray.chaos import signals
 from ftray.chaos.trace import History, clock_ms
 from ftray.demo.job import GATHERER as CONSTRUCTOR
+from ftray.session import signals
 
 WORKER = "worker"
 GATHERER = "gatherer"

@@ -14,12 +14,12 @@ import signal
 import threading
 from typing import Any
 
-from ftray.chaos import signals
 from ftray.chaos.trace import History, clock_ms
-from ftray.cli.tool import ToolClient, ToolError
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.demo.killer import NODE, Kill
 from ftray.exceptions import FtrayError
+from ftray.session import signals
+from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_S = 2.0
 

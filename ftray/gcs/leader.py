@@ -19,13 +19,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ftray.config import Config
-from ftray.gcs.replica import Replica, ReplicaClosedError, Request
+from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.state import effects as e
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.gcs.state.commands import ActorUnschedulable, AnyCommand, encode_command
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import Found, NodeHealth
 from ftray.gcs.state.managers import ActorManager, JobManager
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import ActorState, Change, Result
 from ftray.wire import group_messages as gm
 from ftray.wire import messages as m

@@ -46,8 +46,9 @@ from ftray.gcs.state.errors import (
     SnapshotVersionError,
     UnknownCommandError,
 )
+from ftray.gcs.state.requests import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.sessions import checksum_of
-from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState, admit
+from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState
 from ftray.gcs.state.tables import Change, Code, Result
 
 log = logging.getLogger(__name__)
@@ -65,14 +66,6 @@ ChangeCallback = Callable[[Sequence[Change]], None]
 ReplyCallback = Callable[[Result], None]
 Confirmed = Callable[[bool], None]
 T = TypeVar("T")
-
-
-class Request(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A command as a client sent it, and the payload of a journal entry. The managers' have an empty `client_id`."""
-
-    client_id: bytes
-    sequence: int
-    command: bytes
 
 
 class ReplicaClosedError(GcsError):
@@ -127,27 +120,6 @@ class Replica(Protocol):
     def close(self) -> None:
         """Stops the replica. Idempotent."""
         ...
-
-
-encode_request = msgspec.msgpack.Encoder().encode
-decode_request = msgspec.msgpack.Decoder(Request).decode
-
-
-def check_request(
-    request: Request, state: GcsState, value_bytes_max: int, veto: Callable[[AnyCommand], Result | None] | None = None
-) -> AnyCommand | Result:
-    """The decoded command, or its result if it must not be written. `veto` may reject a valid command."""
-    known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
-    if known is not None:
-        return known
-    try:
-        command = decode_command(request.command)
-    except CommandError as error:
-        return Result(Code.INVALID, str(error), state.revision)
-    if veto is not None and (vetoed := veto(command)) is not None:
-        return vetoed
-    refused = admit(command, value_bytes_max, len(request.command))
-    return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
 
 
 def subscribe(callbacks: list[T], callback: T) -> Callable[[], None]:

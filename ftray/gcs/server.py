@@ -31,10 +31,11 @@ from ftray.config import Config
 from ftray.exceptions import ProtocolError
 from ftray.gcs.codec import encode_result
 from ftray.gcs.leader import Leader
-from ftray.gcs.replica import Replica, ReplicaClosedError, Request
+from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.serving import Client, ReadService
 from ftray.gcs.state.commands import MarkNodeDead, decode_command
 from ftray.gcs.state.errors import CommandError, GcsError
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.sessions import CLIENT_ID_BYTES_MAX
 from ftray.gcs.state.tables import Change, Code, NodeRecord, NodeState, Result
 from ftray.gcs.watchers import CATCH_UP_MS

@@ -24,7 +24,9 @@ HERE = "drained"
 
 def drain(system: Any) -> Samples:
     """Milliseconds until a node has moved its 1 GB of primary copies, while tasks run."""
-    from ftray.cli.tool import ToolClient  # not above: Ray's interpreter imports this module and lacks our dependencies
+    from ftray.wire.tool_client import (
+        ToolClient,  # not above: Ray's interpreter imports this module and lacks our dependencies
+    )
 
     with Cluster(heads=1, nodes=2, num_cpus=1, object_store_bytes=STORE_BYTES, fsync=False) as cluster:
         cluster.connect(**init_arguments(system.__name__, {}))

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ftray.chaos import signals
+from ftray.session import signals
 
 if TYPE_CHECKING:
     from ftray.cluster_utils import Cluster

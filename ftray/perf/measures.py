@@ -22,9 +22,9 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
-from ftray.chaos import signals
 from ftray.perf import remote
 from ftray.perf.processes import cpu_ns, descendants
+from ftray.session import signals
 
 SLICE_S = 0.4
 """The length of one measurement of a rate."""

@@ -18,9 +18,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from ftray.chaos import signals
 from ftray.perf import remote
 from ftray.perf.measures import PUT_BYTES, SETTLE_S, Samples, init_arguments, rates
+from ftray.session import signals
 from ftray.store.arena import memory_file
 
 NODES = 4

@@ -25,7 +25,7 @@ from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
-from ftray.session.own_address import ANYWHERE, LOOPBACK, listen_address, default_route_address, address_for_peers
+from ftray.session.own_address import ANYWHERE, LOOPBACK, address_for_peers, default_route_address, listen_address
 from ftray.session.spec import NodeSpec, SpecError
 from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor

@@ -121,7 +121,7 @@ def is_running(pid: int) -> bool:
 
 def freeze(pid: int) -> None:
     """Returns when the process stands still, which is some time after SIGSTOP."""
-    from ftray.chaos.signals import is_stopped
+    from ftray.session.signals import is_stopped
 
     os.kill(pid, signal.SIGSTOP)
     wait_until(lambda: is_stopped(pid), what=f"process {pid} stands still")

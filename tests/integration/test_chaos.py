@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from integration.harness import MARK, ROOT, is_running, marked, wait_for_none, wait_until
 
-from ftray.chaos import signals
 from ftray.chaos.record import Run, decode
+from ftray.session import signals
 
 SMALL = """
 duration_s = 0.5
@@ -187,7 +187,7 @@ def test_what_a_killed_run_had_stopped_is_ended_by_the_next_and_nothing_else() -
     """The run stops a process, and is killed. Another process has the id that the list says, but began later."""
     code = """
 import json, os, subprocess, sys, time
-from ftray.chaos import signals
+from ftray.session import signals
 from ftray.session import scratch
 folder = scratch.make()
 one, other = (subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2))

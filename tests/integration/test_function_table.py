@@ -50,7 +50,7 @@ def test_what_is_too_large_is_refused_at_the_call_with_the_remedy() -> None:
 def test_what_the_gcs_refuses_fails_where_it_is_called_and_blocks_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     core = get_core()
     # A program that believes in a higher limit than its cluster has.
-    monkeypatch.setattr(core, "config", msgspec.structs.replace(core.runtime.config, value_bytes_max=1 << 30))
+    monkeypatch.setattr(core.runtime, "config", msgspec.structs.replace(core.runtime.config, value_bytes_max=1 << 30))
     with pytest.raises(TaskError, match="length could not be sent to workers: .* more than the limit of 8000000"):
         ftray.get(function_with(9_000_000).remote(), timeout=20)
     with pytest.raises(ActorDiedError, match="Table could not be sent to workers: .* more than the limit of 8000000"):

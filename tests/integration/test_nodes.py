@@ -84,7 +84,7 @@ class Keeper:
 
 def used(cluster: Cluster) -> dict[str, int]:
     """Nodes whose object stores hold anything, and how much."""
-    from ftray.cli.tool import ToolClient
+    from ftray.wire.tool_client import ToolClient
 
     found = {}
     for node in cluster.nodes:
@@ -177,7 +177,7 @@ def test_what_no_node_has_is_said(cluster: Cluster) -> None:
 
 def test_a_node_that_joins_gets_what_nobody_could_run(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     core = get_core()
-    monkeypatch.setattr(core, "config", structs.replace(core.runtime.config, infeasible_timeout_ms=60_000))
+    monkeypatch.setattr(core.runtime, "config", structs.replace(core.runtime.config, infeasible_timeout_ms=60_000))
     early = where.options(resources={"late": 1}).remote()
     assert ftray.wait([early], timeout=0.2)[0] == []
     node = cluster.add_node(1, resources={"late": 1})
@@ -260,7 +260,7 @@ def test_output_of_all_nodes_arrives(cluster: Cluster, monkeypatch: pytest.Monke
         print(f"hello from {name}")
 
     said: list[str] = []  # not `capfd`: what is printed while it is being read is lost
-    monkeypatch.setattr(get_core(), "log_sink", lambda message: said.extend(line[3] for line in message.lines))
+    monkeypatch.setattr(get_core().raylet, "log_sink", lambda message: said.extend(line[3] for line in message.lines))
     ftray.get([shout.options(**at(name)).remote(name) for name in "abc"], timeout=LIMIT_S)
     wait_until(lambda: sorted(said) == [f"hello from {name}" for name in "abc"], what="their output")
 

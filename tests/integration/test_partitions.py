@@ -14,8 +14,8 @@ from integration.harness import wait_for_file, wait_until
 import ftray
 from ftray.chaos.conditions import Condition
 from ftray.chaos.layered import LayeredCluster
-from ftray.cli.tool import ToolClient
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ftray.wire.tool_client import ToolClient
 
 pytestmark = pytest.mark.slow
 LIMIT_S = 20.0

@@ -31,7 +31,7 @@ def cluster() -> Iterator[Cluster]:
 
 def query(cluster: Cluster, node: NodeProcess, what: str) -> Any:
     """What a node says of itself."""
-    from ftray.cli.tool import ToolClient
+    from ftray.wire.tool_client import ToolClient
 
     with ToolClient(node.ready["raylet_endpoint"], bytes.fromhex(cluster.token)) as tool:
         return tool.query(what)

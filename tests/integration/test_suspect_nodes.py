@@ -17,9 +17,9 @@ import ftray
 from ftray.chaos.conditions import Condition
 from ftray.chaos.driver_leaks import held
 from ftray.chaos.layered import LayeredCluster
-from ftray.cli.tool import ToolClient
 from ftray.exceptions import GetTimeoutError, ObjectLostError, TaskCancelledError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ftray.wire.tool_client import ToolClient
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.slow

@@ -21,10 +21,10 @@ import pytest
 from integration.harness import wait_until
 
 from ftray.chaos.programs import Shape
-from ftray.cli.tool import ToolClient
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.runner import CRASH, simulate
 from ftray.sim.cluster.scenario import Layout
+from ftray.wire.tool_client import ToolClient
 
 LOG_LINES = 60
 TIMEOUT_S = 60.0

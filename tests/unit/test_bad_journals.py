@@ -20,9 +20,10 @@ from ftray.gcs.journal_format import FRAME_HEAD_BYTES, HEADER_BYTES
 from ftray.gcs.raft.errors import MembershipMismatchError
 from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
-from ftray.gcs.replica import JOURNAL_NAME, Request, SingleReplica
+from ftray.gcs.replica import JOURNAL_NAME, SingleReplica
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenError
+from ftray.gcs.state.requests import Request
 from ftray.raylet.gcs_host import GcsHost
 from ftray.session.spec import NodeSpec
 

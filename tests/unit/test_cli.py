@@ -24,12 +24,12 @@ from ftray.cli.output import Failure, finish
 from ftray.cli.start import _spec
 from ftray.cli.stop import started_by_cli
 from ftray.cli.tables import amount, size
-from ftray.cli.tool import ToolClient, ToolError
 from ftray.exceptions import AuthenticationError, ProtocolError
 from ftray.session import folders as session_module
 from ftray.wire.loop import BackgroundLoop
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link
+from ftray.wire.tool_client import ToolClient, ToolError
 
 
 @pytest.fixture(autouse=True)

@@ -10,8 +10,8 @@ from gcs_world import CLIENT, NODE, Events, World, gcs_world, put
 from wire_hosts import CLUSTER, make_reactor
 
 from ftray.gcs.client import RECONNECT_MAX_MS, GcsClient
-from ftray.gcs.replica import Request
 from ftray.gcs.server import GcsServer
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, Code, Result, Table
 

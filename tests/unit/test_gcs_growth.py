@@ -10,12 +10,12 @@ from gcs_states import JOB, N1, N2, A, B, Gcs, ident
 from gcs_world import CLIENT, World, gcs_world, put
 
 from ftray.gcs.raft.peers import REFUSALS_MAX, Peers
-from ftray.gcs.replica import Request
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import sessions, store
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.managers import ActorManager
 from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
 

@@ -15,9 +15,9 @@ from wire_hosts import Recorder, install_clock, make_reactor
 from ftray.cli import heads as heads_cli
 from ftray.cli import start as start_cli
 from ftray.cli.output import NOT_FOUND, Failure
-from ftray.cli.tool import ToolError
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import ToolQuery, ToolReply
+from ftray.wire.tool_client import ToolError
 
 
 @pytest.fixture

@@ -60,7 +60,6 @@ CORE = (
 BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker")
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
 RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "admin")
-UNFINISHED = ("ftray",)
 
 
 def layered(parent: str, layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -217,10 +216,52 @@ def test_the_project_keeps_to_the_map() -> None:
     found = [
         line
         for module, path in MODULES.items()
-        if not module.startswith(UNFINISHED)
         for line in violations(module, path.read_text(encoding="utf-8"), known, is_package=path.name == "__init__.py")
     ]
     assert not found, "\n".join(["imports against ARCHITECTURE.md:", *found])
+
+
+def packages_in_cycles(edges: set[tuple[str, str]], packages: set[str]) -> list[str]:
+    """The packages that import themselves through their siblings, given all imports between modules."""
+    siblings: dict[str, set[str]] = {}
+    for importer, imported in edges:
+        one, other = importer.split("."), imported.split(".")
+        depth = next((index for index, (a, b) in enumerate(zip(one, other)) if a != b), None)
+        if depth is not None:
+            siblings.setdefault(".".join(one[: depth + 1]), set()).add(".".join(other[: depth + 1]))
+
+    def reachable(start: str) -> set[str]:
+        found, todo = set(), [start]
+        while todo:
+            new = siblings.get(todo.pop(), set()) - found
+            found |= new
+            todo += new
+        return found
+
+    return sorted(name for name in packages if name in reachable(name))
+
+
+@pytest.mark.slow
+def test_no_package_is_part_of_an_import_cycle() -> None:
+    known = frozenset(MODULES)
+    located = {
+        name: name.removeprefix("ftray.") if ROOT / "chaos" in path.parents else name for name, path in MODULES.items()
+    }
+    edges = {
+        (located[module], located[item.target])
+        for module, path in MODULES.items()
+        for item in imports(
+            module, path.read_text(encoding="utf-8"), is_package=path.name == "__init__.py", known=known
+        )
+        if item.target in MODULES
+    }
+    assert packages_in_cycles(edges, {name for name, path in MODULES.items() if path.name == "__init__.py"}) == []
+
+
+def test_a_planted_cycle_is_found() -> None:
+    edges = {("p.a.x", "p.b.y"), ("p.b.z", "p.hub"), ("p.c.x", "p.a.x")}
+    assert packages_in_cycles(edges, {"p.a", "p.b", "p.c"}) == []
+    assert packages_in_cycles(edges | {("p.hub", "p.a.w")}, {"p.a", "p.b", "p.c"}) == ["p.a", "p.b"]
 
 
 def test_every_package_is_on_the_map() -> None:

@@ -18,9 +18,9 @@ from ftray.gcs.raft.leadership_transfer import LeadershipTransfer
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft.membership import Member
 from ftray.gcs.raft.messages import MEMBERSHIP
-from ftray.gcs.replica import Request
 from ftray.gcs.state import commands
 from ftray.gcs.state.commands import KvPut, encode_command
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Code, Result
 
 

@@ -20,9 +20,10 @@ from ftray.gcs.raft.errors import DivergedError, NewerCommandError, UnsupportedL
 from ftray.gcs.raft.log import RaftLog
 from ftray.gcs.raft.messages import NO_OP, REGULAR
 from ftray.gcs.raft.replica import RaftReplica
-from ftray.gcs.replica import ReplicaClosedError, Request
+from ftray.gcs.replica import ReplicaClosedError
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Code, Result
 
 NO_OP_COMMAND = bytes([NO_OP])

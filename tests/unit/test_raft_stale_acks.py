@@ -41,8 +41,8 @@ from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.raft.shell import Timing
-from ftray.gcs.replica import Request
 from ftray.gcs.state.commands import KvPut, encode_command
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Result
 
 # The library puts a function for Windows here, which works nowhere else.

@@ -13,7 +13,7 @@ import pytest
 
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, SNAPSHOT, Record
-from ftray.gcs.replica import JOURNAL_NAME, Replica, ReplicaClosedError, Request, SingleReplica
+from ftray.gcs.replica import JOURNAL_NAME, Replica, ReplicaClosedError, SingleReplica
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.errors import (
     JournalClusterError,
@@ -23,6 +23,7 @@ from ftray.gcs.state.errors import (
     JournalVersionError,
     JournalWriteError,
 )
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, Code, Result
 

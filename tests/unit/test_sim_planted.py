@@ -17,8 +17,8 @@ from planted import (
 )
 
 from ftray.gcs.raft.messages import TimeoutNow
-from ftray.gcs.replica import Request
 from ftray.gcs.state.commands import KvPut, encode_command
+from ftray.gcs.state.requests import Request
 from ftray.sim.clients import WatchClient
 from ftray.sim.heads import Head
 from ftray.sim.process import Process

@@ -15,9 +15,9 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from ftray.chaos import signals
 from ftray.chaos.trace import traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
+from ftray.session import signals
 from ftray.session.spec import run_hooks
 
 LINES = 15

@@ -23,8 +23,8 @@ from ftray.gcs.raft.messages import MEMBERSHIP, REGULAR
 from ftray.gcs.raft.pending_requests import UNKNOWN, PendingRequests
 from ftray.gcs.raft.snapshots import Sender
 from ftray.gcs.raft.timeouts import Timeouts
-from ftray.gcs.replica import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.commands import AnyCommand, decode_command, edition_of
+from ftray.gcs.state.requests import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.sessions import checksum_of
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code, Result

@@ -21,7 +21,8 @@ from ftray.gcs.raft.membership import Table
 from ftray.gcs.state.tables import Change, Code, Result
 
 if TYPE_CHECKING:
-    from ftray.gcs.replica import ChangeCallback, Confirmed, ReplyCallback, Request
+    from ftray.gcs.replica import ChangeCallback, Confirmed, ReplyCallback
+    from ftray.gcs.state.requests import Request
 
 log = logging.getLogger("ftray.gcs")
 

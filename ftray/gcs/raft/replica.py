@@ -46,16 +46,9 @@ from ftray.gcs.raft.shell import Closed, Opened, PeerTransport, Timing
 from ftray.gcs.raft.snapshot_writer import SnapshotWriter, restore, sent
 from ftray.gcs.raft.snapshots import ReadableSnapshot, Receiver, part_of
 from ftray.gcs.raft.timeouts import Timeouts
-from ftray.gcs.replica import (
-    COMPACT_BYTES,
-    ChangeCallback,
-    Confirmed,
-    ReplicaClosedError,
-    ReplyCallback,
-    Request,
-    subscribe,
-)
+from ftray.gcs.replica import COMPACT_BYTES, ChangeCallback, Confirmed, ReplicaClosedError, ReplyCallback, subscribe
 from ftray.gcs.state.errors import CommandError, JournalWriteError
+from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState
 from ftray.gcs.state.tables import Code, Result
 

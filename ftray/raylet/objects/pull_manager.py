@@ -67,8 +67,8 @@ from ftray.wire.store_messages import (
     UNREACHABLE,
     ObjectsPrefetched,
     PrefetchObjects,
-    ReplicateObjects,
     RemoteLocation,
+    ReplicateObjects,
 )
 
 log = logging.getLogger("ftray.raylet")
@@ -123,7 +123,9 @@ class _Sending:
 
     __slots__ = ("arriving", "near", "object_id", "requesters")
 
-    def __init__(self, object_id: bytes, requesters: Requesters, near: bool, arriving: _Receiving | None = None) -> None:
+    def __init__(
+        self, object_id: bytes, requesters: Requesters, near: bool, arriving: _Receiving | None = None
+    ) -> None:
         self.object_id = object_id
         self.requesters = requesters
         self.near = near

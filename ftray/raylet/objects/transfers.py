@@ -37,7 +37,7 @@ from ftray.raylet.objects.chunk_protocol import ABSENT, ANSWER, ELSEWHERE, OTHER
 from ftray.raylet.objects.partial_object import Fetch, PartialObject
 from ftray.raylet.objects.socket_stream import Stream, connect, is_here, tune
 from ftray.store.arena import Arena
-from ftray.store.same_machine import PLACE, Neighbour, ArenaAddress, pack_arena_address
+from ftray.store.same_machine import PLACE, ArenaAddress, Neighbour, pack_arena_address
 from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
 from ftray.wire.reactor import Reactor
 

@@ -1,0 +1,49 @@
+"""A client's command as a replica receives and journals it.
+
+Role: pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from ftray.gcs.state.commands import AnyCommand, decode_command
+from ftray.gcs.state.errors import (
+    CommandError,
+)
+from ftray.gcs.state.sessions import checksum_of
+from ftray.gcs.state.state import GcsState, admit
+from ftray.gcs.state.tables import Code, Result
+
+
+class Request(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A command as a client sent it, and the payload of a journal entry. The managers' have an empty `client_id`."""
+
+    client_id: bytes
+    sequence: int
+    command: bytes
+
+
+encode_request = msgspec.msgpack.Encoder().encode
+
+
+decode_request = msgspec.msgpack.Decoder(Request).decode
+
+
+def check_request(
+    request: Request, state: GcsState, value_bytes_max: int, veto: Callable[[AnyCommand], Result | None] | None = None
+) -> AnyCommand | Result:
+    """The decoded command, or its result if it must not be written. `veto` may reject a valid command."""
+    known = state.recall(request.client_id, request.sequence, checksum_of(request.command))
+    if known is not None:
+        return known
+    try:
+        command = decode_command(request.command)
+    except CommandError as error:
+        return Result(Code.INVALID, str(error), state.revision)
+    if veto is not None and (vetoed := veto(command)) is not None:
+        return vetoed
+    refused = admit(command, value_bytes_max, len(request.command))
+    return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)
