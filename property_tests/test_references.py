@@ -250,10 +250,10 @@ class RepliesBeforeAck(ReferenceTable):
 
 
 class FreesWithHandoffsPending(ReferenceTable):
-    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_if_unheld(self, object_id: bytes, entry: Entry) -> bool:
         handoffs, entry.handoffs = entry.handoffs, 0
         try:
-            return super()._remove_entry(object_id, entry)
+            return super()._remove_if_unheld(object_id, entry)
         finally:
             entry.handoffs = handoffs
 
@@ -286,11 +286,11 @@ class DropsOuterWhileRegistering(ReferenceTable):
 class ForgetsWhileRegistering(ReferenceTable):
     """A registration in flight is not withdrawn when the last hold is released."""
 
-    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_if_unheld(self, object_id: bytes, entry: Entry) -> bool:
         if entry.registration == REGISTERING and not is_held(entry) and not entry.guards:
             entry.registration = LOST
             self._uncover(entry)
-        return super()._remove_entry(object_id, entry)
+        return super()._remove_if_unheld(object_id, entry)
 
 
 class TrustsOtherTask(ReferenceTable):

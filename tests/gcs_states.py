@@ -6,7 +6,7 @@ from typing import Any
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.tables import ActorRecord, Result
+from ftray.gcs.state.tables import ActorRecord, Result, kv_key
 
 CLUSTER = b"C" * 16
 JOB = b"job1"
@@ -57,3 +57,9 @@ class Gcs:
 
 def register_node(node_id: bytes, incarnation: int = 1) -> c.RegisterNode:
     return c.RegisterNode(node_id, f"unix:/{node_id.hex()}", {"CPU": 4.0}, {"zone": "a"}, incarnation, "host", 3)
+
+
+def kv_keys(state: GcsState, namespace: str, prefix: bytes = b"") -> list[bytes]:
+    """The keys of a namespace that start with `prefix`, in order."""
+    start = kv_key(namespace, prefix)
+    return sorted(record.key for key, record in state.store.kv.items() if key.startswith(start))

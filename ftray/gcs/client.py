@@ -245,11 +245,6 @@ class GcsClient:
         return self._links.open and self._links.leads
 
     @property
-    def pending_commands(self) -> int:
-        """The number of commands without a result."""
-        return len(self._commands)
-
-    @property
     def tracked_count(self) -> int:
         """For leak checks: the number of commands, reads and watched tables."""
         return len(self._commands) + len(self._reads) + len(self._keyed)
@@ -442,7 +437,7 @@ class GcsClient:
             try:
                 self.on_other(message, payload)
             except Exception as error:
-                self._record_change(error)
+                self._on_callback_error(error)
 
     def _on_result(self, link: Link, message: GcsResult, payload: bytes | bytearray) -> None:
         if message.code == Code.NOT_LEADER:
@@ -523,7 +518,7 @@ class GcsClient:
             try:
                 read.on_error(code, text)
             except Exception as error:
-                self._record_change(error)
+                self._on_callback_error(error)
             return
         level = logging.INFO if self._closed else logging.ERROR  # exiting with a read pending is not an error
         log.log(level, "a read of the GCS table %s failed (%s): %s", read.message.table, code.value, text)
@@ -533,8 +528,8 @@ class GcsClient:
         try:
             callback(value)
         except Exception as error:
-            self._record_change(error)
+            self._on_callback_error(error)
 
-    def _record_change(self, error: Exception) -> None:
+    def _on_callback_error(self, error: Exception) -> None:
         log.exception("a callback of the GCS client failed")
         self.reactor.handler_errors.append(repr(error))

@@ -284,9 +284,7 @@ class Journal:
             self.files.ftruncate(file.fd, offset)
             self._make_durable(file.fd)
         except OSError as error:
-            raise JournalWriteError(
-                f"the incomplete tail of journal {self.path} can't be truncated: {error}"
-            ) from error
+            raise JournalWriteError(f"the torn tail of journal {self.path} can't be truncated: {error}") from error
         self.note = (
             f"the journal {self.path} ended in an unfinished write, which was never acknowledged: {end - offset} bytes "
             f"from byte {offset} on were truncated"

@@ -117,7 +117,7 @@ class RaftHost:
         if journal.note:
             log.warning("%s", journal.note)
         self.heads = tuple(heads)
-        self.other_queries: Callable[[Link], Handler | None] = lambda link: None
+        self.node_query_handler: Callable[[Link], Handler | None] = lambda link: None
         """Returns the handler for CLI queries about this head's node."""
         self._links: dict[Link, None] = {}
         self._dialled: dict[str, Link] = {}
@@ -289,7 +289,7 @@ class HeadAdmin:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a head does not accept {type(message).__name__} from a CLI client")
         request = message.request
-        if message.what in OF_NODE and (handler := self._host.other_queries(link)) is not None:
+        if message.what in OF_NODE and (handler := self._host.node_query_handler(link)) is not None:
             link.handler = handler
             handler.on_message(link, message, payload)
             return

@@ -46,9 +46,7 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     if task.actor is not None:
         what = f"{task.actor.name}.{task.method}"
         if task.actor.state == DEAD:
-            error = ObjectReconstructionFailedError(
-                name, f"{why}; {what} created it, and the actor is dead", node_id=node
-            )
+            error = ObjectReconstructionFailedError(name, f"{why}; {what} created it; the actor is dead", node_id=node)
             error.__cause__ = ActorDiedError("", actor_id=task.actor.actor_id.hex(), class_name=task.actor.name)
             return error
     if task.has_node_retry:

@@ -63,25 +63,10 @@ from ftray.ownership.reference_types import (
 )
 
 __all__ = [
-    "AckReturns",
-    "AddBorrower",
-    "BorrowLost",
-    "COVERED",
-    "Effect",
-    "Entry",
-    "Forgot",
-    "Freed",
-    "LOST",
-    "PinAtOwner",
-    "REGISTERED",
-    "REGISTERING",
-    "ReferenceTable",
-    "RemoveBorrower",
-    "Row",
-    "TaskMayReply",
-    "Token",
-    "is_held",
-]
+    "AckReturns", "AddBorrower", "BorrowLost", "COVERED", "Effect", "Entry", "Forgot", "Freed", "LOST", "PinAtOwner",
+    "REGISTERED", "REGISTERING", "RemoveBorrower", "Row", "TaskMayReply", "Token", "is_held",
+]  # fmt: skip
+"""Re-exported names."""
 
 
 class ReferenceTable:
@@ -519,7 +504,7 @@ class ReferenceTable:
 
     def release(self, object_id: bytes, entry: Entry) -> None:
         """Call after dropping a hold. If it was the last, releases the object and its contents."""
-        if self._remove_entry(object_id, entry) and entry.contains is not None:
+        if self._remove_if_unheld(object_id, entry) and entry.contains is not None:
             self._release_contained(entry.contains)
 
     def _release_contained(self, object_ids: tuple[bytes, ...]) -> None:
@@ -529,10 +514,10 @@ class ReferenceTable:
             for object_id in batches.pop():
                 entry = self.entries[object_id]
                 entry.contained -= 1
-                if not entry.contained and self._remove_entry(object_id, entry) and entry.contains is not None:
+                if not entry.contained and self._remove_if_unheld(object_id, entry) and entry.contains is not None:
                     batches.append(entry.contains)
 
-    def _remove_entry(self, object_id: bytes, entry: Entry) -> bool:
+    def _remove_if_unheld(self, object_id: bytes, entry: Entry) -> bool:
         if (
             entry.local
             or entry.submitted

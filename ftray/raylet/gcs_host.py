@@ -135,7 +135,7 @@ class GcsHost:
         )  # fmt: skip
         cleanups.append(host.close)
         self.replica = host.replica
-        host.other_queries = self._others
+        host.node_query_handler = self._others
         _, (_, port) = parse_endpoint(endpoint)
         self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))
         self.listens = endpoint

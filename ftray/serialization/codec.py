@@ -74,21 +74,8 @@ _NUMPY_BYTES_MIN = 64
 """A shorter plain pickle cannot contain a numpy value."""
 _NUMPY_SCAN_BYTES = 1024
 
-__all__ = [
-    "EMPTY_ARGS",
-    "ArgsPayload",
-    "Serialized",
-    "deserialize",
-    "deserialize_args",
-    "dump_inband",
-    "serialize",
-    "serialize_args",
-    "serialize_function",
-    "load_ref",
-    "loading_refs",
-    "note_ref",
-    "set_default_ref_loader",
-]
+__all__ = ["load_ref", "loading_refs", "note_ref", "set_default_ref_loader"]
+"""Re-exported names."""
 
 
 class Serialized(msgspec.Struct, eq=False, gc=False):
@@ -337,9 +324,7 @@ def deserialize(
     except Exception as error:
         text = text_of(error)
         if isinstance(error, AttributeError) and "__main__'" in text:
-            remedy = (
-                "It was pickled by a name that exists only in the main program: move that definition into a module."
-            )
+            remedy = "It refers to a name in the main program: move that definition into a module."
         else:
             remedy = "If a module is missing, install it on this node, or send it with `runtime_env`."
         if differences := describe_differences(_pickle_in(payload)):

@@ -195,7 +195,5 @@ class Checks:
             if lost:
                 self.problem(f"{head.name} lacks acknowledged writes: {lost[:5]}")
             if replica.state.snapshot() != first.state.snapshot():
-                self.problem(
-                    f"{head.name} and {heads[0].name} have applied the same entries, but hold different states"
-                )
+                self.problem(f"{head.name} and {heads[0].name} applied the same entries, but their states differ")
             self.problems += [f"{head.name}: {each}" for each in replica.state.check()]

@@ -78,14 +78,14 @@ class Machine(Process):
 
     def do(self, command: c.AnyCommand, then: Then | None = None, may_fail: bool = False) -> None:
         """Sends a command. Unless it `may_fail`, any answer but success is a problem."""
-        if not self.gcs.pending_commands:
+        if not self.gcs.has_commands():
             self.waits_since_ms = self.sim.now_ms
         life = self.life
 
         def on_result(result: Result) -> None:
             if self.life != life:
                 return
-            self.waits_since_ms = self.sim.now_ms if self.gcs.pending_commands else 0.0
+            self.waits_since_ms = self.sim.now_ms if self.gcs.has_commands() else 0.0
             if not result.ok and not may_fail and not self.excused(result.code):
                 what = f"{type(command).__name__} was answered {result.code.value}: {result.message}"
                 self.of.problems.append(f"{self.name}: {what}")
@@ -358,7 +358,7 @@ class Driver(Machine):
         self._end()
 
     def _end(self) -> None:
-        if self.gcs.pending_commands and self.reactor is not None:
+        if self.gcs.has_commands() and self.reactor is not None:
             self.reactor.call_later(500.0, self._end)
             return
         cause = None
@@ -472,7 +472,7 @@ class Life:
     @property
     def busy(self) -> bool:
         """Whether any client waits for a result."""
-        return any(each.running and each.gcs.pending_commands for each in self.machines)
+        return any(each.running and each.gcs.has_commands() for each in self.machines)
 
     def tracked_count(self) -> int:
         """The number of items that all clients hold in memory."""
@@ -533,7 +533,7 @@ class Life:
         if driver.running and not driver.node_alive:
             driver.crash(why="its node is gone")
         if driver.running:
-            if driver.ready and not driver.gcs.pending_commands:
+            if driver.ready and not driver.gcs.has_commands():
                 driver.handle(driver.step)
             return
         node = self.nodes[0] if driver.service else self._pick_node()

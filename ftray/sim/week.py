@@ -38,7 +38,7 @@ from ftray.sim.engine import Simulation
 from ftray.sim.heads import Head, Hooks
 from ftray.sim.life import Life
 from ftray.sim.network import Network
-from ftray.sim.world import _log_to
+from ftray.sim.world import _log_to, _tuned
 
 DAY_S = 86_400.0
 SAMPLES = 24
@@ -362,21 +362,17 @@ def _resident_bytes() -> float:
 @contextmanager
 def _set(limits: Limits) -> Iterator[None]:
     """Sets limits and times, and puts them back."""
-    values: list[tuple[Any, str, Any]] = [
-        *CALM,
-        (sessions, "CLIENTS_MAX", limits.clients),
-        (sessions, "FORGOTTEN_MAX", limits.forgotten),
-        (gcs_state, "RING_CHANGES_MAX", limits.ring),
-        (raft_log, "KEEP_ENTRIES", limits.keep_entries),
-    ]
-    usual = [(module, name, getattr(module, name)) for module, name, _ in values]
+    values: dict[tuple[Any, str], Any] = {
+        **{(module, name): value for module, name, value in CALM},
+        (sessions, "CLIENTS_MAX"): limits.clients,
+        (sessions, "FORGOTTEN_MAX"): limits.forgotten,
+        (gcs_state, "RING_CHANGES_MAX"): limits.ring,
+        (raft_log, "KEEP_ENTRIES"): limits.keep_entries,
+    }
     ended = dict(store.ENDED_MAX)
     try:
-        for module, name, value in values:
-            setattr(module, name, value)
         store.ENDED_MAX.update(limits.ended)
-        yield
+        with _tuned(values):
+            yield
     finally:
-        for module, name, value in usual:
-            setattr(module, name, value)
         store.ENDED_MAX.update(ended)

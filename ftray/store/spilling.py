@@ -329,7 +329,7 @@ class SpillingStore:
         if self.waiting:
             self._serve(now_ms)
         table = self.table
-        crowded = table.resident_bytes > self.limits.threshold_bytes
+        crowded = table.unevictable_bytes > self.limits.threshold_bytes
         if self._short or crowded:
             self._spill(now_ms)
         if crowded and not self.waiting and not table.spillable_bytes and not self._writes:
@@ -488,8 +488,8 @@ class SpillingStore:
             if not size:
                 return
             # Free space may be fragmented: then spill one at a time until the object fits.
-            short = self._short and (table.capacity_bytes - table.resident_bytes < wanted or not self._writes)
-            if not short and table.resident_bytes <= self.limits.threshold_bytes:
+            short = self._short and (table.capacity_bytes - table.unevictable_bytes < wanted or not self._writes)
+            if not short and table.unevictable_bytes <= self.limits.threshold_bytes:
                 return
             if self._over_limit(size):
                 table.postpone_spill()
@@ -534,7 +534,7 @@ class SpillingStore:
 
     def _reclaimable_bytes(self) -> int:
         """Free or reclaimable bytes."""
-        return self.table.capacity_bytes - self.table.resident_bytes + self.table.spillable_bytes
+        return self.table.capacity_bytes - self.table.unevictable_bytes + self.table.spillable_bytes
 
     # --- readers -----------------------------------------------------------------------------------------------------
 
@@ -558,7 +558,7 @@ class SpillingStore:
             self._restore_bytes += size
         return False
 
-    def _set_result(self, request: _PinRequest) -> None:
+    def _count_answered(self, request: _PinRequest) -> None:
         request.left -= 1
         if not request.left:
             pending = self._pending[request.client]
@@ -571,7 +571,7 @@ class SpillingStore:
         """Retries the requests that wait for an object whose state changed."""
         for request, position in self._waiters.pop(object_id, ()):
             if not request.dead and self._try_pin(request, position, object_id):
-                self._set_result(request)
+                self._count_answered(request)
 
     def _send_to_file(self, object_id: bytes) -> None:
         """Tells the waiters to read the object's file, since memory is full."""
@@ -582,6 +582,6 @@ class SpillingStore:
             if place is not None:
                 self.read_direct_bytes_total += place.size
                 request.results[position] = place
-                self._set_result(request)
+                self._count_answered(request)
             elif self._try_pin(request, position, object_id):
-                self._set_result(request)
+                self._count_answered(request)

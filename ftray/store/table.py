@@ -63,6 +63,7 @@ __all__ = [
     "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FileLocation", "Full", "Job", "Lost",
     "ObjectRow", "ObjectTable", "OnDisk", "MemoryLocation", "StoreError", "StoreStats", "Unsealed",
 ]  # fmt: skip
+"""Re-exported names."""
 
 
 class ObjectTable:
@@ -401,7 +402,7 @@ class ObjectTable:
         return self._allocator.capacity_bytes
 
     @property
-    def resident_bytes(self) -> int:
+    def unevictable_bytes(self) -> int:
         """Bytes in memory that are neither evictable nor being spilled."""
         return self._allocator.used_bytes - self._evictable_bytes - self._spilling_bytes
 

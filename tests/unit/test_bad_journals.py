@@ -26,6 +26,7 @@ from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenErr
 from ftray.gcs.state.requests import Request
 from ftray.raylet.gcs_host import GcsHost
 from ftray.session.spec import NodeSpec
+from tests.gcs_states import kv_keys
 
 CLUSTER = b"c" * 16
 
@@ -59,7 +60,7 @@ class Single:
         self.replica.flush()
 
     def keys(self) -> list[bytes]:
-        return self.replica.state.kv_keys("ns")
+        return kv_keys(self.replica.state, "ns")
 
     def compact(self) -> None:
         self.replica.compact()
@@ -104,7 +105,7 @@ class OneOfSeveral(Single):
         self.raft.flush()
 
     def keys(self) -> list[bytes]:
-        return self.raft.state.kv_keys("ns")
+        return kv_keys(self.raft.state, "ns")
 
     def compact(self) -> None:
         self.raft.compact()

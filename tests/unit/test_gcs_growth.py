@@ -18,6 +18,7 @@ from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
+from tests.gcs_states import kv_keys
 
 OTHER, DRIVER2 = b"job2", ident("driver2")
 
@@ -52,7 +53,7 @@ def test_a_key_goes_with_the_last_job_that_has_put_it() -> None:
     assert gcs.do(export(JOB, b"ours")).value == 1
     assert gcs.do(export(OTHER, b"ours")).value == 0
     gcs.do(c.FinishJob(JOB))
-    assert gcs.state.kv_keys("functions") == [b"ours"]
+    assert kv_keys(gcs.state, "functions") == [b"ours"]
     assert GcsState.restore(gcs.state.snapshot(), gcs.state.cluster_id).check() == []
     gcs.do(c.WorkerDied(DRIVER2, N1, c.DeathCauseRecord(reason="killed")))
     assert list(gcs.state.store.kv) == [kv_key("ns", b"of nobody")]
@@ -79,7 +80,7 @@ def test_detached_actors_keep_the_keys_of_their_job_until_the_last_is_dead() -> 
     gcs.do(c.FinishJob(JOB))
     assert gcs.do(export(JOB, b"another")).ok  # they may need their exports
     end(gcs, A)
-    assert gcs.state.kv_keys("functions") == [b"another", b"class"] and gcs.state.kv_keys(PACKAGES) == [b"1" * 16]
+    assert kv_keys(gcs.state, "functions") == [b"another", b"class"] and kv_keys(gcs.state, PACKAGES) == [b"1" * 16]
     end(gcs, B)
     assert gcs.state.store.kv == {}
 
@@ -91,7 +92,7 @@ def test_the_keys_of_a_named_actor_are_deleted_with_it() -> None:
         gcs.register(actor_id, name=actor_id.decode(), namespace="ns")
         gcs.alive(actor_id)
     end(gcs, A)
-    assert gcs.state.kv_keys(HANDLES) == [B] and len(gcs.state.store.kv) == 2
+    assert kv_keys(gcs.state, HANDLES) == [B] and len(gcs.state.store.kv) == 2
     gcs.do(c.KillActor(B, False, "to be started again"))
     assert gcs.actor(B).state is ActorState.DEAD and gcs.state.store.kv == {}
 

@@ -255,7 +255,7 @@ def test_a_killed_actor_is_stopped_first_and_then_restarted() -> None:
     leader.do(c.KillActor(A, False, "enough"))
     (stop,) = leader.plan()
     assert stop == ToNode(N1, StopActor(A, 0, False, "enough"))
-    assert "process of its previous incarnation" in leader.actors.pending_reason(A)
+    assert "its previous process" in leader.actors.pending_reason(A)
     leader.do(c.ActorDied(A, 0, CAUSE))
     (start,) = leader.plan()
     assert isinstance(start.message, StartActor) and start.message.incarnation == 1

@@ -15,6 +15,7 @@ from ftray.gcs.state.lifecycle import TRANSITIONS, ActorEvent
 from ftray.gcs.state.state import admit
 from ftray.gcs.state.tables import ActorState, Code, DeathKind, JobState, NodeState
 from ftray.wire.placement import EXISTS, IN, LabelRule, Where
+from tests.gcs_states import kv_keys
 
 EXAMPLES: list[Any] = [
     register_node(N1),
@@ -300,11 +301,11 @@ def test_key_value() -> None:
     assert gcs.do(c.KvPut("ns", b"ab", b"4")).value == 1
     assert gcs.do(c.KvPut("other", b"a", b"5")).value == 1
     assert (gcs.state.kv_get("ns", b"a"), gcs.state.kv_get("ns", b"x")) == (b"2", None)
-    assert gcs.state.kv_keys("ns") == [b"a", b"ab"]
+    assert kv_keys(gcs.state, "ns") == [b"a", b"ab"]
     assert gcs.do(c.KvDelete("ns", b"x")).value == 0
     assert gcs.do(c.KvDelete("ns", b"a", prefix=True)).value == 2
-    assert gcs.state.kv_keys("ns") == []
-    assert gcs.state.kv_keys("other", b"a") == [b"a"]
+    assert kv_keys(gcs.state, "ns") == []
+    assert kv_keys(gcs.state, "other", b"a") == [b"a"]
     assert gcs.do(c.KvPut("n\0s", b"a", b"1")).code is Code.INVALID
     assert gcs.do(c.KvPut("ns", b"", b"1")).code is Code.INVALID
     assert gcs.do(c.KvPut("ns", bytes(handlers.KEY_BYTES_MAX + 1), b"1")).code is Code.INVALID

@@ -17,6 +17,7 @@ from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.state.tables import Result
 from ftray.wire.reactor import Reactor
+from tests.gcs_states import kv_keys
 
 
 def test_bytes_in_flight_stay_within_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +70,7 @@ def test_large_values_do_not_disconnect_a_lagging_peer(
     head.frozen = False
     if away == "killed":
         head.start(world.endpoints)
-    world.until(lambda: head.host is not None and len(head.host.replica.state.kv_keys("ns")) == 40)
+    world.until(lambda: head.host is not None and len(kv_keys(head.host.replica.state, "ns")) == 40)
     assert not [reason for reason in dropped if "too slowly" in reason]
     assert leader.leads and leader.host.replica.status()["term"] == term
     world.close()

@@ -26,6 +26,7 @@ from ftray.gcs.state.errors import (
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, Code, Result
+from tests.gcs_states import kv_keys
 
 CLUSTER = b"C" * 16
 ME, YOU = b"me", b"you"
@@ -190,7 +191,7 @@ def test_a_full_disk_refuses_commands_and_the_replica_continues(
     assert replica.submit(ME, 2, put("b")) == Result(Code.OK, "", 2, 1)
     crash(replica)
     again = opened(tmp_path)
-    assert again.state.kv_keys("ns") == [b"a", b"b"]
+    assert kv_keys(again.state, "ns") == [b"a", b"b"]
     again.close()
 
 

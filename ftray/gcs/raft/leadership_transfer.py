@@ -105,9 +105,7 @@ class LeadershipTransfer:
             member = find(self._log.members, self._to or self._asked)
             who = "no other head" if member is None else member.endpoint
             waited_s = (now_ms - self._began_ms) / 1000.0
-            self._end(
-                Code.UNAVAILABLE, f"{who} did not take over within {waited_s:.0f} s: this head remains the leader"
-            )
+            self._end(Code.UNAVAILABLE, f"{who} did not take over within {waited_s:.0f} s: this head still leads")
             if not stopping:
                 return
         if now_ms >= self._asked_ms + RETRY_MS:

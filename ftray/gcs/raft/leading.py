@@ -111,11 +111,8 @@ class LeaderRole:
         if engine.leads and pending.begin_reads():
             engine.replicate_soon()
         if not ready:
-            for _, reply in [
-                *pending.take_requests(),
-                *pending.take_table_requests(),
-                *pending.take_transfer_requests(),
-            ]:
+            taken = [*pending.take_requests(), *pending.take_table_requests(), *pending.take_transfer_requests()]
+            for _, reply in taken:
                 pending.answer(reply, Code.NOT_LEADER, "this head does not lead the cluster")
             return
         for request, reply in pending.take_requests():
@@ -134,9 +131,7 @@ class LeaderRole:
                 pending.answer(reply, Code.INVALID, changed)
             elif membership.find(changed, self._me) is None:
                 self._transfer.begin(now_ms)
-                pending.answer(
-                    reply, Code.NOT_LEADER, "this head transfers leadership first, and the next leader removes it"
-                )
+                pending.answer(reply, Code.NOT_LEADER, "this head steps down first; the next leader removes it")
             else:
                 pending.wait(*self._append_table(changed), reply)
         for to, reply in pending.take_transfer_requests():

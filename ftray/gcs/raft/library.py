@@ -68,9 +68,7 @@ class _NoPickle:
     """Bytes from peers are never unpickled."""
 
     def __getattr__(self, name: str) -> Any:
-        raise UnsupportedLibraryError(
-            f"pysyncobj tried to use pickle.{name}, which it must not do here: please report it"
-        )
+        raise UnsupportedLibraryError(f"pysyncobj tried to use pickle.{name}, which is disabled here: please report it")
 
 
 _clock: Callable[[], float] = lambda: 0.0  # noqa: E731

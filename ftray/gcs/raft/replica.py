@@ -292,15 +292,10 @@ class RaftReplica:
 
     def beat(self) -> bool:
         """On an idle leader: sends heartbeats. False if `flush` is due instead."""
-        was_sent = (
-            self._is_idle
-            and self._idle is not None
-            and not self._snapshot_writer.busy
-            and self._idle.beat(self.on_send)
-        )
-        if was_sent:
-            self._release()
-        return was_sent
+        if not self._is_idle or self._idle is None or self._snapshot_writer.busy or not self._idle.beat(self.on_send):
+            return False
+        self._release()
+        return True
 
     def link_closed(self, link: Link, reason: str) -> None:
         """The link is closed."""

@@ -92,10 +92,8 @@ class Sender:
         """The peer needs a snapshot; `first_index` is the oldest entry in the log."""
         sending = self._sending.get(peer)
         if sending is None:
-            snapshot = next(
-                (each.snapshot for each in self._sending.values() if each.snapshot.index >= first_index), None
-            )
-            snapshot = snapshot or self._open()
+            shared = (each.snapshot for each in self._sending.values() if each.snapshot.index >= first_index)
+            snapshot = next(shared, None) or self._open()
             if snapshot is None:
                 return
             sending = self._sending[peer] = _Sending(snapshot)

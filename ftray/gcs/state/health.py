@@ -74,9 +74,7 @@ class Suspicion:
         """Returns the nodes that have just become suspect."""
         self._listened_ms, self.checked_ms = self._clock_ms(now_ms), now_ms
         limit_ms = self._listened_ms - self.late_ms
-        found = [
-            x for x, heartbeat_ms in self._heartbeat_ms.items() if heartbeat_ms <= limit_ms and x not in self.suspects
-        ]
+        found = [x for x, last_ms in self._heartbeat_ms.items() if last_ms <= limit_ms and x not in self.suspects]
         self.suspects.update(dict.fromkeys(found))
         return found
 
@@ -126,7 +124,7 @@ class NodeHealth:
     """The leader's failure detector. Call `plan` by `next_wake_ms`."""
 
     __slots__ = (
-        "_began_ms", "_heartbeat_seen", "_isolated", "_nodes", "_state", "_suspicion", "protected_ms", "timeout_ms",
+        "_began_ms", "_responsive", "_isolated", "_nodes", "_state", "_suspicion", "protected_ms", "timeout_ms",
     )  # fmt: skip
 
     def __init__(
@@ -139,7 +137,7 @@ class NodeHealth:
         self._suspicion = Suspicion(min(late_ms, timeout_ms), now_ms)
         self._isolated = False
         """Most nodes are suspect, so the fault may be on the leader's side."""
-        self._heartbeat_seen = 0
+        self._responsive = 0
         self._nodes: dict[bytes, _Tracked] = {}
         for node in state.store.nodes.values():
             self._on_record(node.node_id, node, now_ms)
@@ -197,9 +195,9 @@ class NodeHealth:
         effects: list[Effect] = [Suspect(node_id) for node_id in suspicion.check(now_ms)]
         heard = len(self._nodes) - len(suspicion.suspects)
         isolated = len(suspicion.suspects) > max(heard, 1)
-        if stalled or (self._isolated and not isolated and heard > self._heartbeat_seen):
+        if stalled or (self._isolated and not isolated and heard > self._responsive):
             self._restart_timeouts()
-        self._isolated, self._heartbeat_seen = isolated, heard
+        self._isolated, self._responsive = isolated, heard
         listeners = {each.record.endpoint: each for each in self._nodes.values() if each.connected}
         for node_id, tracked in self._nodes.items():
             if tracked.declared:

@@ -59,16 +59,8 @@ class _Tracked:
     """The manager's state for one actor. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
-        "alive_ms",
-        "due_ms",
-        "infeasible_ms",
-        "proposed",
-        "reason",
-        "reported",
-        "quick_failures",
-        "sent",
-        "waits",
-    )
+        "alive_ms", "due_ms", "infeasible_ms", "proposed", "reason", "reported", "quick_failures", "sent", "waits",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.sent: set[tuple[str, int, bool]] = set()
@@ -284,9 +276,7 @@ class ActorManager:
                 reason = actor.cause.reason if actor.cause is not None else str(actor.kind)
                 stop = StopActor(actor.actor_id, left.incarnation, left.graceful, reason)
                 effects.append(ToNode(left.node_id, stop))
-            tracked.reason = (
-                "waits until the process of its previous incarnation has exited" if actor.state in WAITING else ""
-            )
+            tracked.reason = "waits until its previous process has exited" if actor.state in WAITING else ""
         elif actor.state in WAITING:
             if tracked.proposed != actor.incarnation:
                 self._place(state, actor, tracked, now_ms, effects, no_room)

@@ -233,12 +233,6 @@ class GcsState:
         record = self.store.kv.get(kv_key(namespace, key))
         return record.value if record is not None else None
 
-    def kv_keys(self, namespace: str, prefix: bytes = b"") -> list[bytes]:
-        """The keys of a namespace that start with `prefix`, in order. Costs a pass over the table."""
-        start = kv_key(namespace, prefix)
-        rows: dict[bytes, KvRecord] = self.store.kv
-        return sorted(record.key for key, record in rows.items() if key.startswith(start))
-
     # --- snapshots and checks ----------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:

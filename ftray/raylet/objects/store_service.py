@@ -355,7 +355,7 @@ class StoreService:
     def used_share(self) -> float:
         """The fraction of memory that evicting copies cannot free."""
         table = self._store.table
-        return table.resident_bytes / table.capacity_bytes
+        return table.unevictable_bytes / table.capacity_bytes
 
     # --- for the CLI --------------------------------------------------------------------------------------------------
 
