@@ -147,11 +147,11 @@ def out_of_order(options: Mapping[str, Any], asynchronous: bool, class_name: str
     Raises ValueError if the options require ordering but calls run concurrently.
     """
     several = asynchronous or (options.get("max_concurrency") or 1) > 1 or bool(options.get("concurrency_groups"))
-    said: bool | None = options.get("allow_out_of_order_execution")
-    if said is False and several:
+    declared: bool | None = options.get("allow_out_of_order_execution")
+    if declared is False and several:
         kind = "async methods" if asynchronous else "several threads"
         raise ValueError(
             f"allow_out_of_order_execution=False of the remote class {class_name}: an actor with {kind} runs several "
             "calls at the same time, and cannot keep their order"
         )
-    return several if said is None else said
+    return several if declared is None else declared

@@ -70,7 +70,7 @@ class ProgressDisplay:
 
     # --- the listener -------------------------------------------------------------------------------------------------
 
-    def begun(self, seed: int) -> None:
+    def started(self, seed: int) -> None:
         self._running[seed] = None
 
     def found(self, outcome: Result) -> None:

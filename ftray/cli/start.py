@@ -263,7 +263,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, echo)
     node, ready = launch.spawn(spec)
     if not spec["lifeline"]:
-        node.let_go()
+        node.detach()
     if ready["warning"]:
         click.secho(f"Warning: {ready['warning']}", err=True, fg="yellow")
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]

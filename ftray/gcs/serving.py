@@ -4,8 +4,8 @@ Role: shell, a part of `GcsServer`. It holds requests that are ahead of the stat
 that wait for a key.
 
 Rules
-- Reads are monotonic. A request is held (`held.py`) until the state, and the changes published to watchers, reach the
-  revision that the client has seen.
+- Reads are monotonic. A request is held (`deferred_requests.py`) until the state, and the changes published to
+  watchers, reach the revision that the client has seen.
 - Only a confirmed leader (`when_confirmed`) reports a key as absent, since a follower may lack an old write. On a
   follower such a read waits until the key appears; so does the first notification for a watched key.
 - A read with `seen` -1 is for an immutable record: any head that has it may reply.

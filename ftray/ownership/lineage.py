@@ -131,7 +131,7 @@ class Lineage:
         gone: list[LineageEntry] = []
         if found is not None:
             found.held.discard(object_id)
-            self._look(found, gone)
+            self._check(found, gone)
         return gone
 
     def ran(self, task_id: bytes) -> list[LineageEntry]:
@@ -140,7 +140,7 @@ class Lineage:
         gone: list[LineageEntry] = []
         if found is not None:
             found.runs = False
-            self._look(found, gone)
+            self._check(found, gone)
         return gone
 
     def plan(self, object_id: bytes, is_there: Callable[[bytes], bool]) -> list[LineageEntry]:
@@ -182,7 +182,7 @@ class Lineage:
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
-    def _look(self, found: LineageEntry, gone: list[LineageEntry]) -> None:
+    def _check(self, found: LineageEntry, gone: list[LineageEntry]) -> None:
         if not found.held and not found.needed_by and not found.runs:
             self._forget(found, gone)
 
@@ -190,7 +190,7 @@ class Lineage:
         found = self.tasks.get(object_id[:16])
         if found is not None:
             found.needed_by.discard(task_id)
-            self._look(found, gone)
+            self._check(found, gone)
 
     def _forget(self, first: LineageEntry, gone: list[LineageEntry]) -> None:
         """Removes a task, the tasks kept only for it, and the tasks that need it and so cannot rerun."""

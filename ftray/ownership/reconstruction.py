@@ -16,7 +16,7 @@ Rules
   where nodes live for less time than it takes. For `PRECAUTION_MS` after a loss so does a result that was made from
   several others: in a shuffle, the whole previous stage would run again for it.
 - Every lost or revived object is either in a search or `awaited` from an unfinished task. When that task ends, each
-  object that it has not delivered fails or is recovered anew. So no object stays pending for ever.
+  object that it has not delivered fails or is recovered again. So no object stays pending for ever.
 - The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
   has divided its data differently, and a mix of old and new items would be wrong without any error. A generator that
   was closed or had failed has no such number: its items count at once, and it is closed after the last lost one.

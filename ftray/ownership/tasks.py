@@ -64,7 +64,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     original: TaskRecord | None = None
     """Set in the copy that stands for one of several concurrent attempts (`backups.py`)."""
     rerun: bool = False
-    """The task had ended, and this record runs it again for its lost results (`rebuilds.py`)."""
+    """The task had ended, and this record runs it again for its lost results (`lineage_references.py`)."""
     pushed: bool = False
     """For a rerun: it has been sent to a worker."""
     full_nodes: tuple[bytes, ...] = ()

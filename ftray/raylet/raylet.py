@@ -73,7 +73,7 @@ class Raylet:
 
     def __init__(
         self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
-        store: StoreService, transfers: Transfers, template: ForkServerProcess, fork_server_spec: ForkServerSpec,
+        store: StoreService, transfers: Transfers, forked: ForkServerProcess, fork_server_spec: ForkServerSpec,
     ) -> None:  # fmt: skip
         self.reactor, self.services, self.info, self.gcs, self.store = reactor, services, info, gcs, store
         config, node_id = reactor.config, info.node_id
@@ -84,7 +84,7 @@ class Raylet:
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
-        processes = Processes(reactor, services, info, template, fork_server_spec, clients, logs, self._actor_owner)
+        processes = Processes(reactor, services, info, forked, fork_server_spec, clients, logs, self._actor_owner)
         self.processes = processes
 
         peers = self.peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress)
@@ -187,7 +187,7 @@ class Raylet:
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
         local.register(m.ObjectsMovedAck, relay.on_move_seen)
-        local.register(m.CheckLiveness, relay.on_ask_life)
+        local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
         local.register_with_payload(m.TransferOwnership, self.successors.on_owner_state)
         local.register(m.SuccessorReady, self.successors.on_inherited)
@@ -197,7 +197,7 @@ class Raylet:
         remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
         remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
-        remote.register(m.CheckLiveness, self.liveness.on_ask_life)
+        remote.register(m.CheckLiveness, self.liveness.on_check_liveness)
         remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
@@ -284,7 +284,7 @@ class Raylet:
             lambda client: leases.dispatch_soon(),
             successors.on_worker_registered,
         )
-        self.client_server.on_client_gone.subscribe(self._on_client_gone)
+        self.client_server.on_client_gone.subscribe(self._on_client_died)
         self.processes.on_exit.subscribe(self.supervisor.on_process_exit)
         self.processes.on_fork_failed.subscribe(self.supervisor.on_fork_failed)
         self.processes.on_restarted.subscribe(leases.dispatch_soon)
@@ -335,7 +335,7 @@ class Raylet:
         relay.on_prefetched.subscribe(self.prefetches.on_reply)
         self.loads.on_received.subscribe(demand.on_load)
 
-    def _on_client_gone(self, client: Client, reason: str) -> None:
+    def _on_client_died(self, client: Client, reason: str) -> None:
         worker_id, activity = client.worker_id, self.supervisor.activity(client)
         self.worker_queries.on_client_gone(client, activity)
         has_successor = self.successors.on_client_gone(client)

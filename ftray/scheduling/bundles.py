@@ -51,9 +51,9 @@ class EndLeases(NamedTuple):
     """Tasks that cannot be retried may finish."""
 
 
-Said: TypeAlias = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
+Report: TypeAlias = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
 """To the GCS."""
-BundleEffect: TypeAlias = Said | EndLeases
+BundleEffect: TypeAlias = Report | EndLeases
 
 
 class Stage(enum.IntEnum):
@@ -147,7 +147,7 @@ class NodeBundles:
         if any(other.token.attempt > attempt for other in former):
             return []  # a stale request
         for other in former:
-            effects += self._give_back(other, "its bundles are placed anew")
+            effects += self._give_back(other, "its bundles are being rescheduled")
         reservation = Reservation(token, {index: dict(each) for index, each in bundles.items()}, now_ms)
         try:
             self._scheduler.allocate_dedicated(token, _sum(reservation.bundles), now_ms)

@@ -161,7 +161,7 @@ class NodeProcess:
             self.process.wait()
         self._detach()
 
-    def let_go(self) -> None:
+    def detach(self) -> None:
         """Detaches a node that outlives this process, without Python's warning about a running child."""
         self._detach()
         self.process.returncode = 0
@@ -211,4 +211,4 @@ def _no_process(error: OSError) -> Exception:
 def _forget() -> None:
     """In a forked child: detaches the parent's nodes."""
     for node in list(_started):
-        node.let_go()
+        node.detach()

@@ -38,7 +38,7 @@ _Pipe = IO[bytes] | RawIOBase
 class Listener(Protocol):
     """Receives a batch's progress."""
 
-    def begun(self, seed: int) -> None:
+    def started(self, seed: int) -> None:
         """A seed starts; called twice if each seed runs twice."""
         ...
 
@@ -67,7 +67,7 @@ def run_batch(
         _Pool(deque(seeds), search, listener, max(jobs, 2 if twice else 1), twice, shrink, keep_log).run()
         return
     for seed in seeds:
-        listener.begun(seed)
+        listener.started(seed)
         outcome = search.run(seed)
         if shrink and not outcome.ok:
             listener.found(outcome)
@@ -173,12 +173,12 @@ class _Pool:
             if hash_seed != worker.hash_seed:
                 del self._again[place]
                 worker.ask(first.seed, self._search, False, True, first)
-                self._listener.begun(first.seed)
+                self._listener.started(first.seed)
                 return
         if self._seeds:
             seed = self._seeds.popleft()
             worker.ask(seed, self._search, self._shrink, self._keep_log)
-            self._listener.begun(seed)
+            self._listener.started(seed)
 
     def _on_reply(self, worker: _Worker) -> bool:
         """Handles a worker's reply. Returns whether to go on."""
@@ -235,7 +235,7 @@ class _ForwardingListener:
     def __init__(self, pipe: _Pipe) -> None:
         self._pipe = pipe
 
-    def begun(self, seed: int) -> None:
+    def started(self, seed: int) -> None:
         """The parent already knows."""
 
     def found(self, outcome: Result) -> None:

@@ -32,7 +32,7 @@ class BusyPoller:
         self._left = 0
         """How many more waits skip spinning."""
 
-    def look(self) -> Events:
+    def spin(self) -> Events:
         """Returns the events that arrive while spinning. If there are none, the caller blocks."""
         if self._left:
             self._left -= 1

@@ -253,7 +253,7 @@ class Reactor:
         self._timers: list[tuple[float, int, Timer]] = []
         self._timer_count = 0
         self.poll_events = self._epoll.poll
-        self.spinner = BusyPoller(self.poll_events)
+        self.busy_poller = BusyPoller(self.poll_events)
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
@@ -277,7 +277,7 @@ class Reactor:
 
         Returns whether anything happened.
         """
-        events = (timeout_s < 0 and self.spinner.look()) or self.poll_events(timeout_s, 64)
+        events = (timeout_s < 0 and self.busy_poller.spin()) or self.poll_events(timeout_s, 64)
         if events or self._timers:
             with self.lock:
                 self.handle(events)

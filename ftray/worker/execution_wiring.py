@@ -61,7 +61,7 @@ class Execution:
 
             trace_worker(runtime, raylet, functions.task_name)
 
-        def on_end_in_order(message: messages.PrepareExit) -> None:
+        def on_prepare_exit(message: messages.PrepareExit) -> None:
             shutdown.graceful = True
 
         def on_inherit(link: Link, message: messages.BecomeSuccessor, payload: bytes | bytearray) -> None:
@@ -108,7 +108,7 @@ class Execution:
         router.register(messages.WorkerAssigned, setup.on_assigned)
         router.register(messages.ExitWorker, self.executor.on_exit_request)
         router.register(messages.LeaseHolderDied, lambda message: cancels.on_owner_dead(message.owner))
-        router.register(messages.PrepareExit, on_end_in_order)
+        router.register(messages.PrepareExit, on_prepare_exit)
         router.register_raw(messages.BecomeSuccessor, on_inherit)
         router.register_raw(messages.CreateActor, lambda _, message, payload: receiver.post(message, bytes(payload)))
         router = peers.router

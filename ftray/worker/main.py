@@ -72,7 +72,7 @@ def worker_main(start: WorkerStart) -> None:
     )  # fmt: skip
     NAMES.share(start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
-    core.peers.absent = start.heir
+    core.peers.absent = start.is_successor
 
     def accept(link: Link) -> Handler | None:
         if link.role == ROLE_TASK:
@@ -94,7 +94,7 @@ def worker_main(start: WorkerStart) -> None:
         system.exit_now(1)
     runtime.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
-    if start.heir:  # It runs no user code, but owns objects that must survive a drain.
+    if start.is_successor:  # It runs no user code, but owns objects that must survive a drain.
         execution.shutdown.install()
     try:
         execution.executor.run()

@@ -23,19 +23,19 @@ class Epoll:
 
 def test_what_comes_soon_is_found() -> None:
     epoll = Epoll()
-    spinner = BusyPoller(epoll.poll)
+    busy_poller = BusyPoller(epoll.poll)
     for _ in range(5):
         epoll.looks, epoll.at = 0, system.busy_polls
-        assert spinner.look() == [(7, 1)]
+        assert busy_poller.spin() == [(7, 1)]
 
 
 def test_looks_in_vain_become_rare_until_one_is_not() -> None:
     epoll = Epoll()
-    spinner = BusyPoller(epoll.poll)
+    busy_poller = BusyPoller(epoll.poll)
     looked = []
     for number in range(5_000):
         before = epoll.looks
-        assert spinner.look() == []
+        assert busy_poller.spin() == []
         if epoll.looks > before:
             assert epoll.looks == before + system.busy_polls
             looked.append(number)
@@ -43,8 +43,8 @@ def test_looks_in_vain_become_rare_until_one_is_not() -> None:
     assert pauses[:4] == [1, 3, 7, 15] and pauses[-1] == PAUSE_MAX
     while not (epoll.at and epoll.looks == epoll.at):
         epoll.at = epoll.looks + 1
-        found = spinner.look()
+        found = busy_poller.spin()
     assert found
     before = epoll.looks
-    spinner.look()
+    busy_poller.spin()
     assert epoll.looks > before  # at once again

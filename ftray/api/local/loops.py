@@ -72,13 +72,13 @@ class AsyncioLoop:
         waits = threading.Event()
         tasks: list[Any] = []
 
-        async def look() -> None:
+        async def detect_suspension() -> None:
             await _detect_suspension(waits, lambda: self._asyncio.sleep(0))
 
         def start() -> None:
             task = self._loop.create_task(work())
             task.add_done_callback(lambda _: waits.set())
-            tasks.extend((task, self._loop.create_task(look())))
+            tasks.extend((task, self._loop.create_task(detect_suspension())))
 
         if threading.current_thread() is self._thread:
             start()  # an actor is calling itself: the caller continues first
@@ -124,12 +124,12 @@ class TrioLoop:
                 await work()
             waits.set()
 
-        async def look() -> None:
+        async def detect_suspension() -> None:
             await _detect_suspension(waits, self._trio.lowlevel.checkpoint)
 
         def start() -> None:
             self._nursery.start_soon(run)
-            self._nursery.start_soon(look)
+            self._nursery.start_soon(detect_suspension)
 
         if threading.current_thread() is self._thread:
             start()

@@ -206,12 +206,12 @@ def kv_delete(store: Store, command: c.KvDelete) -> Value:
         store.delete(Table.KV, key)
         job_keys.deleted(store, key)
         return 1
-    doomed = [each for each in store.kv if each.startswith(key)]
-    for each in doomed:
+    to_delete = [each for each in store.kv if each.startswith(key)]
+    for each in to_delete:
         store.delete(Table.KV, each)
-    for each in doomed:
+    for each in to_delete:
         job_keys.deleted(store, each)
-    return len(doomed)
+    return len(to_delete)
 
 
 def job_kv_put(store: Store, command: c.JobKvPut) -> Value:

@@ -27,14 +27,14 @@ def job_over(store: Store, job_id: bytes) -> None:
     users, packages = kv_key(USERS, b""), kv_key(PACKAGES, b"")
     others: set[bytes] = set()
     parts: list[tuple[bytes, bytes]] = []
-    doomed = []
+    to_delete = []
     for key in store.kv:
         if key.startswith(mark):
-            doomed.append(key)
+            to_delete.append(key)
         elif key.startswith(users):
             others.add(key[-DIGEST_BYTES:])
         elif key.startswith(packages):
             parts.append((key[len(packages) : len(packages) + DIGEST_BYTES], key))
-    doomed += [key for digest, key in parts if digest not in others]
-    for key in sorted(doomed):
+    to_delete += [key for digest, key in parts if digest not in others]
+    for key in sorted(to_delete):
         store.delete(Table.KV, key)

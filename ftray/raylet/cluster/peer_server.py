@@ -58,7 +58,7 @@ class PeerServer:
         """The newest `SequencedMessage` from each node."""
         self.router.register_with_payload(SequencedMessage, self._on_numbered)
         self.router.register(FromRemoteClient, self._on_client_message)
-        self.router.register(ClientDied, self._on_client_gone)
+        self.router.register(ClientDied, self._on_client_died)
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if link.peer is None:
@@ -128,7 +128,7 @@ class PeerServer:
         except ProtocolError as error:
             log.warning("client %s of another node: %s", short(client.worker_id), error)
 
-    def _on_client_gone(self, link: Link, message: ClientDied) -> None:
+    def _on_client_died(self, link: Link, message: ClientDied) -> None:
         self._remove_client(message.worker_id, message.has_successor)
         if not message.has_successor and message.worker_id not in self._clients.by_id:
             self._owners.note_dead(message.worker_id)

@@ -71,14 +71,14 @@ class ClientRelay:
         else:
             self._reply_node_lost(node_id, client, message)
 
-    def on_ask_life(self, client: Client, message: m.CheckLiveness) -> None:
+    def on_check_liveness(self, client: Client, message: m.CheckLiveness) -> None:
         message.endpoint = self._successors.endpoints.get(message.worker_id, message.endpoint)
         node_id = parse_process_endpoint(message.endpoint).node_id or self._workers.get(message.worker_id, b"")
         peer = self._peers.alive.get(node_id)
         if node_id in self._peers.dead:
             client.link.send(m.LivenessReply(message.worker_id, ProcessStatus.GONE, self._peers.dead[node_id]))
         elif peer is None:
-            self._liveness.on_ask_life(client, message)
+            self._liveness.on_check_liveness(client, message)
         else:
             self._liveness_queries[node_id][client.worker_id, message.worker_id] = message.endpoint
             if peer.link is not None:

@@ -19,7 +19,7 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
-from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Said
+from ftray.scheduling.bundles import BundleEffect, BundleToken, EndLeases, NodeBundles, Report
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, GroupMessage, PrepareBundles, ReturnBundles
 from ftray.wire.messages import LeaseReclaim
 from ftray.wire.reactor import Reactor
@@ -125,10 +125,10 @@ class PlacementGroups:
             if not preempted or lease.retriable:
                 self._reactor.call_later(RETURN_MS, end)
 
-    def _send(self, command: Said) -> None:
+    def _send(self, command: Report) -> None:
         self._gcs.command(command, partial(self._on_result, command))
 
-    def _on_result(self, command: Said, result: Result) -> None:
+    def _on_result(self, command: Report, result: Result) -> None:
         if result.ok or self._status.stopping:
             return
         if result.code is Code.UNAVAILABLE:

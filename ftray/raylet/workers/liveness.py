@@ -45,7 +45,7 @@ class Liveness:
         self._watchers: dict[bytes, set[bytes]] = {}
         """Live local process -> the clients to notify when it ends."""
 
-    def on_ask_life(self, client: Client, message: CheckLiveness) -> None:
+    def on_check_liveness(self, client: Client, message: CheckLiveness) -> None:
         worker_id = message.worker_id
         target = self._clients.by_id.get(worker_id)
         if target is not None and target.link.hung_up:

@@ -67,7 +67,7 @@ class Processes:
     """All worker processes of the node. `actor_owner(worker_id)` is None for no actor, and empty for a detached one."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, info: NodeInfo, template: ForkServerProcess, spec: ForkServerSpec,
+        self, reactor: Reactor, services: Services, info: NodeInfo, forked: ForkServerProcess, spec: ForkServerSpec,
         clients: Clients, logs: LogHub, actor_owner: Callable[[bytes], bytes | None],
     ) -> None:  # fmt: skip
         self._reactor, self._info = reactor, info
@@ -78,7 +78,7 @@ class Processes:
         self.on_restarted: Event[[]] = Event()
         """A new fork server is running."""
         self.forker = ForkClient(
-            reactor, services, spec, template, self._on_report, self._on_lost, self.on_restarted.emit
+            reactor, services, spec, forked, self._on_report, self._on_lost, self.on_restarted.emit
         )
 
     def fork(self, worker_id: bytes, successor: bool = False) -> bool:
@@ -105,7 +105,7 @@ class Processes:
         self.by_id[worker_id] = Process(worker_id, out_r, err_r)
         shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
         start = {name: getattr(self._info, name) for name in shared}
-        start.update(worker_id=worker_id, config=self._reactor.config, heir=successor)
+        start.update(worker_id=worker_id, config=self._reactor.config, is_successor=successor)
         self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start)), (out_w, err_w))
         return True
 

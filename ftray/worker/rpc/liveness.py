@@ -61,8 +61,8 @@ class Liveness:
         self._raylet = raylet
         self._gcs = gcs
         self._on_death = on_death
-        self.lives = FailureDetector()
-        self.dead = self.lives.dead
+        self.detector = FailureDetector()
+        self.dead = self.detector.dead
         """Processes known to be dead, and why."""
         self._dials: dict[bytes, list[_Dial]] = {}
         self._successors: dict[bytes, str] = {}
@@ -99,11 +99,11 @@ class Liveness:
 
     def _opened(self, dial: _Dial, link: Link) -> None:
         self._forget(dial)
-        self.lives.found(dial.worker_id)
+        self.detector.found(dial.worker_id)
         self._gcs.forget_death(dial.worker_id)
         if dial.on_open is not None:
             dial.on_open(link)
-        if self.lives.effects:
+        if self.detector.effects:
             self._run_effects()
 
     def _forget(self, dial: _Dial) -> None:
@@ -120,7 +120,7 @@ class Liveness:
             self._redial(dial, link)
             return
         dial.tries += 1
-        self.lives.lost(dial.worker_id, dial.endpoint, reason, refused)
+        self.detector.lost(dial.worker_id, dial.endpoint, reason, refused)
         pause = 0.0 if dial.worker_id in self.dead else pause_ms(dial.tries)
         self._runtime.reactor.call_later(pause, partial(self._redial, dial, link))
         self._run_effects()
@@ -138,7 +138,7 @@ class Liveness:
         if dial.link is None or dial.link.closed:
             self._forget(dial)
         elif dial in self._dials.get(dial.worker_id, ()):
-            self.lives.lost(dial.worker_id, dial.endpoint, "it does not answer")
+            self.detector.lost(dial.worker_id, dial.endpoint, "it does not answer")
             self._run_effects()
 
     def lost(
@@ -150,7 +150,7 @@ class Liveness:
             return
         if again is not None:
             self._waiting.setdefault(worker_id, []).append(again)
-        self.lives.lost(worker_id, endpoint, why, node_id=node_id)
+        self.detector.lost(worker_id, endpoint, why, node_id=node_id)
         self._run_effects()
 
     def processes_on(self, node_id: bytes) -> set[bytes]:
@@ -160,7 +160,7 @@ class Liveness:
             for worker_id, dials in self._dials.items()
             if any(parse_process_endpoint(dial.endpoint).node_id == node_id for dial in dials)
         }
-        return dialled | self.lives.suspected(lambda endpoint: parse_process_endpoint(endpoint).node_id == node_id)
+        return dialled | self.detector.suspected(lambda endpoint: parse_process_endpoint(endpoint).node_id == node_id)
 
     def on_node_dead(self, node_id: bytes, why: str, processes: set[bytes], successors: Mapping[bytes, str]) -> None:
         """Declares the `processes` of a dead node dead, except those with a successor elsewhere. Their connections
@@ -168,9 +168,9 @@ class Liveness:
         self._successors.update(successors)
         at = {worker_id: parse_process_endpoint(endpoint).node_id for worker_id, endpoint in self._successors.items()}
         for worker_id in sorted(x for x in processes | at.keys() if at.get(x, node_id) == node_id):
-            self.lives.on_gcs_death(worker_id, why)
+            self.detector.on_gcs_death(worker_id, why)
         for worker_id, endpoint in successors.items():
-            self.lives.moved(worker_id, endpoint)
+            self.detector.moved(worker_id, endpoint)
         self._run_effects()
 
     # --- verdicts ----------------------------------------------------------------------------------------------------
@@ -179,13 +179,13 @@ class Liveness:
         """Handles this node's report about a process."""
         if message.endpoint:
             self._successors[message.worker_id] = message.endpoint
-        self.lives.on_node_status(message.worker_id, ProcessStatus(message.state), message.why)
+        self.detector.on_node_status(message.worker_id, ProcessStatus(message.state), message.why)
         self._run_effects()
 
     def _run_effects(self) -> None:
         runtime = self._runtime
-        while self.lives.effects:
-            for effect in self.lives.take_effects():
+        while self.detector.effects:
+            for effect in self.detector.take_effects():
                 match effect:
                     case QueryNode(worker_id, endpoint):
                         self._raylet.send(CheckLiveness(worker_id, endpoint))
@@ -199,7 +199,7 @@ class Liveness:
             runtime.reactor.flush_dirty()
 
     def _on_gcs_death(self, worker_id: bytes, why: str) -> None:
-        self.lives.on_gcs_death(worker_id, why)
+        self.detector.on_gcs_death(worker_id, why)
         self._run_effects()
 
     def _schedule_reconnects(self, worker_id: bytes) -> None:

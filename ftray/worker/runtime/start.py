@@ -22,5 +22,5 @@ class WorkerStart(msgspec.Struct, frozen=True):
     arena_bytes: int
     session_dir: str
     config: Config
-    heir: bool = False
+    is_successor: bool = False
     """The worker succeeds an exited process, and ignores peers until it has that process's state."""

@@ -85,7 +85,7 @@ class Callback:
 
 def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     """The one place where a waiting user thread can be interrupted (`interrupts.py` knows it by its code object)."""
-    return reactor.spinner.look() or reactor.poll_events(timeout_s, 64)
+    return reactor.busy_poller.spin() or reactor.poll_events(timeout_s, 64)
 
 
 def wait_lock(lock: system.Lock, timeout_s: float) -> bool:
