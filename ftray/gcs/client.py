@@ -176,9 +176,14 @@ class GcsClient:
         callback: Callable[[dict[bytes, Record]], None],
         on_error: OnError | None = None,
         cached: bool = False,
+        prefix: bytes = b"",
     ) -> int:
-        """Reads a whole table, records by key. `cached` and errors as for `read`, with an empty table."""
-        return self._request_read(_Read(GcsRead(0, table.value, all=True, cached=cached), callback, on_error))
+        """Reads the records whose keys start with `prefix`. `cached` and errors as for `read`, with an empty table."""
+
+        def done(rows: dict[bytes, Record]) -> None:  # Heads of earlier releases ignore the prefix.
+            callback({key: record for key, record in rows.items() if key.startswith(prefix)} if prefix else rows)
+
+        return self._request_read(_Read(GcsRead(0, table.value, prefix, all=True, cached=cached), done, on_error))
 
     def cancel_read(self, handle: int) -> None:
         """Cancels a read; its callback will not be called."""

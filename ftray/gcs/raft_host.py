@@ -275,8 +275,8 @@ class RaftHost:
             self._unreached[endpoint] = str(error)
 
 
-OF_NODE = ("drain", "drain_watch")
-"""Queries about a head's node that the CLI may send from another machine."""
+HEAD_QUERIES = ("heads", "transfer", "add", "remove")
+"""A link's first other query hands it to the head's raylet."""
 
 
 class HeadAdmin:
@@ -289,7 +289,7 @@ class HeadAdmin:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a head does not accept {type(message).__name__} from a CLI client")
         request = message.request
-        if message.what in OF_NODE and (handler := self._host.node_query_handler(link)) is not None:
+        if message.what not in HEAD_QUERIES and (handler := self._host.node_query_handler(link)) is not None:
             link.handler = handler
             handler.on_message(link, message, payload)
             return

@@ -149,7 +149,7 @@ class ReadService:
             link.send(GcsResult(read.request, state.revision, Code.INVALID.value, str(error)))
             return
         if read.all:
-            self._send_rows(link, read.request, state.rows_as_changes([table]), (table,))
+            self._send_rows(link, read.request, state.rows_as_changes([table], read.key), (table,))
             return
         if read.named is not None:
             found: list[Change] = []

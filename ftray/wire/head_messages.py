@@ -30,7 +30,8 @@ class GcsCommand(Message, tag=61):
 class GcsRead(Message, tag=62):
     """Reads a record (by key, or a live actor by namespace and name) or a whole table. `wait`: until the key exists.
 
-    With `cached`, any head answers from its local state once that has reached `seen` (-1: any revision).
+    With `all`, `key` is a prefix. With `cached`, any head answers from its local state once that has reached `seen`
+    (-1: any revision).
     """
 
     request: int

@@ -57,7 +57,7 @@ CORE = (
     *LEAVES, SYSTEM, "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling", "ftray.store",
     "ftray.gcs",
 )  # fmt: skip
-BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker")
+BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker", "ftray.admin")
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
 RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "admin")
 
@@ -95,6 +95,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.session": CORE,
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session")),
     **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
+    "ftray.admin": (*CORE, "ftray.session"),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.cli": EVERYTHING,

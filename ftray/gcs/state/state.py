@@ -192,12 +192,13 @@ class GcsState:
         found.reverse()
         return found
 
-    def rows_as_changes(self, tables: Iterable[Table]) -> list[Change]:
-        """The tables as changes at the current revision: a snapshot for a watcher."""
+    def rows_as_changes(self, tables: Iterable[Table], prefix: bytes = b"") -> list[Change]:
+        """The records whose keys start with `prefix`, as changes at the current revision."""
         return [
             Change(self.revision, table, key, record)
             for table in tables
             for key, record in self.store.rows(table).items()
+            if key.startswith(prefix)
         ]
 
     def _publish(self, changes: list[Change]) -> None:

@@ -1,0 +1,241 @@
+"""A blocking connection to a cluster, for processes that are not its drivers or workers.
+
+Role: shell. It has a reactor of its own and no thread: a caller drives the reactor while it waits. Any number of
+threads may share one connection. GCS requests follow the leader, and a command takes effect once.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import TracebackType
+from typing import Any
+
+import msgspec
+
+from ftray.config import Config
+from ftray.exceptions import (
+    AuthenticationError,
+    ClusterNotFoundError,
+    FtrayError,
+    GcsUnavailableError,
+    ProtocolVersionError,
+)
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
+from ftray.gcs.state.tables import Code, Result, Table, kv_key
+from ftray.session.addresses import AUTO, sessions_at
+from ftray.session.folders import default_root, find_sessions
+from ftray.session.spec import endpoints_of
+from ftray.wire.handshake import ANY_CLUSTER, ROLE_TOOL
+from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.reactor import Link, Reactor
+
+TIMEOUT_S = 10.0
+POLL_MAX_S = 0.05
+READER_WAIT_S = 0.002
+"""How often a thread checks for its reply while another thread drives the reactor."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterAddress:
+    """How to reach a cluster. `session` describes a node of it on this machine, if there is one."""
+
+    heads: tuple[str, ...]
+    token: bytes
+    session: Mapping[str, Any] | None = None
+
+
+def locate(address: str | None = None, session_root: str | None = None) -> ClusterAddress:
+    """Resolves an address, by default `FTRAY_ADDRESS` or else the newest session on this machine.
+
+    A local node of the cluster supplies the token. Without one, `FTRAY_TOKEN` does. Raises ValueError for a malformed
+    address or token, and ClusterNotFoundError.
+    """
+    address = (address or os.environ.get("FTRAY_ADDRESS", "")).strip().removeprefix("ftray://")
+    root = session_root or default_root()
+    newest = address in ("", "local")  # In FTRAY_ADDRESS, "local" means a new node for each program.
+    if sessions := find_sessions(root) if newest else sessions_at(address, root):
+        return ClusterAddress(tuple(sessions[0]["gcs_endpoints"]), bytes.fromhex(sessions[0]["token"]), sessions[0])
+    if newest or address == AUTO or os.sep in address:
+        raise ClusterNotFoundError(
+            f"no ftray session runs on this machine (looked in {root}): start one, or give a head's HOST:PORT"
+        )
+    token = os.environ.get("FTRAY_TOKEN", "").strip()
+    if not token:
+        raise ClusterNotFoundError(
+            f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set: set it to the "
+            "content of the file `token` in a head's session folder"
+        )
+    try:
+        secret = bytes.fromhex(token)
+    except ValueError:
+        raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file") from None
+    return ClusterAddress(tuple(endpoints_of(address)), secret)
+
+
+class NodeReply:
+    """The reply to one query of a raylet: `error`, or else the JSON in `payload`. It handles the query's link."""
+
+    def __init__(self) -> None:
+        self.done = False
+        self.error = ""
+        self.payload = b""
+
+    def json(self) -> Any:
+        """The decoded reply. Raises FtrayError if there is none."""
+        if self.error:
+            raise FtrayError(self.error)
+        return msgspec.json.decode(self.payload) if self.payload else None
+
+    def fail(self, error: str) -> None:
+        if not self.done:
+            self.error, self.done = error, True
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, ToolReply) and not self.done:
+            self.error, self.payload, self.done = message.error, bytes(payload), True
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        self.fail(reason)
+
+
+class ClusterConnection:
+    """GCS requests raise GcsUnavailableError after `timeout_s`, AuthenticationError or ProtocolVersionError if every
+    head refuses this client, and FtrayError if the GCS refuses a read."""
+
+    def __init__(self, address: ClusterAddress, timeout_s: float = TIMEOUT_S) -> None:
+        self.address = address
+        self.timeout_s = timeout_s
+        self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin")
+        self._gcs = GcsClient(self._reactor, address.heads, os.urandom(16))
+
+    # --- the GCS ------------------------------------------------------------------------------------------------------
+
+    def command(self, command: AnyCommand) -> Result:
+        """After a timeout the command may still take effect."""
+        results: list[Result] = []
+        with self._reactor.lock:
+            self._gcs.command(command, results.append)
+        self._wait_for_gcs(results)
+        return results[0]
+
+    def read(self, table: Table, key: bytes, cached: bool = False) -> Any:
+        """One record, or None. With `cached`, any head that has the record may reply."""
+        return self._read(lambda done, failed: self._gcs.read(table, key, done, on_error=failed, cached=cached))
+
+    def read_all(self, table: Table, cached: bool = False, prefix: bytes = b"") -> dict[bytes, Any]:
+        """The records whose keys start with `prefix`. With `cached`, any head may reply, also without a leader."""
+        rows: dict[bytes, Any] = self._read(
+            lambda done, failed: self._gcs.read_all(table, done, failed, cached, prefix)
+        )
+        return rows
+
+    def kv_get(self, namespace: str, key: bytes) -> bytes | None:
+        record = self.read(Table.KV, kv_key(namespace, key))
+        return None if record is None else record.value
+
+    def kv_scan(self, namespace: str, prefix: bytes = b"", cached: bool = False) -> dict[bytes, bytes]:
+        """The values of a namespace whose keys start with `prefix`, by key."""
+        return {each.key: each.value for each in self.read_all(Table.KV, cached, kv_key(namespace, prefix)).values()}
+
+    def kv_put(self, namespace: str, key: bytes, value: bytes, overwrite: bool = True) -> bool:
+        """False if the key exists and `overwrite` is false. Raises FtrayError if the GCS refuses the value."""
+        result = self.command(KvPut(namespace, key, value, overwrite))
+        if not result.ok and result.code is not Code.EXISTS:
+            raise FtrayError(f"the GCS refused to store a value: {result.message}")
+        return result.ok
+
+    def kv_delete(self, namespace: str, key: bytes, prefix: bool = False) -> None:
+        result = self.command(KvDelete(namespace, key, prefix))
+        if not result.ok:
+            raise FtrayError(f"the GCS refused to delete a value: {result.message}")
+
+    def _read(self, start: Callable[[Callable[[Any], None], Callable[[Code, str], None]], int]) -> Any:
+        outcomes: list[Any] = []
+        with self._reactor.lock:
+            handle = start(outcomes.append, lambda _, text: outcomes.append(FtrayError(f"cannot read the GCS: {text}")))
+        try:
+            self._wait_for_gcs(outcomes)
+        finally:
+            with self._reactor.lock:
+                self._gcs.cancel_read(handle)
+        if isinstance(outcomes[0], FtrayError):
+            raise outcomes[0]
+        return outcomes[0]
+
+    def _wait_for_gcs(self, outcomes: list[Any]) -> None:
+        self._wait(lambda: bool(outcomes) or self._refusal() is not None, self.timeout_s)
+        with self._reactor.lock:
+            if not outcomes:
+                raise self._refusal() or GcsUnavailableError(str(self._gcs.unavailable()))
+
+    def _refusal(self) -> Exception | None:
+        errors = [self._gcs.errors.get(endpoint) for endpoint in self._gcs.endpoints]
+        final = all(isinstance(each, AuthenticationError | ProtocolVersionError) for each in errors)
+        return errors[0] if errors and final else None
+
+    # --- raylets ------------------------------------------------------------------------------------------------------
+
+    def query(self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float) -> list[NodeReply]:
+        """Sends each `(endpoint, query, arguments)` to its raylet, all at once, and returns the replies in order."""
+        replies = [NodeReply() for _ in queries]
+        links: list[Link] = []
+        with self._reactor.lock:
+            for (endpoint, what, arguments), reply in zip(queries, replies):
+                try:
+                    links.append(self._reactor.connect(endpoint, ROLE_TOOL, reply))
+                except (OSError, ValueError) as error:
+                    reply.fail(f"cannot connect: {error}")
+                else:
+                    links[-1].send(ToolQuery(1, what, arguments))
+        try:
+            self._wait(lambda: all(reply.done for reply in replies), timeout_s)
+        finally:
+            with self._reactor.lock:
+                for link in links:
+                    link.close("the query has ended")
+                for reply in replies:
+                    reply.fail(f"no reply within {timeout_s:g} s")
+        return replies
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    def _wait(self, done: Callable[[], bool], timeout_s: float) -> None:
+        """Returns when `done()`, which runs under the lock, or after the timeout."""
+        reactor, deadline = self._reactor, time.monotonic() + timeout_s
+        while True:
+            with reactor.lock:
+                if reactor.closed:
+                    raise FtrayError("the connection to the cluster was closed")
+                reactor.flush_dirty()
+                left_s = deadline - time.monotonic()
+                if done() or left_s <= 0:
+                    return
+            if reactor.reader.acquire(blocking=False):
+                try:
+                    with reactor.lock:  # The previous reader may have received the reply meanwhile.
+                        finished = reactor.closed or done()
+                    if not finished:
+                        reactor.poll(min(left_s, reactor.next_timer_s(), POLL_MAX_S))
+                finally:
+                    reactor.reader.release()
+            else:
+                time.sleep(READER_WAIT_S)
+
+    def close(self) -> None:
+        """Idempotent."""
+        with self._reactor.reader, self._reactor.lock:
+            if not self._reactor.closed:
+                self._gcs.close()
+                self._reactor.close()
+
+    def __enter__(self) -> ClusterConnection:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
