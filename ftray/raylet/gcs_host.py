@@ -66,21 +66,13 @@ class GcsHost:
     """
 
     def __init__(
-        self,
-        spec: NodeSpec,
-        reactor: Reactor,
-        session_dir: str,
-        files: Files,
-        cleanups: list[Callable[[], None]],
-        on_failed: Callable[[Exception], None],
-        listen: Callable[[int, Callable[[Link], Handler | None]], str],
+        self, spec: NodeSpec, reactor: Reactor, session_dir: str, files: Files, cleanups: list[Callable[[], None]],
+        on_failed: Callable[[Exception], None], listen: Callable[[int, Callable[[Link], Handler | None]], str],
         others: Callable[[Link], Handler | None],
-    ) -> None:
+    ) -> None:  # fmt: skip
         self.host: RaftHost | None = None
         self.replica: Replica
-        self._files = files
-        self._listen = listen
-        self._others = others
+        self._files, self._listen, self._others = files, listen, others
         self.listens = ""
         """The endpoint for other machines; empty if there is none."""
         self.removed = False

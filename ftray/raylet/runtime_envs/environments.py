@@ -19,7 +19,6 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 import trio
@@ -148,7 +147,8 @@ class Environments:
             raise ValueError(f"the runtime environment is not understood here: {error}") from None
         environment = self.by_key.get(key)
         if environment is None:
-            for field, value in (("working_dir", env.get("working_dir")), *_each(env, "py_modules")):
+            modules = [("py_modules", value) for value in env.get("py_modules", ())]
+            for field, value in (("working_dir", env.get("working_dir")), *modules):
                 if value is not None and (not isinstance(value, str) or PACKAGE_URI.fullmatch(value) is None):
                     raise ValueError(f"{field} {value!r} of the runtime environment is not packed")
             packages = [self._package(uri) for uri in dict.fromkeys(env.uris)]
@@ -291,7 +291,3 @@ class Environments:
         if not os.path.isdir(package.folder):
             bytes_max = self._reactor.config.package_bytes_max
             unpack(b"".join(chunks), package.digest, package.folder, bytes_max, lambda: self._services.stopping)
-
-
-def _each(env: RuntimeEnv, field: str) -> list[tuple[str, Any]]:
-    return [(field, value) for value in env.get(field, ())]

@@ -42,14 +42,11 @@ class ForkServerSpec(NamedTuple):
     start_type: str
 
 
-class ForkServerProcess:
+class ForkServerProcess(NamedTuple):
     """A running fork server: its process, and our end of the socketpair."""
 
-    __slots__ = ("pid", "sock")
-
-    def __init__(self, pid: int, sock: system.Socket) -> None:
-        self.pid = pid
-        self.sock = sock
+    pid: int
+    sock: system.Socket
 
 
 def start_by_fork(spec: ForkServerSpec) -> ForkServerProcess:
@@ -99,22 +96,14 @@ class ForkClient:
     """
 
     def __init__(
-        self,
-        reactor: Reactor,
-        services: Services,
-        spec: ForkServerSpec,
-        process: ForkServerProcess,
-        on_report: Callable[[Report], None],
-        on_lost: Callable[[str], None],
-        on_restarted: Callable[[], None],
-    ) -> None:
+        self, reactor: Reactor, services: Services, spec: ForkServerSpec, process: ForkServerProcess,
+        on_report: Callable[[Report], None], on_lost: Callable[[str], None], on_restarted: Callable[[], None],
+    ) -> None:  # fmt: skip
         self.spec = spec
         self.running = True
         self._reactor, self._services = reactor, services
         self._process = process
-        self._on_report = on_report
-        self._on_lost = on_lost
-        self._on_restarted = on_restarted
+        self._on_report, self._on_lost, self._on_restarted = on_report, on_lost, on_restarted
         self._queue: deque[tuple[bytes, tuple[int, ...]]] = deque()
         self._resending = False
         self._restarts = 0

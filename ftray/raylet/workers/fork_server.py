@@ -141,7 +141,9 @@ class ForkServer:
             if self._ending:
                 self._kill_overdue()
             elif not ready and not self._queue and later:
-                self._import_later(later)
+                for name in later:
+                    importlib.import_module(name)
+                gc.freeze()
                 later = ()
                 continue
             self._read_requests()
@@ -160,22 +162,14 @@ class ForkServer:
             self._stopping = True
 
     def _warm_up(self) -> tuple[Any, Any]:
-        loaded = [getattr(importlib.import_module(path), name) for path, _, name in self._names()]
+        names = self._entry.partition(":"), self._start_type.partition(":")
+        loaded = [getattr(importlib.import_module(path), name) for path, _, name in names]
         if system.owns_interpreter:
             sys.modules["__main__"] = types.ModuleType("__main__")  # a worker's main program is not the node's
             sys.argv = [""]
             gc.freeze()  # without a collection: imports leave little garbage, and it would copy every inherited page
             gc.disable()
         return loaded[0], loaded[1]
-
-    def _names(self) -> list[tuple[str, str, str]]:
-        return [self._entry.partition(":"), self._start_type.partition(":")]
-
-    @staticmethod
-    def _import_later(names: tuple[str, ...]) -> None:
-        for name in names:
-            importlib.import_module(name)
-        gc.freeze()
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
