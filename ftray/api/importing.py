@@ -20,5 +20,8 @@ def load(*names: str) -> ModuleType:
     try:
         return [import_module(name) for name in names][-1]
     finally:
+        if not gc.get_freeze_count():  # Moves the new objects to the oldest generation, without a pass over them.
+            gc.freeze()
+            gc.unfreeze()
         if collects:
             gc.enable()

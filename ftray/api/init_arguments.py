@@ -39,7 +39,7 @@ def check_new_node(new_node: Mapping[str, Any]) -> None:
     if not isinstance(labels, Mapping) or not all(isinstance(k, str) and isinstance(v, str) for k, v in labels.items()):
         raise TypeError(f"labels are strings by strings, like {{'zone': 'b'}}, not {labels!r}")
     if not all(is_text(text) for label in labels.items() for text in label):
-        raise ValueError(f"labels must be text that UTF-8 can hold, not {labels!r}")
+        raise ValueError(f"labels must be valid UTF-8 text, not {labels!r}")
 
 
 def node_spec(new_node: Mapping[str, Any], system_config: Mapping[str, Any] | None) -> dict[str, Any]:

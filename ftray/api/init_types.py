@@ -41,7 +41,7 @@ def check_types(
     if namespace is not None and not isinstance(namespace, str):
         raise TypeError(f"namespace must be a string, not {namespace!r}")
     if namespace and not is_text(namespace):
-        raise ValueError(f"namespace must be text that UTF-8 can hold, not {namespace!r}")
+        raise ValueError(f"namespace must be valid UTF-8 text, not {namespace!r}")
     if logging_level is not None:
         if isinstance(logging_level, bool) or not isinstance(logging_level, int | str):
             raise TypeError(f"logging_level must be a level of logging, such as 'INFO', not {logging_level!r}")

@@ -134,7 +134,7 @@ def _groups(value: Any, what: str) -> None:
 def check_text(what: str, value: str) -> None:
     """Raises ValueError if a string is not encodable as UTF-8, as command-line arguments and file names may be."""
     if not is_text(value):
-        raise ValueError(f"{what} must be text that UTF-8 can hold, not {value!r}")
+        raise ValueError(f"{what} must be valid UTF-8 text, not {value!r}")
 
 
 def _integer(name: str, value: Any, what: str, least: int, also: str) -> None:

@@ -77,7 +77,7 @@ def parse_resources(
             try:
                 name.encode()
             except UnicodeEncodeError:
-                raise ValueError(f"resources: a name must be text that UTF-8 can hold, not {name!r}") from None
+                raise ValueError(f"resources: a name must be valid UTF-8 text, not {name!r}") from None
             if name in _RESERVED:
                 raise ValueError(f"resources[{name!r}]: use the option {_RESERVED[name]} for it")
             amounts[name] = _amount(f"resources[{name!r}]", value)

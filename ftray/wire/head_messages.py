@@ -6,8 +6,6 @@ Role: pure data, a part of the union in `messages.py`.
 answer alone. A head that is behind waits, so a client never reads older state than it has seen.
 """
 
-from __future__ import annotations
-
 from ftray.wire.values import Message
 
 # --- any client <-> GCS ---------------------------------------------------------------------------------------------

@@ -3,8 +3,6 @@
 Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
-from __future__ import annotations
-
 from ftray.wire.placement import Where
 from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.values import Message

@@ -7,8 +7,6 @@ arguments, GCS commands and records) follow as raw bytes; the header gives their
 The heading above each group names sender and receiver. The sender chooses `request`, and the reply echoes it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -6,8 +6,6 @@ link; replies and notifications return on it. A driver or worker sends to anothe
 the frame's.
 """
 
-from __future__ import annotations
-
 from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.values import Message
 

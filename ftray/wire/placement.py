@@ -4,8 +4,6 @@ Role: pure. `Where` has requirements (`hard`, and a node that is not `soft`) and
 with `allows`, then prefers the feasible ones that pass `prefers`, if any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
-from __future__ import annotations
-
 from ftray.wire.values import Dependency, Message, Value
 
 STREAMING = -1

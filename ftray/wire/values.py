@@ -3,8 +3,6 @@
 Role: pure data. Import these names from `messages.py`, which re-exports them.
 """
 
-from __future__ import annotations
-
 from typing import NewType
 
 import msgspec

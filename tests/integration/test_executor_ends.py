@@ -115,7 +115,7 @@ def test_an_import_is_not_cut_short(tmp_path: Path) -> None:
         (interrupts,) = [each for each in gc.get_objects() if type(each).__name__ == "TaskInterrupts"]
         Path({str(tmp_path / "begun")!r}).touch()
         deadline = time.monotonic() + 20
-        while not interrupts.wanted and time.monotonic() < deadline:
+        while not interrupts.target and time.monotonic() < deadline:
             time.sleep(0.001)
         for _ in range(50):  # the task is interrupted again and again meanwhile
             time.sleep(0.001)

@@ -14,6 +14,7 @@ import pytest
 from integration.harness import wait_for_file, wait_until
 
 import ftray
+from ftray.worker.core import get_core
 
 SESSION = {"num_cpus": 3}
 pytestmark = pytest.mark.usefixtures("session")
@@ -75,7 +76,7 @@ def test_get_raises_the_first_error(gates: Path) -> None:
         ftray.get([slow, later, failing])
     assert time.monotonic() - started < AT_ONCE_S
     # Nothing of all that is left hanging on what still runs.
-    assert slow._core.runtime.entries[slow.binary()].waiters in (None, [])
+    assert slow._objects.runtime.entries[slow.binary()].waiters in (None, [])
 
 
 def test_a_large_object_that_went_with_its_owner_is_an_error_at_once(gates: Path) -> None:
@@ -136,4 +137,4 @@ def test_what_takes_arguments_fails_with_the_first_of_them(gates: Path, failed_b
     (gates / "slow").touch()
     assert ftray.get(slow) == 1
     assert ftray.get([total.remote(slow, 2), adder.add.remote(slow)]) == [2, 2]
-    wait_until(lambda: not slow._core.submitter.unfinished, what="no task waits for arguments")
+    wait_until(lambda: not get_core().submitter.unfinished, what="no task waits for arguments")

@@ -156,7 +156,7 @@ def test_a_block_keeps_its_backend() -> None:
         with pytest.raises(LookupError):
             parallel([delayed(fail)(7)])  # one: joblib itself would hand what is left of several to the next call
         assert parallel(delayed(abs)(-i) for i in range(5)) == [0, 1, 2, 3, 4]
-    with pytest.raises(RuntimeError, match="over"):
+    with pytest.raises(RuntimeError, match="has ended"):
         parallel._backend.submit(None)
 
 

@@ -270,7 +270,7 @@ def test_a_program_that_ends_begins_no_session_but_its_last_threads_may() -> Non
         ({"namespace": b"team"}, TypeError, "namespace must be a string"),
         ({"namespace": "caf\udce9"}, ValueError, "namespace must be text"),
         ({"labels": {"zone": "caf\udce9"}}, ValueError, "labels must be text"),
-        ({"resources": {"caf\udce9": 1}}, ValueError, "a name must be text that UTF-8 can hold"),
+        ({"resources": {"caf\udce9": 1}}, ValueError, "a name must be valid UTF-8 text"),
         ({"log_to_driver": "no"}, TypeError, "log_to_driver must be True or False"),
         ({"ignore_reinit_error": "no"}, TypeError, "ignore_reinit_error must be True or False"),
         ({"local_mode": "yes"}, TypeError, "local_mode must be True or False"),

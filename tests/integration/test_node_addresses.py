@@ -56,7 +56,7 @@ def test_a_head_and_a_node_wait_for_the_heads_name(machines: list[Machine], stal
         head.names["head"] = node.names["head"] = old.address
     waiting = [launch(head, "--head", "--host", "head"), launch(node, "--address", "head:6380")]
     for process in waiting:
-        assert process.stderr is not None and b"this node waits" in process.stderr.readline()
+        assert process.stderr is not None and b"retrying for up to" in process.stderr.readline()
     head.names["head"] = node.names["head"] = head.address
     finish(*waiting)
     assert nodes_used(node, f"{head.address}:6380") == 2

@@ -23,9 +23,9 @@ TAGS = """
 90:RaftPacket 99:OpenStore 100:NodeHello 101:NodeLoad 102:CopiesFreed 103:ClientDied 104:FromRemoteClient
 105:ToRemoteClient 106:LeasesEnded 107:FindObjects 108:ObjectsFound 109:NodeRemoved 110:FindCopies 111:CopiesFound
 112:ObjectsLost 113:PromoteCopies 114:GetNodeLoad 115:TraceEvents 116:FileDamaged 117:TakeObjects 118:ObjectsTaken
-119:ObjectsMoved 120:ObjectsMovedAck 121:CallsReturned 122:Bequeath 123:Inherit 124:Inherited 125:StartSuccessor
-126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 130:PrefetchObjects 131:ObjectsPrefetched
-140:ReplicateObjects 141:DropCopies 142:Numbered 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
+119:ObjectsMoved 120:ObjectsMovedAck 121:CallsReturned 122:TransferOwnership 123:BecomeSuccessor 124:SuccessorReady
+125:StartSuccessor 126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 130:PrefetchObjects 131:ObjectsPrefetched
+140:ReplicateObjects 141:DropCopies 142:SequencedMessage 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
 """
 
 

@@ -11,8 +11,6 @@ Rejected: pickle (executes its input); names instead of integer tags (each actor
 disk); one struct with optional fields (it would not show which belong together).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -6,8 +6,6 @@ without copying. The dictionaries and lists inside must not be modified either.
 Rejected: in-place updates (each reader would need a copy, and a queued change would show later values).
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TypeAlias
 
