@@ -77,6 +77,11 @@ class NodeProcess:
     def session_dir(self) -> str:
         return str(self.ready.get("session_dir", ""))
 
+    @property
+    def dashboard_url(self) -> str:
+        """`http://host:port` for a head with a dashboard, else empty."""
+        return str(self.ready.get("dashboard_url", ""))
+
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Waits until the process has joined. Raises ClusterError with its message if it fails to."""
         if not self.ready:
@@ -101,7 +106,8 @@ class Cluster:
 
     `num_cpus` is the CPUs of each of the `nodes` (default 2), `head_num_cpus` those of each head. `config` holds
     settings, like `_system_config`. With `fsync=False` writes survive process crashes but not machine crashes. `hooks`
-    maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`.
+    maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`. With
+    `include_dashboard` each head serves a dashboard on a free port.
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
@@ -124,6 +130,7 @@ class Cluster:
         object_store_bytes: int | None = None,
         hooks: Callable[[str], list[tuple[str, str]]] | None = None,
         node_args: Mapping[str, Any] | None = None,
+        include_dashboard: bool = False,
         initialize_head: bool | None = None,
         connect: bool | None = None,
         head_node_args: Mapping[str, Any] | None = None,
@@ -159,6 +166,7 @@ class Cluster:
         self._head_num_cpus = head_num_cpus or 0.0
         cpus = num_cpus if num_cpus is not None else RAY_NUM_CPUS if self._ray_style else NUM_CPUS
         self._hooks = hooks
+        self._include_dashboard = include_dashboard
         self._node_args = {"num_cpus": cpus, **(node_args or {})}
         self.object_store_bytes: int = self._common["object_store_bytes"]
         """Object store size of each process."""
@@ -213,6 +221,11 @@ class Cluster:
     def head_node(self) -> NodeProcess | None:
         """The first running head."""
         return next((head for head in self.heads if head is not None), None)
+
+    @property
+    def dashboard_urls(self) -> list[str]:
+        """The URLs of the running heads' dashboards. A restarted head gets a new one."""
+        return [head.dashboard_url for head in self.heads if head is not None and head.dashboard_url]
 
     @property
     def environ(self) -> dict[str, str]:
@@ -358,6 +371,8 @@ class Cluster:
         }  # fmt: skip
         name = f"head {index}"
         own |= {"host": self.host_of(name), "hooks": self.hooks_of(name)}
+        if spec.get("include_dashboard", self._include_dashboard):
+            own |= {"include_dashboard": True, "dashboard_host": self.host_of(name), "dashboard_port": 0}
         with self.inside(name):
             head = self.heads[index] = NodeProcess({**self._common, **own, **spec}, name)
         return head

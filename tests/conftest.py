@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import signal
 from collections.abc import Iterator
 
@@ -16,6 +17,7 @@ import side_by_side
 
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
+os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
 
 
 def pytest_configure(config: pytest.Config) -> None:

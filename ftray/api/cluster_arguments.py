@@ -41,6 +41,8 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
                 fields["object_store_bytes"] = int(value)
         elif name == "_system_config":
             fields["config"] = {**config, **_settings(value)}
+        elif value is None and name in ("include_dashboard", "dashboard_host"):  # Ray's defaults
+            continue
         elif name in known:
             fields[name] = dict(value) if isinstance(value, Mapping) else value
         elif not name.startswith(_RAY_ONLY_ARGUMENTS):

@@ -13,9 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-WITHOUT_EFFECT = frozenset(
-    ("include_dashboard", "dashboard_host", "dashboard_port", "configure_logging", "logging_format", "logging_config")
-)
+WITHOUT_EFFECT = frozenset(("configure_logging", "logging_format", "logging_config"))
 """Options of Ray's `init` that are accepted and ignored."""
 
 
@@ -53,6 +51,19 @@ def check_types(
     for name, value in flags.items():
         if isinstance(value, str | bytes) or value not in (False, True, None):
             raise TypeError(f"{name} must be True or False, not {value!r}")
+
+
+def dashboard_fields(include: object, host: object, port: object) -> dict[str, Any]:
+    """The fields of a new node's specification for its dashboard. Raises TypeError or ValueError."""
+    if not include:
+        return {}
+    if host is not None and not (isinstance(host, str) and host.strip() and is_text(host)):
+        raise TypeError(f"dashboard_host must be an address such as '127.0.0.1', not {host!r}")
+    if port is not None and (isinstance(port, bool) or not isinstance(port, int)):
+        raise TypeError(f"dashboard_port must be a port number, not {port!r}")
+    if port is not None and not 0 <= port < 65536:
+        raise ValueError(f"dashboard_port must be from 0 to 65535, not {port}")
+    return {"include_dashboard": True, "dashboard_port": port, **({"dashboard_host": host} if host else {})}
 
 
 def set_level(logging_level: int | str) -> None:

@@ -15,7 +15,7 @@ import sys
 import threading
 
 from ftray.api.importing import load
-from ftray.api.init_types import check_names, check_trace, check_types, set_level
+from ftray.api.init_types import check_names, check_trace, check_types, dashboard_fields, set_level
 from ftray.session.launcher import NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -53,6 +53,9 @@ class Session:
         self.address_info: dict[str, Any] = {name: value for name, value in info.items() if name != "token"}
         """Information about the node. Other drivers and the CLI connect to its `address`."""
         self.address_info["address"] = address_of(info)
+        self._info = info
+        if "dashboard_url" in info:
+            self.address_info["webui_url"] = self.dashboard_url
         self.session_dir: str = info["session_dir"]
         self.node_id: str = info["node_id"]
 
@@ -63,8 +66,16 @@ class Session:
 
     @property
     def dashboard_url(self) -> str:
-        """Empty: this version has no dashboard."""
-        return ""
+        """The `host:port` of a dashboard of the cluster, without a scheme as in Ray; empty if there is none."""
+        url: str = self._info.get("dashboard_url", "")
+        if not url and self._info.get("token") and not self._ftray_core.runtime.closed:
+            from ftray.admin.connection import ClusterAddress, ClusterConnection
+            from ftray.admin.dashboards import find_dashboards
+
+            cluster = ClusterAddress(tuple(self._info["gcs_endpoints"]), bytes.fromhex(self._info["token"]))
+            with ClusterConnection(cluster) as connection:
+                url = next((each.url for each in find_dashboards(connection, cached=True) if each.reachable), "")
+        return url.removeprefix("http://")
 
     def __getitem__(self, name: str) -> Any:
         return self.address_info[name]
@@ -100,6 +111,9 @@ def init(
     runtime_env: Mapping[str, Any] | None = None,
     local_mode: bool = False,
     trace: bool | str = False,
+    include_dashboard: bool | None = None,
+    dashboard_host: str | None = None,
+    dashboard_port: int | None = None,
     _system_config: Mapping[str, Any] | None = None,
     **others: Any,
 ) -> Session:
@@ -115,8 +129,10 @@ def init(
     resources. `object_store_memory` is its object store size in bytes. `log_to_driver=False` sends worker output only
     to files.
 
-    `logging_level` sets the level of this process's "ftray" logger. Ray's dashboard and log format options
-    (`include_dashboard`, `dashboard_port`, ...) are accepted and ignored.
+    `logging_level` sets the level of this process's "ftray" logger. Ray's log format options are accepted and ignored.
+
+    `include_dashboard=True` serves a dashboard beside the new node, on `dashboard_host` (default: loopback) and
+    `dashboard_port` (default: 8265, or the next free port). A cluster that is joined keeps the dashboards that it has.
 
     `runtime_env` (a dict or an `ftray.runtime_env.RuntimeEnv`) applies to all tasks and actors of this program:
     environment variables, files, modules, a setup hook.
@@ -131,8 +147,9 @@ def init(
     AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
     runtime_env that is unsupported or cannot be packaged, FtrayError if the node cannot start.
     """
-    flags = {"log_to_driver": log_to_driver, "ignore_reinit_error": ignore_reinit_error, "local_mode": local_mode}
+    flags = {"log_to_driver": log_to_driver, "ignore_reinit_error": ignore_reinit_error, "local_mode": local_mode, "include_dashboard": include_dashboard}
     check_trace(trace, local_mode)
+    dashboard = dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
     if others:
         check_names(others, init)
     check_types(address, namespace, logging_level, _system_config, flags)
@@ -159,7 +176,7 @@ def init(
         try:
             if local_mode:
                 return _start_session(address, new_node, namespace or "", runtime_env, _system_config)
-            return _begin(address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace)
+            return _begin(address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard)
         finally:
             _starting = False
 
@@ -203,6 +220,7 @@ def _begin(
     runtime_env: Mapping[str, Any] | None,
     system_config: Mapping[str, Any] | None,
     trace: bool | str,
+    dashboard: Mapping[str, Any],
 ) -> Session:
     global _session, _node, _registered_at_fork
     if not _registered_at_fork:
@@ -227,7 +245,7 @@ def _begin(
             runtime_env = check_environment(runtime_env)
         if _node is not None:
             check_new_node(new_node)
-            _node.begin(node_spec(new_node, system_config))
+            _node.begin({**node_spec(new_node, system_config), **dashboard})
         # The node starts meanwhile.
         joining = load("ftray.api.objects", "ftray.api.remote_function", "ftray.api.joining")
         info = _ready(_node) if _node is not None else _find(str(address))
@@ -247,6 +265,8 @@ def _begin(
         raise
     _session = Session(core, info, printer, traced)
     atexit.register(shutdown)
+    if dashboard and "dashboard_url" in info:
+        print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
     return _session
 
 

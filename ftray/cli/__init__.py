@@ -32,6 +32,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "stop": ("ftray.cli.stop", "Stop the nodes that were started on this machine."),
     "drain": ("ftray.cli.drain", "Move a node's work and objects to other nodes, then stop it."),
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
+    "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),
     "heads": ("ftray.cli.heads", "Show, add, remove or replace the heads of a cluster with several."),
     "list": ("ftray.cli.listing", "List pending tasks, workers, actors, nodes or objects."),
     "memory": ("ftray.cli.memory", "Show objects in memory and on disk, and their holders."),

@@ -71,6 +71,22 @@ HEADS_JOURNAL = "heads.journal"
 @click.option("--resources", type=JsonObject(numbers=True), metavar="JSON", help="More resources: '{\"disk\": 2}'.")
 @click.option("--labels", type=JsonObject(numbers=False), metavar="JSON", help='Labels: \'{"zone": "b"}\'.')
 @click.option("--object-store-memory", type=ByteSize(), help="Size of the object store, such as 2GB or 512MiB.")
+@click.option(
+    "--include-dashboard",
+    type=bool,
+    is_flag=False,
+    flag_value="true",
+    metavar="true|false",
+    help="With --head: serve the dashboard and the jobs API.  [default: FTRAY_INCLUDE_DASHBOARD, or true]",
+)
+@click.option(
+    "--dashboard-host", help=f"Listen address of the dashboard; 0.0.0.0 opens it to all.  [default: {DEFAULT_HOST}]"
+)
+@click.option(
+    "--dashboard-port",
+    type=click.IntRange(0, 65535),
+    help="Port of the dashboard; 0 takes any free one.  [default: 8265, or the next free one]",
+)
 @click.option("--block", is_flag=True, help="Stay in the foreground; Ctrl-C or SIGTERM stops the node.")
 @session_root_option
 @json_option
@@ -109,7 +125,7 @@ def command(**options: Any) -> None:
 
 def _spec(options: dict[str, Any]) -> dict[str, Any]:
     head, address, heads = options["head"], options["address"], options["heads"]
-    for name in ("address", "heads", "gcs_dir", "host", "advertise"):  # empty if a shell variable is unset
+    for name in ("address", "heads", "gcs_dir", "host", "advertise", "dashboard_host"):  # empty if a shell variable is unset
         if options[name] is not None and not options[name].strip():
             raise click.BadParameter("it is empty", param_hint=f"--{name.replace('_', '-')}")
     if not head and not address:
@@ -132,6 +148,7 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
     listed = _addresses(heads, "--heads")
     return {
         **_head_spec(options, listed, address),
+        **_dashboard_spec(options),
         "advertise": options["advertise"],
         "head": head,
         "address": "" if head else ",".join(address),
@@ -144,6 +161,22 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
         "session_root": options["session_root"] or default_root(),
         "lifeline": bool(options["block"]),
     }
+
+
+def _dashboard_spec(options: dict[str, Any]) -> dict[str, Any]:
+    include = options["include_dashboard"]
+    given = {name: options[name] for name in ("dashboard_host", "dashboard_port") if options[name] is not None}
+    if not options["head"]:
+        if include or given:
+            raise click.UsageError("only a head serves a dashboard: add --head, or leave the dashboard's options out")
+        return {}
+    if include is None:
+        default = os.environ.get("FTRAY_INCLUDE_DASHBOARD", "").strip() or "true"
+        try:
+            include = bool(given) or click.BOOL.convert(default, None, None)
+        except click.BadParameter:
+            raise click.UsageError(f"FTRAY_INCLUDE_DASHBOARD must be true or false, not {default!r}") from None
+    return {"include_dashboard": True, **given} if include else {}
 
 
 def _addresses(text: str | None, option: str) -> list[str]:
@@ -266,6 +299,8 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         node.detach()
     if ready["warning"]:
         click.secho(f"Warning: {ready['warning']}", err=True, fg="yellow")
+    if "dashboard_notice" in ready:
+        echo(f"Note: {ready['dashboard_notice']}")
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]
     mine = spec.get("head_endpoint", "").removeprefix("tcp:")
     answer = {
@@ -281,6 +316,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         "token_file": os.path.join(ready["session_dir"], "token"),
         "raylet_endpoint": ready["raylet_endpoint"],
         "gcs_endpoints": ready["gcs_endpoints"],
+        "dashboard_url": ready.get("dashboard_url", ""),
         **({"warning": ready["warning"]} if ready["warning"] else {}),
     }
     return node, answer
@@ -318,6 +354,8 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
     if answer["waits_as"]:
         at = answer["waits_as"]
         lines.insert(0, ("It has no vote yet", f"ftray heads add {at}, or ftray heads replace OLD {at}"))
+    if answer["dashboard_url"]:
+        lines.append(("Dashboard", f"{answer['dashboard_url']} (`ftray dashboard` prints a login link)"))
     root = answer["session_root"]
     if root != default_root():
         lines.insert(0, ("First", f"export FTRAY_SESSION_ROOT={root}"))

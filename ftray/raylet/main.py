@@ -108,7 +108,8 @@ def run() -> int:
         return 1
 
     def on_ready() -> None:
-        reply({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning})
+        notice = {"dashboard_notice": node.dashboard.notice} if node.dashboard and node.dashboard.notice else {}
+        reply({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning, **notice})
         redirect_to_log(node.log_path)
         if node.warning:
             log.warning("%s", node.warning)

@@ -15,7 +15,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -42,6 +42,9 @@ from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 
+if TYPE_CHECKING:
+    from ftray.raylet.dashboard import DashboardSupervisor
+
 log = logging.getLogger("ftray.raylet")
 
 TIDY_PERIOD_MS = 1_000
@@ -58,6 +61,7 @@ class Node:
         self.spec = spec
         self.warning = ""
         """For the user who starts the node."""
+        self.dashboard: DashboardSupervisor | None = None
         self._cleanups: list[Callable[[], None]] = []
         """Run in reverse order."""
         token = token_of(spec, environ)
@@ -151,7 +155,12 @@ class Node:
             raylet.client_server, raylet.drain,
         )  # fmt: skip
         gcs.on_heads = events.on_heads
-        membership.on_registered = raylet.on_registered
+        if spec.head and spec.include_dashboard:
+            from ftray.raylet.dashboard import DashboardSupervisor
+
+            self.dashboard = DashboardSupervisor(services, spec, info, gcs, self.ready, self._announce)
+            cleanups.append(self.dashboard.close)
+        membership.on_registered = self._on_registered
         membership.on_refused, membership.on_fenced = events.on_refused, events.on_fenced
         membership.is_avoided = lambda: bool(raylet.quarantine.reason)
         raylet.dispatcher.on_dispatched.subscribe(membership.load_changed)
@@ -173,6 +182,8 @@ class Node:
         async with self._services.running():
             try:
                 self.warning = await self._joiner.join(self.raylet.leases.dispatch_soon)
+                if self.dashboard is not None:
+                    await self.dashboard.start()
                 self._announce()
             except (FtrayError, OSError) as error:
                 on_failed(error)
@@ -203,6 +214,7 @@ class Node:
             "session_dir": info.session_dir,
             "head": info.head,
             "python_minor": PYTHON_MINOR,
+            **({"dashboard_url": self.dashboard.url} if self.dashboard is not None else {}),
         }
 
     def _announce(self) -> None:
@@ -210,6 +222,11 @@ class Node:
         known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         self._storage.announce({**self.ready(), **known})
+
+    def _on_registered(self, first: bool) -> None:
+        self.raylet.on_registered(first)
+        if self.dashboard is not None:
+            self.dashboard.publish()
 
     def _registration(self, incarnation: int) -> RegisterNode:
         info = self.info

@@ -27,13 +27,16 @@ STDERR_TAIL_BYTES = 8192
 FOLDERS = ("session_root", "gcs_dir")
 """Spec fields that are paths, and need not be valid UTF-8."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-_CODE = (
-    f"import sys; {_ROOT!r} in sys.path or sys.path.insert(0, {_ROOT!r}); from ftray.raylet.main import main; main()"
-)
 
 _started: list[NodeProcess] = []
 """The node processes that this process manages."""
 _forks_watched = False
+
+
+def python_command(module: str) -> list[str]:
+    """The command that runs the `main` of a module of this copy of ftray."""
+    code = f"import sys; {_ROOT!r} in sys.path or sys.path.insert(0, {_ROOT!r}); from {module} import main; main()"
+    return [sys.executable, "-P", "-c", code]  # -P: nothing in the current directory can shadow the standard library.
 
 
 class NotStartedError(Exception):
@@ -64,9 +67,8 @@ class NodeProcess:
         self._spec_sent = False
         self._errors = _memory_file()
         try:
-            # -P: nothing in the current directory can shadow the standard library.
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-c", _CODE],
+                python_command("ftray.raylet.main"),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,

@@ -65,6 +65,11 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
     gcs_dir: str | None = None
     """The GCS journal's directory. By default it is in the session, and ends with the node."""
+    include_dashboard: bool = False
+    """Run a dashboard beside this head."""
+    dashboard_host: str = "127.0.0.1"
+    dashboard_port: int | None = None
+    """0 for any. None: the default port, or the next free one."""
     join_timeout_ms: float | None = None
     """How long the node may take to join its cluster."""
     lifeline: bool = False
@@ -129,6 +134,8 @@ def parse_spec(line: bytes) -> NodeSpec:
             split_advertised(spec.advertise)
         except ValueError as error:
             raise SpecError(f"advertise: {error}") from None
+    if spec.dashboard_port is not None and not 0 <= spec.dashboard_port < 65536:
+        raise SpecError(f"dashboard_port must be from 0 to 65535, not {spec.dashboard_port}")
     if (spec.heads or spec.join) and spec.head_endpoint is None:
         raise SpecError("a replicated head needs head_endpoint, its own entry in heads")
     if not spec.head and spec.head_endpoint is not None:

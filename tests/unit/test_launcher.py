@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 
 import pytest
 
@@ -25,7 +26,7 @@ from ftray.session.launcher import NodeProcess, NotStartedError
 def test_why_there_is_no_node(
     program: str, said: str, stderr_tail: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launcher, "_CODE", program)
+    monkeypatch.setattr(launcher, "python_command", lambda module: [sys.executable, "-c", program])
     node = NodeProcess()
     node.begin({"lifeline": True})
     with pytest.raises(NotStartedError) as raised:
@@ -38,7 +39,7 @@ def test_why_there_is_no_node(
 
 @pytest.mark.parametrize("lifeline", [True, False])
 def test_what_does_not_answer_is_ended(lifeline: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launcher, "_CODE", "import signal; signal.pause()")
+    monkeypatch.setattr(launcher, "python_command", lambda module: ["sleep", "infinity"])
     node = NodeProcess()
     node.begin({"lifeline": lifeline})
     with pytest.raises(NotStartedError, match=r"not ready within 0.01 s"):

@@ -98,6 +98,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.admin": (*CORE, "ftray.session"),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
+    "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin"),
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,
     "ftray.perf": EVERYTHING,

@@ -1,0 +1,79 @@
+"""`ftray dashboard`: prints the URL of each head's dashboard, and a link that logs a browser in.
+
+Role: shell. The link's ticket is in the URL's fragment, which a browser never sends.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import NOT_FOUND, USAGE, Failure, finish
+from ftray.dashboard.credentials import TICKET_LIFETIME_S, Credentials
+from ftray.exceptions import ClusterNotFoundError
+
+
+@click.command("dashboard")
+@address_option
+@session_root_option
+@json_option
+def command(address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Print the URL of each head's dashboard, and a link that logs your browser in.
+
+    Anyone who has the link can control the cluster. It expires after 15 minutes.
+
+    \b
+    Examples:
+      ftray dashboard
+      ftray dashboard --json      # {"ok": true, "url": "http://127.0.0.1:8265", "login_url": ...}
+
+    \b
+    Exit codes:
+      0  the URLs were printed
+      1  no head runs a dashboard
+      3  no cluster was found
+    """
+    finish(as_json, lambda: _find(address, session_root), _show)
+
+
+def _find(address: str | None, session_root: str | None) -> dict[str, Any]:
+    from ftray.admin.connection import ClusterConnection, locate
+    from ftray.admin.dashboards import find_dashboards
+
+    try:
+        cluster = locate(address, session_root)
+    except ClusterNotFoundError as error:
+        raise Failure(str(error), exit_code=NOT_FOUND) from None
+    except ValueError as error:
+        raise Failure(str(error), exit_code=USAGE) from None
+    with ClusterConnection(cluster) as connection:
+        found = find_dashboards(connection, cached=True)
+    if not found:
+        raise Failure(
+            "no head of this cluster runs a dashboard",
+            "start a head with --include-dashboard=true, or call ftray.init(include_dashboard=True)",
+        )
+    ticket = Credentials(cluster.token).ticket(time.time())
+    rows = [
+        {
+            "node_id": each.node_id,
+            "url": each.url,
+            "login_url": f"{each.url}/login#ticket={ticket}",
+            "reachable": each.reachable,
+        }
+        for each in sorted(found, key=lambda each: not each.reachable)
+    ]
+    return {"url": rows[0]["url"], "login_url": rows[0]["login_url"], "dashboards": rows}
+
+
+def _show(answer: dict[str, Any]) -> None:
+    for row in answer["dashboards"]:
+        click.secho(f"Dashboard of head {row['node_id'][:12]}: {row['url']}", bold=True)
+        if not row["reachable"]:
+            port = row["url"].rpartition(":")[2]
+            click.echo(f"  It listens only on that head's machine. First run: ssh -L {port}:127.0.0.1:{port} HEAD")
+        click.echo(f"  Log in: {row['login_url']}")
+    click.echo(f"Login links expire after {TICKET_LIFETIME_S // 60} minutes. Keep them as private as the token.")

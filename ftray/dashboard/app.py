@@ -1,0 +1,50 @@
+"""Assembles the dashboard's ASGI application from its route modules.
+
+Role: wiring. Every error becomes a JSON object with an `error` message.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from urllib.parse import urlsplit
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute
+from starlette.types import ASGIApp
+
+from ftray.admin.connection import ClusterConnection
+from ftray.dashboard.credentials import Credentials
+from ftray.dashboard.guard import Guard
+from ftray.dashboard.replies import error_reply
+from ftray.dashboard.routes import ROUTE_MODULES
+from ftray.exceptions import FtrayError, GcsUnavailableError
+
+
+def build_app(connection: ClusterConnection, on_loopback: bool) -> ASGIApp:
+    routes = [
+        route for name in ROUTE_MODULES for route in import_module(f"ftray.dashboard.routes.{name}").routes(connection)
+    ]
+    own_host = urlsplit((connection.address.session or {}).get("dashboard_url", "")).hostname or ""
+    return guarded_app(routes, connection.address.token, on_loopback, own_host)
+
+
+def guarded_app(routes: list[BaseRoute], token: bytes, on_loopback: bool, own_host: str) -> ASGIApp:
+    errors = (HTTPException, FtrayError, ClientDisconnect, Exception)
+    app = Starlette(routes=routes, exception_handlers=dict.fromkeys(errors, _error))
+    return Guard(app, routes, Credentials(token), on_loopback, own_host)
+
+
+async def _error(request: Request, error: Exception) -> Response:
+    if isinstance(error, HTTPException):
+        message = error.detail
+        if message in ("Not Found", "Method Not Allowed"):  # The router's own errors.
+            message = f"there is no route {request.scope.get('method', 'GET')} {request.scope['path'][:200]!r}"
+        return error_reply(error.status_code, message, error.headers)
+    if isinstance(error, FtrayError):
+        return error_reply(503 if isinstance(error, GcsUnavailableError) else 502, str(error))
+    if isinstance(error, ClientDisconnect):
+        return error_reply(400, "the client disconnected")
+    return error_reply(500, f"the dashboard failed with {type(error).__name__}: see dashboard.log of this head")

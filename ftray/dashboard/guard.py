@@ -1,0 +1,135 @@
+"""The checks that every request passes before its route: size, host, origin and credentials.
+
+Role: shell. An ASGI middleware. It decides from the headers alone, so nothing of a refused body is kept.
+
+Rules: a route needs credentials unless it is marked otherwise (`replies.access`), and so does an unknown path.
+Websockets need the token itself: a browser cannot send the session's key with one, and the pages use none.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from starlette.exceptions import HTTPException
+from starlette.requests import HTTPConnection
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import BaseRoute, Match
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from ftray.dashboard import limits
+from ftray.dashboard.bodies import LimitedBody, too_large
+from ftray.dashboard.credentials import Credentials
+from ftray.dashboard.replies import Access, error_reply
+from ftray.wire.endpoints import is_name
+
+KEY_HEADER = "x-ftray-key"
+RESPONSE_HEADERS = {
+    b"content-security-policy": (
+        b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        b"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+    ),
+    b"x-frame-options": b"DENY",
+    b"x-content-type-options": b"nosniff",
+    b"referrer-policy": b"same-origin",
+    b"cross-origin-opener-policy": b"same-origin",
+    b"cross-origin-resource-policy": b"same-origin",
+    b"cache-control": b"no-store",
+}
+"""Added to each response that does not set them."""
+
+
+def cookie_name(request: HTTPConnection) -> str:
+    """One name for each port, since the dashboards on a host share its cookies."""
+    port = request.headers.get("host", "").rpartition(":")[2]
+    return f"ftray_session_{port if port.isascii() and port.isdigit() else ''}"
+
+
+class Guard:
+    """`own_host` is the host of the dashboard's URL. A dashboard `on_loopback` answers only to this machine's names."""
+
+    def __init__(
+        self, app: ASGIApp, routes: Sequence[BaseRoute], credentials: Credentials, on_loopback: bool, own_host: str
+    ) -> None:
+        self._app, self._routes, self._credentials = app, routes, credentials
+        self._names = {"localhost", own_host.lower(), socket.gethostname().lower()} if on_loopback else None
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                given = list(message.get("headers", ()))
+                names = {name for name, _ in given}
+                message["headers"] = given + [each for each in RESPONSE_HEADERS.items() if each[0] not in names]
+            await send(message)
+
+        request, endpoint = HTTPConnection(scope), self._endpoint(scope)
+        size_bytes_max = getattr(endpoint, "body_bytes_max", limits.BODY_BYTES_MAX)
+        try:
+            app = self._admit(request, getattr(endpoint, "access", Access.API), size_bytes_max) or self._app
+        except HTTPException as refusal:
+            app = error_reply(refusal.status_code, refusal.detail, refusal.headers)
+        if scope["type"] == "http" and any(name in request.headers for name in ("content-length", "transfer-encoding")):
+            body = LimitedBody(receive, send_with_headers, size_bytes_max)
+            await app(scope, body.receive, body.send)
+        else:
+            await app(scope, receive, send_with_headers)
+
+    def _endpoint(self, scope: Scope) -> object:
+        for route in self._routes:
+            match, found = route.matches(scope)
+            if match is Match.FULL:
+                return found.get("endpoint")
+        return None
+
+    def _admit(self, request: HTTPConnection, level: Access, size_bytes_max: int) -> Response | None:
+        """Returns a redirection to the login, or None to proceed. Raises HTTPException."""
+        scope, headers = request.scope, request.headers
+        if len(scope["raw_path"]) + len(scope["query_string"]) > limits.URL_BYTES_MAX:
+            raise HTTPException(414, f"the URL is longer than {limits.URL_BYTES_MAX} bytes")
+        if sum(len(name) + len(value) for name, value in scope["headers"]) > limits.HEADER_BYTES_MAX:
+            raise HTTPException(431, f"the headers are larger than {limits.HEADER_BYTES_MAX} bytes")
+        self._check_host(headers.get("host", ""))
+        # A link on another site may open a page, which does nothing by itself.
+        opens_page = scope.get("method") == "GET" and headers.get("sec-fetch-dest") == "document"
+        if _is_cross_origin(request) and not (opens_page and level is not Access.API):
+            raise HTTPException(403, "requests from the pages of other origins are refused")
+        if level is not Access.PUBLIC and not self._is_authenticated(request, level):
+            if scope["path"] == "/" and "text/html" in headers.get("accept", ""):
+                return RedirectResponse("login", 303)
+            problem = "the token is not this cluster's" if "authorization" in headers else "this route needs the token"
+            remedy = "send `Authorization: Bearer TOKEN` with the content of a head's token file"
+            raise HTTPException(401, f"{problem}: {remedy}", {"www-authenticate": 'Bearer realm="ftray"'})
+        length = headers.get("content-length", "")
+        if length.isdecimal() and (len(length) > 20 or int(length) > size_bytes_max):
+            raise too_large(size_bytes_max)
+        return None
+
+    def _check_host(self, host: str) -> None:
+        """Against DNS rebinding: a site whose name resolves to loopback would count as the same origin."""
+        if self._names is None or not host:
+            return
+        try:
+            name = (urlsplit(f"//{host}").hostname or "").removesuffix(".")
+        except ValueError:
+            name = ""
+        if is_name(name) and name not in self._names and not name.endswith(".localhost"):
+            raise HTTPException(403, "this dashboard listens on loopback: the Host must be localhost or an IP address")
+
+    def _is_authenticated(self, request: HTTPConnection, level: Access) -> bool:
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() == "bearer":
+            return self._credentials.is_token(token)
+        cookie = request.cookies.get(cookie_name(request), "")
+        if request.scope["type"] != "http" or not self._credentials.is_cookie(cookie, time.time()):
+            return False
+        return level is Access.PAGE or self._credentials.is_key(request.headers.get(KEY_HEADER, ""), cookie)
+
+
+def _is_cross_origin(request: HTTPConnection) -> bool:
+    """Whether a browser says that another origin made this request. Another port is another origin."""
+    headers = request.headers
+    if "sec-fetch-site" in headers:  # Unlike Host, it survives a proxy.
+        return headers["sec-fetch-site"] not in ("same-origin", "none")
+    return "origin" in headers and headers["origin"].partition("://")[2].lower() != headers.get("host", "").lower()

@@ -1,0 +1,82 @@
+"""What route modules share: JSON replies, validated input, and the marks that the guard reads.
+
+Role: shell. Invalid input raises Starlette's `HTTPException`, which the client gets as `{"error": message}`.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import Response
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Access(enum.Enum):
+    """Who may use a route. The token always suffices."""
+
+    API = enum.auto()
+    """A browser session's cookie and key. This is the default."""
+    PAGE = enum.auto()
+    """The cookie alone, for the static files that a browser loads by itself."""
+    PUBLIC = enum.auto()
+
+
+def access(level: Access) -> Callable[[F], F]:
+    """Marks an endpoint as open to more clients than the API."""
+    return _mark("access", level)
+
+
+def body_limit(size_bytes: int) -> Callable[[F], F]:
+    """Sets the largest request body of an endpoint."""
+    return _mark("body_bytes_max", size_bytes)
+
+
+def _mark(name: str, value: object) -> Callable[[F], F]:
+    def mark(endpoint: F) -> F:
+        setattr(endpoint, name, value)
+        return endpoint
+
+    return mark
+
+
+def json_reply(data: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+    try:
+        body = msgspec.json.encode(data)
+    except UnicodeEncodeError:  # Users' text may have lone surrogates.
+        body = json.dumps(msgspec.to_builtins(data)).encode()
+    return Response(body, status, headers, "application/json")
+
+
+def error_reply(status: int, message: str, headers: Mapping[str, str] | None = None) -> Response:
+    return json_reply({"error": message}, status, headers)
+
+
+async def json_body(request: Request) -> dict[str, Any]:
+    """The request's JSON object; an empty one if there is no body."""
+    try:
+        body = json.loads(await request.body() or b"{}")
+    except (ValueError, RecursionError) as error:
+        raise HTTPException(400, f"the request's body is not valid JSON: {error}") from None
+    if not isinstance(body, dict):
+        raise HTTPException(400, "the request's body must be a JSON object")
+    return body
+
+
+def int_param(request: HTTPConnection, name: str, default: int, low: int, high: int) -> int:
+    """A query parameter that is a whole number from `low` to `high`."""
+    text = request.query_params.get(name)
+    if text is None:
+        return default
+    try:
+        if low <= int(text) <= high:
+            return int(text)
+    except ValueError:
+        pass
+    raise HTTPException(400, f"{name} must be a whole number from {low} to {high}, not {text[:40]!r}")

@@ -1,0 +1,8 @@
+"""The dashboard's routes. Each module exports `routes(connection)`; `guard.py` checks requests before they run."""
+
+from __future__ import annotations
+
+ROUTE_MODULES = (
+    "health",
+    "login",
+)

@@ -1,0 +1,57 @@
+"""Exchanges the token, or the ticket of a login link, for a browser session (`credentials.py`).
+
+Role: shell.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route
+
+from ftray import __version__
+from ftray.admin.connection import ClusterConnection
+from ftray.dashboard.credentials import SESSION_LIFETIME_S, Credentials
+from ftray.dashboard.guard import cookie_name
+from ftray.dashboard.replies import Access, access, body_limit, json_body, json_reply
+
+LOGIN_BYTES_MAX = 4096
+
+
+def routes(connection: ClusterConnection) -> list[BaseRoute]:
+    credentials = Credentials(connection.address.token)
+
+    @access(Access.PUBLIC)
+    @body_limit(LOGIN_BYTES_MAX)
+    async def log_in(request: Request) -> Response:
+        body, now_s = await json_body(request), time.time()
+        if "ticket" in body:
+            if not credentials.is_ticket(str(body["ticket"]), now_s):
+                raise HTTPException(401, "this link has expired or is another cluster's: run `ftray dashboard` again")
+        elif not credentials.is_token(str(body.get("token", ""))):
+            raise HTTPException(401, "this is not the cluster's token: copy it from a head's token file")
+        cookie = credentials.cookie(now_s, os.urandom(12))
+        reply = json_reply({"key": credentials.key(cookie)})
+        secure = request.headers.get("origin", "").startswith("https:")
+        reply.set_cookie(
+            cookie_name(request), cookie, SESSION_LIFETIME_S, httponly=True, samesite="strict", secure=secure
+        )
+        return reply
+
+    async def describe(request: Request) -> Response:
+        return json_reply({"version": __version__, "node_id": (connection.address.session or {}).get("node_id")})
+
+    async def log_out(request: Request) -> Response:
+        reply = json_reply({})
+        reply.delete_cookie(cookie_name(request), httponly=True, samesite="strict")
+        return reply
+
+    return [
+        Route("/api/login", log_in, methods=["POST"]),
+        Route("/api/logout", log_out, methods=["POST"]),
+        Route("/api/session", describe),
+    ]

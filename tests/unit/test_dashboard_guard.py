@@ -1,0 +1,228 @@
+"""The dashboard's guard and server, on a real socket, with routes that only echo."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPResponse
+
+import httpx
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+from integration.harness import wait_until
+from starlette.routing import Route, WebSocketRoute
+
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.dashboard import limits
+from ftray.dashboard.app import guarded_app
+from ftray.dashboard.credentials import SESSION_LIFETIME_S, TICKET_LIFETIME_S, Credentials
+from ftray.dashboard.replies import body_limit, int_param, json_body, json_reply
+from ftray.dashboard.routes import login
+from ftray.dashboard.server import serve
+from ftray.exceptions import GcsUnavailableError
+from ftray.session import dashboard
+
+TOKEN = bytes(range(32))
+BEARER = {"authorization": f"Bearer {TOKEN.hex()}"}
+WEBSOCKET = {
+    "connection": "upgrade", "upgrade": "websocket", "sec-websocket-version": "13",
+    "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+}  # fmt: skip
+
+
+async def echo(request):
+    return json_reply({"body": await json_body(request), "n": int_param(request, "n", 1, 0, 9)})
+
+
+@body_limit(4 * limits.BODY_BYTES_MAX)
+async def upload(request):
+    return json_reply(len(await request.body()))
+
+
+def fail(request):
+    raise GcsUnavailableError("no leader") if "gcs" in request.query_params else KeyError("secret")
+
+
+async def talk(websocket):
+    await websocket.accept()
+    await websocket.close()
+
+
+@contextmanager
+def serving():
+    listener, started, scope = dashboard.listen("127.0.0.1", 0), threading.Event(), trio.CancelScope()
+    port, tokens = listener.getsockname()[1], []
+    with ClusterConnection(ClusterAddress(("unix:/nonexistent",), TOKEN)) as connection:
+        routes = [
+            *login.routes(connection), Route("/echo", echo, methods=["GET", "POST"]), Route("/fail", fail),
+            Route("/upload", upload, methods=["PUT"]), WebSocketRoute("/talk", talk),
+        ]  # fmt: skip
+
+    async def run():
+        tokens.append(trio.lowlevel.current_trio_token())
+        started.set()
+        with scope:
+            await serve(guarded_app(routes, TOKEN, on_loopback=True, own_host=""), listener)
+
+    thread = threading.Thread(target=trio.run, args=(run,))
+    thread.start()
+    started.wait()
+    try:
+        with listener, httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, verify=False) as client:
+            yield client
+            tokens[0].run_sync_soon(scope.cancel)
+            thread.join()
+    finally:
+        if thread.is_alive():
+            tokens[0].run_sync_soon(scope.cancel)
+            thread.join()
+
+
+@pytest.fixture
+def client():
+    with serving() as client:
+        yield client
+
+
+def connect(client):
+    return socket.create_connection(("127.0.0.1", client.base_url.port), timeout=20)
+
+
+def status_of(client, line, headers, body=b""):
+    """Sends a request as it is, which may be incomplete."""
+    lines = [f"{line} HTTP/1.1", f"host: 127.0.0.1:{client.base_url.port}", *map(": ".join, headers.items()), "", ""]
+    with connect(client) as sock:
+        sock.sendall("\r\n".join(lines).encode("latin-1") + body)
+        with HTTPResponse(sock) as response:
+            response.begin()
+            return response.status
+
+
+def log_in(client):
+    reply = client.post("/api/login", json={"token": TOKEN.hex()})
+    return reply, {"x-ftray-key": reply.json()["key"]}
+
+
+def test_every_path_needs_the_token(client):
+    assert client.get("/echo", headers=BEARER).json() == {"body": {}, "n": 1}
+    assert client.get("/absent", headers=BEARER).json() == {"error": "there is no route GET '/absent'"}
+    for path in ("/echo", "/absent", "/api/login", f"/echo?token={TOKEN.hex()}"):
+        refused = client.get(path)
+        assert refused.status_code == 401 and "needs the token" in refused.json()["error"]
+    for wrong in ("Bearer", f"Bearer {TOKEN.hex()[:-1]}", f"Basic {TOKEN.hex()}", "Bearer \xe9"):
+        assert status_of(client, "GET /echo", {"authorization": wrong}) == 401
+    assert status_of(client, "GET /talk", WEBSOCKET) == 401
+    assert status_of(client, "GET /talk", WEBSOCKET | BEARER) == 101
+
+
+def test_a_session_needs_its_cookie_and_its_key(client):
+    assert client.post("/api/login", json={"token": "00"}).status_code == 401
+    assert client.post("/api/login", json={"ticket": ["x"]}).status_code == 401
+    _, other_key = log_in(client)
+    reply, key = log_in(client)
+    cookie = reply.headers["set-cookie"]
+    assert "HttpOnly" in cookie and "SameSite=strict" in cookie and TOKEN.hex() not in cookie + reply.text
+    assert client.post("/echo", headers=key).status_code == 200
+    assert [client.get("/echo", headers=each).status_code for each in ({}, other_key)] == [401, 401]
+    assert status_of(client, "GET /talk", WEBSOCKET | key | {"cookie": cookie.partition(";")[0]}) == 401
+    client.post("/api/logout", headers=key)
+    assert client.get("/echo", headers=key).status_code == 401
+    assert client.post("/api/login", json={"ticket": Credentials(TOKEN).ticket(time.time())}).status_code == 200
+
+
+def test_other_origins_and_rebound_names_are_refused(client):
+    _, key = log_in(client)
+    port = client.base_url.port
+    assert client.post("/echo", headers=key | {"origin": f"http://127.0.0.1:{port}"}).status_code == 200
+    assert client.get("/echo", headers=BEARER | {"host": "localhost:9000"}).status_code == 200
+    for foreign in (
+        {"origin": f"http://127.0.0.1:{port + 1}"}, {"origin": "null"}, {"sec-fetch-site": "same-site"},
+        {"sec-fetch-site": "cross-site", "sec-fetch-dest": "document"}, {"host": f"rebound.example:{port}"},
+    ):  # fmt: skip
+        for method, path in (("GET", "/echo"), ("POST", "/echo"), ("OPTIONS", "/echo"), ("POST", "/api/login")):
+            refused = client.request(method, path, headers=key | foreign)
+            assert refused.status_code == 403
+            assert not any(name.startswith("access-control") for name in refused.headers)
+    assert status_of(client, "GET /talk", WEBSOCKET | BEARER | {"origin": "http://other.example"}) == 403
+
+
+def test_errors_are_json_and_every_response_has_the_security_headers(client):
+    for reply, status, text in (
+        (client.get("/echo"), 401, "token"),
+        (client.get("/echo?n=10", headers=BEARER), 400, "n must be a whole number from 0 to 9"),
+        (client.post("/echo", headers=BEARER, content=b"[" * 100_000), 400, "not valid JSON"),
+        (client.post("/echo", headers=BEARER, content=b"[]"), 400, "must be a JSON object"),
+        (client.get("/fail?gcs", headers=BEARER), 503, "no leader"),
+        (client.get("/fail", headers=BEARER), 500, "failed with KeyError"),
+    ):
+        assert reply.status_code == status and text in reply.json()["error"]
+        assert "default-src 'none'" in reply.headers["content-security-policy"]
+        assert (reply.headers["x-frame-options"], reply.headers["x-content-type-options"]) == ("DENY", "nosniff")
+    assert client.post("/echo", headers=BEARER, content=rb'{"a": "\ud800"}').json()["body"] == {"a": "\ud800"}
+
+
+def test_large_requests_are_refused_without_waiting_for_their_bodies(client):
+    assert status_of(client, "POST /echo", {"content-length": "10"}) == 401
+    assert status_of(client, "POST /echo", BEARER | {"content-length": str(limits.BODY_BYTES_MAX + 1)}) == 413
+    assert status_of(client, "POST /api/login", {"content-length": "5000"}) == 413
+    assert status_of(client, "GET /echo?" + "a" * limits.URL_BYTES_MAX, BEARER) == 414
+    assert status_of(client, "GET /echo", BEARER | {"x": "a" * limits.HEADER_BYTES_MAX}) == 431
+    large = bytes(3 * limits.BODY_BYTES_MAX)
+    assert client.put("/upload", headers=BEARER, content=large).json() == len(large)
+    assert client.put("/upload", content=large).status_code == 401
+    assert client.put("/upload", headers=BEARER, content=iter([large, large])).status_code == 413
+
+
+def test_a_stalled_body_and_an_unread_one_end_their_connections(monkeypatch):
+    monkeypatch.setattr(limits, "STALL_S", 0.1)
+    monkeypatch.setattr(limits, "LINGER_S", 0.0)
+    monkeypatch.setattr(limits, "CONNECTIONS_MAX", 1)
+    with serving() as client:
+        assert status_of(client, "POST /echo", BEARER | {"content-length": "10"}) == 408
+        parts = b"1\r\nx\r\n" * 200
+        wait_until(lambda: status_of(client, "POST /echo", {"transfer-encoding": "chunked"}, parts) == 401)
+        wait_until(lambda: status_of(client, "GET /echo", BEARER) == 200)
+
+
+def test_connections_are_limited_and_garbage_ends_only_its_own(monkeypatch):
+    monkeypatch.setattr(limits, "CONNECTIONS_MAX", 3)
+    with serving() as client:
+        with ExitStack() as stack:
+            first, second, _ = (stack.enter_context(connect(client)) for _ in range(3))
+            assert "3 connections" in client.get("/echo", headers=BEARER).json()["error"]
+            first.sendall(b"\xff" * 100 + b"\r\n\r\n")
+            second.sendall(b"GET / HTTP/1.1\r\nhost: x\r\nupgrade: h2c\r\nhttp2-settings: \xff\r\n\r\n")
+            for each in (first, second):
+                while each.recv(4096):
+                    pass
+        wait_until(lambda: client.get("/echo", headers=BEARER).status_code == 200)
+
+
+def test_tickets_and_cookies_expire_and_are_not_interchangeable():
+    ours, theirs = Credentials(TOKEN), Credentials(bytes(32))
+    ticket, cookie = ours.ticket(100), ours.cookie(100, b"n")
+    assert ours.is_ticket(ticket, 99 + TICKET_LIFETIME_S) and not ours.is_ticket(ticket, 100 + TICKET_LIFETIME_S)
+    assert ours.is_cookie(cookie, 99 + SESSION_LIFETIME_S) and not ours.is_cookie(cookie, 100 + SESSION_LIFETIME_S)
+    assert not (ours.is_cookie(ticket, 0) or ours.is_ticket(cookie, 0) or theirs.is_ticket(ticket, 0))
+    assert not ours.is_ticket("9" + ticket, 0)
+
+
+@given(st.text(st.characters()))
+def test_arbitrary_text_is_no_credential(text):
+    ours = Credentials(TOKEN)
+    assert not (ours.is_token(text) or ours.is_ticket(text, 0) or ours.is_cookie(text, 0) or ours.is_key(text, text))
+
+
+def test_a_taken_default_port_is_skipped_and_a_taken_explicit_one_is_an_error(monkeypatch):
+    with dashboard.listen("127.0.0.1", 0) as holder:
+        port = holder.getsockname()[1]
+        monkeypatch.setattr(dashboard, "DEFAULT_PORT", port)
+        with dashboard.listen("127.0.0.1", None) as listener:
+            assert listener.getsockname()[1] != port
+        with pytest.raises(dashboard.DashboardPortError, match=f"port {port} of 127.0.0.1 is in use"):
+            dashboard.listen("127.0.0.1", port)
+    assert dashboard.url_of("0.0.0.0", 1, "fd00::5") == "http://[fd00::5]:1"
