@@ -147,7 +147,12 @@ def init(
     AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
     runtime_env that is unsupported or cannot be packaged, FtrayError if the node cannot start.
     """
-    flags = {"log_to_driver": log_to_driver, "ignore_reinit_error": ignore_reinit_error, "local_mode": local_mode, "include_dashboard": include_dashboard}
+    flags = {
+        "log_to_driver": log_to_driver,
+        "ignore_reinit_error": ignore_reinit_error,
+        "local_mode": local_mode,
+        "include_dashboard": include_dashboard,
+    }
     check_trace(trace, local_mode)
     dashboard = dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
     if others:
@@ -176,7 +181,9 @@ def init(
         try:
             if local_mode:
                 return _start_session(address, new_node, namespace or "", runtime_env, _system_config)
-            return _begin(address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard)
+            return _begin(
+                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard
+            )
         finally:
             _starting = False
 

@@ -125,7 +125,14 @@ def command(**options: Any) -> None:
 
 def _spec(options: dict[str, Any]) -> dict[str, Any]:
     head, address, heads = options["head"], options["address"], options["heads"]
-    for name in ("address", "heads", "gcs_dir", "host", "advertise", "dashboard_host"):  # empty if a shell variable is unset
+    for name in (
+        "address",
+        "heads",
+        "gcs_dir",
+        "host",
+        "advertise",
+        "dashboard_host",
+    ):  # empty if a shell variable is unset
         if options[name] is not None and not options[name].strip():
             raise click.BadParameter("it is empty", param_hint=f"--{name.replace('_', '-')}")
     if not head and not address:

@@ -28,6 +28,27 @@ log = logging.getLogger("ftray.dashboard")
 BUSY_LINGER_S = 0.2
 
 
+class _Client:
+    """A stream that ends its Hypercorn context with its input. Otherwise a closed connection would keep its slot until
+    its idle timeout."""
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self.context = WorkerContext(None)
+
+    async def receive_some(self, size_bytes: int) -> bytes:
+        data = b""
+        try:
+            data = await self._stream.receive_some(size_bytes)
+            return data
+        finally:
+            if not data:
+                await self.context.terminated.set()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
 async def serve(app: ASGIApp, listener: socket.socket) -> None:
     """Serves until it is cancelled."""
     config = Config()
@@ -37,7 +58,7 @@ async def serve(app: ASGIApp, listener: socket.socket) -> None:
     config.h11_max_incomplete_size = config.h2_max_header_list_size = limits.URL_BYTES_MAX + limits.HEADER_BYTES_MAX
     config.h2_max_concurrent_streams = 8
     config.websocket_max_message_size = limits.BODY_BYTES_MAX
-    wrapped, context = ASGIWrapper(cast(Any, app)), WorkerContext(None)
+    wrapped = ASGIWrapper(cast(Any, app))
     slots = trio.CapacityLimiter(limits.CONNECTIONS_MAX)
 
     async def handle(stream: trio.SocketStream) -> None:
@@ -47,7 +68,8 @@ async def serve(app: ASGIApp, listener: socket.socket) -> None:
         try:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limits.STALL_S * 1000))
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            await TCPServer(wrapped, config, context, ConnectionState({}), cast(Any, stream)).run()
+            client = _Client(stream)
+            await TCPServer(wrapped, config, client.context, ConnectionState({}), cast(Any, client)).run()
         except Exception as error:  # Anyone can cause this, so it must not fill the log.
             log.debug("a connection failed: %r", error)
         finally:

@@ -95,7 +95,7 @@ class DashboardProcess:
                 self.lifeline.sendall(start + b"\n")
                 self.process = subprocess.Popen(
                     [*python_command("ftray.dashboard.main"), str(listener.fileno())],
-                    stdin=theirs,
+                    stdin=theirs.fileno(),
                     stdout=log,
                     stderr=log,
                     pass_fds=[listener.fileno()],

@@ -190,16 +190,17 @@ def test_a_stalled_body_and_an_unread_one_end_their_connections(monkeypatch):
 
 def test_connections_are_limited_and_garbage_ends_only_its_own(monkeypatch):
     monkeypatch.setattr(limits, "CONNECTIONS_MAX", 3)
+    monkeypatch.setattr(limits, "IDLE_S", 3600.0)
     with serving() as client:
         with ExitStack() as stack:
             first, second, _ = (stack.enter_context(connect(client)) for _ in range(3))
             assert "3 connections" in client.get("/echo", headers=BEARER).json()["error"]
             first.sendall(b"\xff" * 100 + b"\r\n\r\n")
             second.sendall(b"GET / HTTP/1.1\r\nhost: x\r\nupgrade: h2c\r\nhttp2-settings: \xff\r\n\r\n")
-            for each in (first, second):
-                while each.recv(4096):
-                    pass
-        wait_until(lambda: client.get("/echo", headers=BEARER).status_code == 200)
+            assert first.recv(12) == b"HTTP/1.1 400"
+            second.recv(1)
+        for _ in range(10):  # A closed connection frees its slot at once.
+            wait_until(lambda: status_of(client, "GET /echo", BEARER) == 200)
 
 
 def test_tickets_and_cookies_expire_and_are_not_interchangeable():
