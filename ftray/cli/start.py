@@ -209,7 +209,7 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
             **({"gcs_dir": directory} if directory is not None else {}),
         }
     if heads and public_host and (public_port or normal_host(public_host) in dict(map(split_address, heads))):
-        mine = _which_one(heads, public_host, public_port or port, "--advertise names")
+        mine = _which_one(heads, public_host, public_port or port, "--advertise matches")
     elif heads:
         mine = _which_one(heads, host, port, "--host and --port name")
     else:

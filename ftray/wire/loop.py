@@ -26,6 +26,7 @@ import trio
 from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.wire.threads import start
+from ftray.wire.wakeup import Wakeup
 
 BURST_MAX_S = 1.0
 STOP_TIMEOUT_S = 5.0
@@ -59,32 +60,42 @@ class Poller:
 
     def __init__(self, reactor: Reactor, after_poll: Callable[[], None] | None = None) -> None:
         self._reactor, self._after_poll = reactor, after_poll
-        self._polling = False
+        self._polling = self._bursting = False
+        self._wakeup: Wakeup
+        """Tells a burst of an earlier timer, without a pass through trio."""
         self._sleep = trio.CancelScope()
         self._thread = 0
         self._token: trio.lowlevel.TrioToken | None = None
         self._callbacks: deque[Callable[[], object]] = deque()
 
-    async def run(self) -> None:
+    async def run(self, on_started: Callable[[], None] | None = None) -> None:
         """Runs until it is cancelled or the reactor is closed. Propagates the reactor's exceptions."""
         reactor, gate, trio_fd = self._reactor, self._reactor.fileno(), scheduler_fd()
         runnable, descriptors = _RunnableTasks(), system.poll()
         descriptors.register(gate, select.POLLIN)
+        self._wakeup = Wakeup()
+        descriptors.register(self._wakeup.fileno(), select.POLLIN)
         if trio_fd is not None:
             descriptors.register(trio_fd, select.POLLIN)
         trio.lowlevel.add_instrument(runnable)
         self._thread, self._token = system.get_ident(), trio.lowlevel.current_trio_token()
         reactor.on_earlier_timer = self._on_earlier_timer
         try:
+            if on_started is not None:
+                on_started()
             self._wake()
             while not reactor.closed:
                 with trio.CancelScope(deadline=trio.current_time() + reactor.next_timer_s()) as self._sleep:
                     await trio.lowlevel.wait_readable(gate)
                 self._poll()
-                while trio_fd is not None and self._burst(descriptors, runnable.tasks):
+                self._bursting = trio_fd is not None
+                while self._bursting and self._burst(descriptors, runnable.tasks):
                     await trio.lowlevel.checkpoint()
+                self._bursting = False
         finally:
-            reactor.on_earlier_timer = self._token = None
+            with reactor.lock:  # Timers are set under the lock.
+                reactor.on_earlier_timer = self._token = None
+                self._wakeup.close()
             trio.lowlevel.remove_instrument(runnable)
 
     def _burst(self, descriptors: system.poll, runnable: set[trio.lowlevel.Task]) -> bool:
@@ -93,11 +104,14 @@ class Poller:
         if runnable or reactor.closed:
             self._poll()
             return not reactor.closed
-        gate_only = [(reactor.fileno(), select.POLLIN)]
+        gate_only, woken = [(reactor.fileno(), select.POLLIN)], (self._wakeup.fileno(), select.POLLIN)
         deadline_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
         end = system.monotonic() + min(BURST_MAX_S, deadline_s)
         while (left_s := end - system.monotonic()) > 0:
             events = descriptors.poll(min(left_s, reactor.next_timer_s()) * 1000.0)
+            if woken in events:
+                self._wakeup.clear()
+                events.remove(woken)
             self._poll()
             if runnable or (events and events != gate_only):
                 return True
@@ -130,6 +144,8 @@ class Poller:
             return
         if system.get_ident() == self._thread:
             self._sleep.cancel()
+        elif self._bursting:
+            self._wakeup.set()
         else:
             self._wake_soon()
 
@@ -183,7 +199,9 @@ class BackgroundLoop:
             self._started.put(error)
 
     async def _serve(self) -> None:
+        with self._scope:
+            await self._poller.run(self._on_started)
+
+    def _on_started(self) -> None:
         self._running = True
         self._started.put(None)
-        with self._scope:
-            await self._poller.run()
