@@ -20,13 +20,14 @@ LOCK_ARGS ?= --upgrade
 PIP_INSTALL := -m pip --disable-pip-version-check install --quiet
 RUNTIME := $(VENV)/.installed-runtime
 DEV := $(VENV)/.installed-dev
+EXTERNAL := $(VENV)/.installed-external
 LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
 FUZZ := .venv-fuzz
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-slow test-external lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -40,13 +41,16 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-slow: export PYTHONDONTWRITEBYTECODE :=
+test test-slow test-external: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow')
 
 test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m slow $(SLOW_TESTS)
+
+test-external: $(EXTERNAL) ## tests with other programs: Chromium, Ray's job client, Prometheus (PYTEST_ARGS selects)
+	$(VENV)/bin/python -m pytest tests/external $(PYTEST_ARGS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
@@ -133,6 +137,10 @@ $(RUNTIME): pyproject.toml .ci/lock/runtime.txt .ci/lock/build.txt
 
 $(DEV): pyproject.toml .ci/lock/dev.txt .ci/lock/build.txt
 	$(call install_locked,dev)
+	@touch $@ $(RUNTIME)
+
+$(EXTERNAL): pyproject.toml .ci/lock/external.txt .ci/lock/build.txt
+	$(call install_locked,external)
 	@touch $@ $(RUNTIME)
 
 # On the oldest Python, whose wheels every oldest version has.

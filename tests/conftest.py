@@ -15,6 +15,8 @@ import hypothesis_profiles
 import pytest
 import side_by_side
 
+collect_ignore = ["external"]  # `make test-external` names it.
+
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
