@@ -50,9 +50,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """A task or actor that no node has ever fitted fails after this time. One that fitted a lost node waits for a
     replacement without limit."""
     log_file_bytes_max: int = 16 << 20
-    """A worker's output file is rotated at this size."""
+    """A worker's output file, and the node's own log, are rotated at this size."""
     log_files_max: int = 4
     """Rotated output files kept for each stream."""
+    log_ended_files_max: int = 1_000
+    """How many log files of ended workers a node keeps; the oldest are deleted."""
+    log_ended_bytes_max: int = 1 << 30
+    """Limits the total size of those files, and that of the logs of a machine's dead sessions."""
+    log_sessions_max: int = 10
+    """How many dead sessions' folders a starting node keeps, for their logs."""
     log_tail_lines: int = 20
     """The last lines of a worker's stderr that are kept for the error about its death."""
     idle_workers_extra: int = 1

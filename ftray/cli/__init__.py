@@ -39,7 +39,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "stack": ("ftray.cli.stack", "Show the stack of each driver and worker."),
     "debug": ("ftray.cli.debug", "Attach to a task that waits at a breakpoint."),
     "timeline": ("ftray.cli.timeline", "Write a task timeline for Perfetto."),
-    "logs": ("ftray.cli.logs", "Show the logs of this machine's workers and nodes."),
+    "logs": ("ftray.cli.logs", "Show the logs of a cluster's nodes and workers."),
     "sim": ("ftray.cli.sim", "Simulate a cluster under faults, and check it."),
     "chaos": ("ftray.cli.chaos", "Inject faults into a real cluster, and check the programs' results."),
     "check": ("ftray.cli.check", "Check whether a recorded history is linearizable."),

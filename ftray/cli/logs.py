@@ -1,145 +1,300 @@
-"""`ftray logs`: shows the log files of this machine's nodes and workers.
+"""`ftray logs`: lists, shows and follows the log files of a cluster.
 
-Role: shell. Reads the session folder directly. If no node is alive, it uses the newest remaining session.
+Role: shell around `admin/logs.py`. Without a running cluster, it reads a session folder of this machine.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import sys
 import time
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.cli.options import json_option, session_root_option
-from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.session.folders import default_root, find_session
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, finish
+from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
+from ftray.session.folders import default_root, folders
+from ftray.session.log_folder import LogChunk, check_request, list_files
 
-FOLLOW_S = 0.2
+if TYPE_CHECKING:
+    from ftray.admin.logs import ClusterLogs, LogFile
+
+HEADS_TIMEOUT_S = 5.0
+LINE_BYTES_MAX = 1 << 20
+"""A longer line is followed in pieces."""
+
+
+@dataclass
+class _Request:
+    file: str | None
+    pid: int | None
+    actor: str | None
+    task: str | None
+    node: str | None
+    lines: int
+    follow: bool
+
+    @property
+    def selectors(self) -> int:
+        return sum(each is not None for each in (self.file, self.pid, self.actor, self.task))
 
 
 @click.command("logs")
 @click.argument("file", required=False)
 @click.option("-n", "--lines", type=click.IntRange(min=0), default=100, show_default=True, help="Lines from the end.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
-@click.option("--worker", type=int, metavar="PID", help="The files of the worker process PID.")
+@click.option("--worker", "pid", type=int, metavar="PID", help="The files of the worker process PID.")
+@click.option("--actor", metavar="ID", help="The files of this actor's worker; its name also works.")
+@click.option("--task", metavar="ID", help="The files of the worker that ran this task.")
+@click.option("--node", metavar="NODE", help="Only this node: its id or the start of it, its host, or its address.")
+@address_option
 @session_root_option
 @json_option
-def command(
-    file: str | None, lines: int, follow: bool, worker: int | None, session_root: str | None, as_json: bool
-) -> None:
-    """Show the logs of this machine's workers and nodes.
+def command(address: str | None, session_root: str | None, as_json: bool, **options: Any) -> None:
+    """Show the logs of a cluster's nodes and workers.
 
-    Without FILE, lists the log files of the newest session, running or not. raylet.log is the node's log.
-    worker-PID.out and worker-PID.err hold a worker's output. Rotated files end in .1, .2, ...
+    Without FILE, lists the log files of all nodes. raylet.log is a node's log. worker-PID.out and worker-PID.err hold a
+    worker's output. Rotated files end in .1, .2, ... If no session runs, shows the files of the newest one on this
+    machine.
 
     \b
     Examples:
       ftray logs                       # the list
-      ftray logs raylet.log -n 20
+      ftray logs raylet.log -n 20 --node 3f9a
       ftray logs --worker 4711         # both files of a worker
-      ftray logs worker-4711.err -f
+      ftray logs --actor 8c1d -f --address 10.0.0.5:6380
 
     \b
     Exit codes:
-      0  shown
+      0  shown; nodes that did not answer are named
       1  there is no such file
       2  usage error
-      3  no session was found on this machine
+      3  no session was found, or no head answers
     """
-    if follow and as_json:
+    request = _Request(**options)
+    if request.follow and as_json:
         raise click.UsageError("--follow cannot be combined with --json")
-    if follow and not file and worker is None:
-        raise click.UsageError("--follow needs a FILE, or --worker PID")
-    if file and worker is not None:
-        raise click.UsageError("give either FILE or --worker, not both")
+    if request.follow and not request.selectors:
+        raise click.UsageError("--follow needs a FILE, --worker, --actor or --task")
+    if request.selectors > 1:
+        raise click.UsageError("give either FILE or one of --worker, --actor and --task, not both")
+    readers: list[_Reader] = []
+    with contextlib.ExitStack() as stack:
 
-    def body() -> dict[str, Any]:
-        directory = _directory(session_root)
-        rows = _files(directory)
-        if not file and worker is None:
-            return {"directory": str(directory), "files": rows}
-        names = [row["file"] for row in rows]
-        of_worker = (f"worker-{worker}.out", f"worker-{worker}.err")
-        wanted = [name for name in names if (name == file if file else name in of_worker)]
-        if not wanted:
-            what = f"there is no log file {file}" if file else f"no worker with process id {worker} has a log file"
-            raise Failure(what, f"`ftray logs` lists the files in {directory}", available=names)
-        shown = [{"file": name, "lines": _tail(directory / str(name), lines)} for name in wanted]
-        return {"directory": str(directory), "logs": shown}
-
-    finish(as_json, body, lambda answer: _show(answer, follow))
-
-
-def _directory(root: str | None) -> Path:
-    where = root or default_root()
-    session = find_session(where)
-    if session is not None:
-        return Path(session["session_dir"]) / "logs"
-    left = sorted(Path(where).glob("session_*/logs"), reverse=True)
-    if not left:
-        raise Failure(f"no session was found (looked in {where})", "name its root with --session-root", NOT_FOUND)
-    return left[0]
-
-
-def _files(directory: Path) -> list[dict[str, Any]]:
-    rows = []
-    for entry in sorted(os.scandir(directory), key=lambda entry: entry.name):
-        if entry.is_file(follow_symlinks=False):
-            status = entry.stat()
-            rows.append({"file": entry.name, "size_bytes": status.st_size, "changed": status.st_mtime})
-    return rows
-
-
-def _tail(path: Path, lines: int) -> list[str]:
-    from ftray.raylet.base.logs import tail_log
-
-    return tail_log(str(path.parent), path.name, lines)
-
-
-def _show(answer: dict[str, Any], follow: bool) -> None:
-    if "files" in answer:
-        click.echo(f"{answer['directory']}:")
-        for row in answer["files"]:
-            changed = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["changed"]))
-            click.echo(f"  {row['file']:<28} {row['size_bytes']:>12} bytes   {changed}")
-        if not answer["files"]:
-            click.echo("  no files yet")
-        return
-    paths = [Path(answer["directory"]) / log["file"] for log in answer["logs"]]
-    ends = [path.stat().st_size for path in paths]
-    for log in answer["logs"]:
-        if len(paths) > 1:
-            click.secho(f"==> {log['file']} <==", bold=True)
-        for line in log["lines"]:
-            click.echo(line)
-    if follow:
-        try:
-            for path, text in _grown(paths, ends):
-                click.echo(f"{path.name}: {text}" if len(paths) > 1 else text)
-        except KeyboardInterrupt:
-            pass
-
-
-def _grown(paths: list[Path], ends: list[int]) -> Iterator[tuple[Path, str]]:
-    """Yields lines as they are appended to the files. A rotated file is read from its start."""
-    rests = [b""] * len(paths)
-    while True:
-        for number, path in enumerate(paths):
+        def body() -> dict[str, Any]:
             try:
-                size = path.stat().st_size
-                if size < ends[number]:
-                    ends[number] = 0
-                if size > ends[number]:
-                    with path.open("rb") as file:
-                        file.seek(ends[number])
-                        data = rests[number] + file.read()
-                    ends[number] = size
-                    *whole, rests[number] = data.split(b"\n")
-                    for line in whole:
-                        yield path, line.decode("utf-8", "replace")
-            except OSError:
-                continue
+                return _answer(request, address, session_root or default_root(), readers, stack)
+            except ValueError as error:
+                raise Failure(str(error), exit_code=USAGE) from None
+            except (ClusterNotFoundError, GcsUnavailableError) as error:
+                raise Failure(str(error), exit_code=NOT_FOUND) from None
+
+        finish(as_json, body, lambda answer: _show(answer, readers, request.follow))
+
+
+class _Reader:
+    """One log, and how far it has been read."""
+
+    def __init__(self, log: LogFile, read: Callable[..., LogChunk]) -> None:
+        self.log, self._read = log, read
+        self.cursor: str | None = None
+        self.error = ""
+        self._rest = b""
+
+    def lines(self, tail: int | None = None, whole_only: bool = True) -> Iterator[str]:
+        """The last `tail` lines, or else those that are new. An unterminated line may be kept for the next call."""
+        more = True
+        while more:
+            chunk = self._read(self.log, lines=tail, cursor=self.cursor)
+            self.cursor, more = chunk.cursor, chunk.more
+            if chunk.skipped:
+                _warn(f"a part of {self.log.name} was deleted before it could be shown")
+            *whole, self._rest = (self._rest + chunk.data).split(b"\n")
+            if len(self._rest) > LINE_BYTES_MAX or (self._rest and not more and not whole_only):
+                whole, self._rest = [*whole, self._rest], b""
+            yield from (line.removesuffix(b"\r").decode("utf-8", "replace") for line in whole)
+
+
+def _answer(
+    request: _Request, address: str | None, root: str, readers: list[_Reader], stack: contextlib.ExitStack
+) -> dict[str, Any]:
+    from ftray.admin.connection import ClusterConnection, locate
+    from ftray.admin.logs import ClusterLogs
+
+    if request.file is not None:
+        try:
+            check_request(request.file, None, 0, None, 1)
+        except ValueError:
+            raise Failure(f"there is no log file {request.file!r}", "`ftray logs` lists the names") from None
+    try:
+        where = locate(address, root)
+    except ClusterNotFoundError:
+        if address and os.path.isdir(os.path.join(address, "logs")):
+            return _from_folder(request, os.path.abspath(address), readers)
+        if address not in (None, "", "auto", "local"):
+            raise
+        left = [path for path in folders(root) if os.path.isdir(os.path.join(path, "logs"))]
+        if not left:
+            remedy = "name its root with --session-root, or a cluster with --address"
+            raise Failure(f"no session was found (looked in {root})", remedy, NOT_FOUND) from None
+        return _from_folder(request, left[0], readers)
+    try:
+        connection = stack.enter_context(ClusterConnection(where, HEADS_TIMEOUT_S))
+        return _from_cluster(request, ClusterLogs(connection), readers)
+    except GcsUnavailableError as error:
+        if where.session is None or request.node or request.actor or request.task:
+            raise
+        readers.clear()
+        note = f"only the logs of this machine's node are shown: {error}"
+        return {**_from_folder(request, where.session["session_dir"], readers), "note": note}
+
+
+def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) -> dict[str, Any]:
+    from ftray.admin.logs import LogNotFoundError
+
+    listing = logs.list(request.node) if not (request.actor or request.task) else None
+    directories = listing.directories if listing else {}
+    unanswered = listing.unanswered if listing else []
+    answer = {"directory": next(iter(directories.values()), ""), "directories": directories, "unanswered": unanswered}
+    if listing and not request.selectors:
+        return {**answer, "files": listing.files}
+    if listing:
+        found = _select(request, listing.files, "`ftray logs` lists the files", unanswered)
+    else:
+        found = logs.find(actor_id=request.actor, task_id=request.task)
+    shown: list[dict[str, Any]] = []
+    for log in found:
+        try:
+            shown += _tail(request, _Reader(log, logs.read), readers)
+        except FtrayError as error:
+            if isinstance(error, LogNotFoundError) or len({each.node_id for each in found}) == 1:
+                raise
+            unanswered.append({"node_id": log.node_id, "hostname": "", "error": str(error)})
+    return {**answer, "logs": shown}
+
+
+def _from_folder(request: _Request, session_dir: str, readers: list[_Reader]) -> dict[str, Any]:
+    from ftray.admin.logs import read_local
+
+    if request.node or request.actor or request.task:
+        raise Failure(
+            "--node, --actor and --task need a running cluster, and none was found",
+            "name one with --address, or select the files of an ended session with FILE or --worker",
+            NOT_FOUND,
+        )
+    directory = os.path.join(session_dir, "logs")
+    files = list_files(directory)
+    if not request.selectors:
+        return {"directory": directory, "files": files}
+    found = _select(request, files, f"`ftray logs` lists the files in {directory}", [])
+    shown = [each for log in found for each in _tail(request, _Reader(log, partial(read_local, directory)), readers)]
+    return {"directory": directory, "logs": shown}
+
+
+def _select(request: _Request, files: list[dict[str, Any]], remedy: str, unanswered: list[Any]) -> list[LogFile]:
+    """The requested files, on each node that has one of them."""
+    from ftray.admin.logs import LogFile
+
+    names = [request.file] if request.file is not None else [f"worker-{request.pid}.{x}" for x in ("err", "out")]
+    nodes = dict.fromkeys(row.get("node_id", "") for row in files if row["file"] in names)
+    if not nodes:
+        what = f"there is no log file {request.file}"
+        what = what if request.file is not None else f"no worker with process id {request.pid} has a log file"
+        what += "".join(f"; {_silent(each)}" for each in unanswered)
+        raise Failure(what, remedy, available=sorted({row["file"] for row in files}), unanswered=unanswered)
+    return [LogFile(node_id, name, optional=request.file is None) for node_id in nodes for name in names]
+
+
+def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[dict[str, Any]]:
+    """The file's entry in the answer, if it exists."""
+    from ftray.admin.logs import START
+
+    log, lines = reader.log, list(reader.lines(request.lines, whole_only=not request.follow))
+    readers.append(reader)
+    node = {"node_id": log.node_id} if log.node_id else {}
+    return [{"file": log.name, "lines": lines, **node}] if reader.cursor != START else []
+
+
+# --- showing ----------------------------------------------------------------------------------------------------------
+
+
+def _echo(text: str, **style: Any) -> None:
+    """A terminal gets control codes as text."""
+    from ftray.admin.logs import plain
+
+    text = plain(text) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
+    click.secho(text, **style) if style else click.echo(text)
+
+
+def _warn(text: str) -> None:
+    _echo(f"Warning: {text}", err=True, fg="yellow")
+
+
+def _silent(node: dict[str, str]) -> str:
+    host = f" on {node['hostname']}" if node["hostname"] else ""
+    return f"node {node['node_id'][:12]}{host} did not answer ({node['error']})"
+
+
+def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
+    if "note" in answer:
+        _warn(answer["note"])
+    for node in answer.get("unanswered", ()):
+        _warn(_silent(node))
+    if "files" in answer:
+        _show_list(answer)
+        return
+    several_nodes = len({reader.log.node_id for reader in readers}) > 1
+
+    def label(node_id: str, name: str) -> str:
+        return f"{node_id[:12]}/{name}" if several_nodes else name
+
+    for log in answer["logs"]:
+        if len(answer["logs"]) > 1:
+            _echo(f"==> {label(log.get('node_id', ''), log['file'])} <==", bold=True)
+        for line in log["lines"]:
+            _echo(line)
+    if follow:
+        with contextlib.suppress(KeyboardInterrupt):
+            _follow({x: f"{label(x.log.node_id, x.log.name)}: " if len(readers) > 1 else "" for x in readers})
+    elif not answer["logs"]:
+        _echo("The worker has printed nothing, or its files are past the retention limit.", err=True)
+
+
+def _show_list(answer: dict[str, Any]) -> None:
+    directories = answer.get("directories", {"": answer["directory"]})
+    for node_id, directory in directories.items():
+        rows = [row for row in answer["files"] if row.get("node_id", "") == node_id]
+        host = f" on {rows[0]['hostname']}" if node_id and rows else ""
+        _echo(f"node {node_id[:12]}{host}, {directory}:" if node_id else f"{directory}:")
+        for row in rows:
+            changed = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["changed"]))
+            _echo(f"  {row['file']:<28} {row['size_bytes']:>12} bytes   {changed}")
+        if not rows:
+            _echo("  no files yet")
+
+
+def _follow(prefixes: dict[_Reader, str]) -> None:
+    """Prints new lines until all logs are gone. A node that does not answer is reported once, and asked again."""
+    from ftray.admin.logs import FOLLOW_S, LogNotFoundError
+
+    while prefixes:
         time.sleep(FOLLOW_S)
+        for reader, prefix in list(prefixes.items()):
+            try:
+                for line in reader.lines():
+                    _echo(prefix + line)
+                reader.error = ""
+            except LogNotFoundError as error:
+                _warn(str(error))
+                del prefixes[reader]
+            except FtrayError as error:
+                if not reader.error:
+                    _warn(f"{error}; trying again")
+                reader.error = str(error)
+    sys.exit(FAILED)

@@ -17,10 +17,13 @@ import os
 import resource
 import sys
 import traceback
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
 from ftray.exceptions import FtrayError
+
+if TYPE_CHECKING:
+    from ftray.config import Config
 
 log = logging.getLogger("ftray.raylet")
 
@@ -80,13 +83,13 @@ def set_descriptor_limit() -> None:
             pass
 
 
-def redirect_to_log(path: str) -> None:
+def redirect_to_log(path: str, config: Config) -> None:
     """Redirects this process's output and logging to the session's log."""
-    fd = system.open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    system.dup2(fd, 1)
-    system.dup2(fd, 2)
-    system.close(fd)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(levelname)s %(message)s", force=True)
+    from ftray.raylet.base.log_files import NodeLog
+
+    handlers = [NodeLog(path, config.log_file_bytes_max, config.log_files_max)]
+    form = "%(asctime)s %(name)s %(levelname)s %(message)s"
+    logging.basicConfig(level=logging.INFO, format=form, handlers=handlers, force=True)
 
 
 def run() -> int:
@@ -110,7 +113,7 @@ def run() -> int:
     def on_ready() -> None:
         notice = {"dashboard_notice": node.dashboard.notice} if node.dashboard and node.dashboard.notice else {}
         reply({"ok": True, **node.ready(), "token": node.info.token.hex(), "warning": node.warning, **notice})
-        redirect_to_log(node.log_path)
+        redirect_to_log(node.log_path, node.reactor.config)
         if node.warning:
             log.warning("%s", node.warning)
         gc.freeze()

@@ -71,7 +71,7 @@ class Node:
             raise SpecError(str(error)) from None
         gpus = gpus_of(spec, environ)
         resources, store_bytes = resources_of(spec, gpus), store_bytes_of(spec)
-        self._storage = storage or LocalStorage(environ)
+        self._storage = storage or LocalStorage(environ, config)
         self.session_dir = self._storage.open_session(spec.session_root, token)
         self._cleanups.append(self._storage.close_session)
         try:

@@ -15,8 +15,9 @@ from typing import Any
 from ftray.gcs.client import GcsClient
 from ftray.ids import lease_base
 from ftray.raylet.admin.local_status import LocalStatus
+from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.process_queries import ProcessQueries
-from ftray.raylet.admin.queries import StateQueries, on_log_tail, on_logs, on_stop
+from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
@@ -79,7 +80,7 @@ class Raylet:
         config, node_id = reactor.config, info.node_id
         status = self.status = NodeStatus()
         clients = self.clients = Clients()
-        logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), config)
+        logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"))
         traces = self.traces = Traces(node_id)
 
         exits = self.exits = ExitRecords(reactor, node_id)
@@ -236,14 +237,16 @@ class Raylet:
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
         state = StateQueries(gcs, clients, self.peers, self.loads, leases, actors, demand, queries, reclaimer, local)
         processes = ProcessQueries(reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries)
+        logs = LogQueries(services, self.logs.directory)
         return QueryServer(
             {
                 "status": state.on_status,
                 "node": lambda query: query.reply(local.snapshot({})),
                 "resources": state.on_resources,
                 "list": state.on_list,
-                "logs": partial(on_logs, self.logs.directory),
-                "log_tail": partial(on_log_tail, self.logs.directory),
+                "logs": logs.on_list,
+                "log_read": logs.on_read,
+                "log_tail": logs.on_tail,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
                 "memory": processes.on_memory,
@@ -291,6 +294,7 @@ class Raylet:
         self.supervisor.on_reaped.subscribe(successors.on_reaped)
         self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))
         self.jobs.on_job_ended.subscribe(leases.kill_idle_of)
+        self.logs.find_job = self.jobs.find
         self.store.on_full = self.quarantine.begin
         self.quarantine.on_changed.subscribe(self._on_quarantine)
         self.setups.on_failed.subscribe(partial(demand.on_environment_failed, node_id))

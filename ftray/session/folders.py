@@ -10,6 +10,7 @@ killed ones, but leaves alone any session that may be alive.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -21,10 +22,9 @@ from typing import Any
 from ftray.exceptions import FtrayError
 from ftray.session import dir_lock, legacy
 from ftray.session.dir_lock import State
+from ftray.session.log_folder import list_files
 from ftray.wire.text import is_text
 
-SESSIONS_KEPT = 10
-"""How many dead sessions' folders are kept, for their logs."""
 SOCKET_PATH_BYTES_MAX = 107
 """The kernel's limit for the path of a unix socket."""
 _PREFIX = "session_"
@@ -188,11 +188,15 @@ def spill_elsewhere(session_dir: str, parent: str) -> None:
     dir_lock.spare(target)
 
 
-def clean_dead_sessions(root: str, kept: int = SESSIONS_KEPT) -> None:
-    """Cleans dead sessions, and removes the folders of all but the newest `kept`. The root must have been checked."""
+def clean_dead_sessions(root: str, kept: int, bytes_max: float = float("inf")) -> None:
+    """Cleans dead sessions, and removes the folders of all but the newest `kept`. Those after the first also go once
+    their logs total more than `bytes_max`. The root must have been checked."""
     dead = [path for path in folders(root) if state_of(path) is State.OVER]
     for path in dead:
         clean_session(path)
+    logs = (list_files(os.path.join(path, "logs")) for path in dead[:kept])
+    totals = itertools.accumulate(sum(row["size_bytes"] for row in rows) for rows in logs)
+    kept = min(kept, max(1, sum(total <= bytes_max for total in totals)))
     unmade = [path for path in folders(root, dir_lock.NEW) if dir_lock.is_silent(path, root)]
     for path in (*dead[kept:], *unmade):
         remove_tree(path)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
+from ftray.config import Config
 from ftray.gcs.files import OS_FILES, Files
 from ftray.session import dir_lock, folders, scratch
 
@@ -37,14 +38,15 @@ class NodeStorage(Protocol):
 class LocalStorage:
     """`NodeStorage` on this machine's file system."""
 
-    def __init__(self, environ: Mapping[str, str]) -> None:
+    def __init__(self, environ: Mapping[str, str], config: Config) -> None:
         self.files: Files = OS_FILES
-        self._environ = environ
+        self._environ, self._config = environ, config
         self._session_dir = ""
 
     def open_session(self, root: str | None, token: bytes) -> str:
         root = root or self._environ.get("FTRAY_SESSION_ROOT") or folders.default_root()
-        folders.clean_dead_sessions(folders.checked_root(root))
+        config = self._config
+        folders.clean_dead_sessions(folders.checked_root(root), config.log_sessions_max, config.log_ended_bytes_max)
         scratch.sweep()
         self._session_dir = folders.create_session(root)
         try:

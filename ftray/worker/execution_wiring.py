@@ -93,8 +93,9 @@ class Execution:
         )  # fmt: skip
         setup = JobSetup(runtime, raylet, functions, output, receiver.post, start_tracing)
         host = ActorHost(
-            runtime, state, receiver, arguments, results, replies, generators, deferred, callbacks, shutdown.force_exit
-        )
+            runtime, state, receiver, arguments, results, replies, generators, deferred, callbacks,
+            shutdown.force_exit, output,
+        )  # fmt: skip
         startup = ActorStartup(runtime, host, functions, arguments, replies, output, objects, raylet)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,

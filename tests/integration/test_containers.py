@@ -68,7 +68,7 @@ def test_a_node_of_another_container_is_left_alone_and_swept_when_it_is_dead(roo
     other.stop()
     [dead] = [path for path in map(str, root.glob("session_*")) if folders.state_of(path) is State.OVER and files(path)]
     assert dead == theirs["session_dir"]
-    folders.clean_dead_sessions(str(root))
+    folders.clean_dead_sessions(str(root), kept=10)
     assert not files(dead)
 
 

@@ -11,6 +11,7 @@ import pytest
 from wire_hosts import install_clock
 
 from ftray.config import Config
+from ftray.raylet.base.log_files import RotatedFile
 from ftray.raylet.base.logs import (
     DRIVER_BACKLOG_BYTES_MAX,
     LINE_BYTES_MAX,
@@ -19,23 +20,25 @@ from ftray.raylet.base.logs import (
     STDERR,
     LineSplitter,
     LogHub,
-    RotatedFile,
+    Source,
     WorkerLogs,
-    list_logs,
     shown,
-    tail_log,
 )
 from ftray.wire.reactor import Reactor
 
 
 def test_lines_are_whole_and_named() -> None:
     splitter = LineSplitter()
-    assert splitter.feed(b"a\nb") == [("", b"a")]
-    assert splitter.feed(b"c\n" + MARKER + b"f\nd\n\n") == [("", b"bc"), ("f", b"d"), ("f", b"")]
-    assert splitter.feed(b"no newline" + MARKER + b"g\n") == [("f", b"no newline")]
-    assert splitter.name == "g"
+    assert splitter.feed(b"a\nb") == [(Source(""), b"a")]
+    assert splitter.feed(b"c\n" + MARKER + b"f\nd\n\n") == [
+        (Source(""), b"bc"),
+        (Source("f"), b"d"),
+        (Source("f"), b""),
+    ]
+    assert splitter.feed(b"no newline" + MARKER + b"g\n") == [(Source("f"), b"no newline")]
+    assert splitter.source.name == "g"
     assert splitter.feed(b"end") == []
-    assert splitter.finish() == [("g", b"end")]
+    assert splitter.finish() == [(Source("g"), b"end")]
     assert splitter.finish() == []
 
 
@@ -68,7 +71,7 @@ def test_a_marker_split_across_reads_in_a_long_line() -> None:
     lines = splitter.feed(b"x" * (LINE_BYTES_MAX + 1) + MARKER[:half])
     assert b"".join(text for _, text in lines) == b"x" * (LINE_BYTES_MAX + 1)
     rest = splitter.feed(MARKER[half:] + b"name\nnext\n")
-    assert rest[-1] == ("name", b"next")
+    assert rest[-1] == (Source("name"), b"next")
     assert b"\x01" not in b"".join(text for _, text in rest)
 
 
@@ -124,7 +127,7 @@ def reactor() -> Iterator[Reactor]:
 
 @pytest.fixture
 def hub(reactor: Reactor, tmp_path: Path) -> LogHub:
-    return LogHub(reactor, str(tmp_path), reactor.config)
+    return LogHub(reactor, str(tmp_path))
 
 
 def test_lines_are_written_kept_and_forwarded(hub: LogHub, reactor: Reactor, tmp_path: Path) -> None:
@@ -149,7 +152,7 @@ def test_lines_are_written_kept_and_forwarded(hub: LogHub, reactor: Reactor, tmp
     os.close(pipes.err)
     hub.finish(pipes.logs)
     assert pipes.logs.tail[-1] == "last words"
-    assert [entry["file"] for entry in list_logs(str(tmp_path))] == ["worker-4242.err", "worker-4242.out"]
+    assert sorted(os.listdir(tmp_path)) == ["worker-4242.err", "worker-4242.out"]
 
 
 def test_a_line_without_an_end_is_forwarded_in_a_moment(
@@ -247,11 +250,56 @@ def test_a_driver_that_does_not_read_loses_lines_and_is_told(hub: LogHub, reacto
     hub.notify(b"jobA", ["to nobody"])
 
 
-def test_the_tail_of_a_file(tmp_path: Path) -> None:
-    (tmp_path / "a.log").write_text("1\n2\n3\n")
-    assert tail_log(str(tmp_path), "a.log", 2) == ["2", "3"]
-    assert tail_log(str(tmp_path), "a.log", 0) == []
-    assert tail_log(str(tmp_path), "a.log", 9) == ["1", "2", "3"]
-    for name in ("../a.log", "", "..", "missing"):
-        with pytest.raises(ValueError, match="log file"):
-            tail_log(str(tmp_path), name, 1)
+def run_worker(hub: LogHub, reactor: Reactor, pid: int, *writes: bytes) -> None:
+    pipes = Pipes(hub, reactor, pid)
+    for data in writes:
+        os.write(pipes.out, data)
+        reactor.poll(0)
+    os.close(pipes.out)
+    os.close(pipes.err)
+    hub.finish(pipes.logs)
+
+
+def test_the_files_of_the_oldest_ended_workers_are_deleted(hub: LogHub, reactor: Reactor, tmp_path: Path) -> None:
+    reactor.config = Config(log_ended_files_max=3, log_ended_bytes_max=100, log_file_bytes_max=10)
+    alive = Pipes(hub, reactor, 99)
+    os.write(alive.out, b"x" * 500 + b"\n")
+    run_worker(hub, reactor, 1, b"rotated\n", b"current\n")
+    run_worker(hub, reactor, 2, b"a\n")
+    run_worker(hub, reactor, 3)
+    assert sorted(os.listdir(tmp_path)) == ["worker-1.out", "worker-1.out.1", "worker-2.out", "worker-99.out"]
+    run_worker(hub, reactor, 4, b"a\n")
+    assert sorted(os.listdir(tmp_path)) == ["worker-2.out", "worker-4.out", "worker-99.out"]
+    run_worker(hub, reactor, 2, b"b\n")  # The pid is reused, so its file is the newest now.
+    run_worker(hub, reactor, 5, b"x" * 95 + b"\n")
+    assert sorted(os.listdir(tmp_path)) == ["worker-2.out", "worker-5.out", "worker-99.out"]
+    assert (tmp_path / "worker-2.out").read_text() == "a\nb\n"
+    os.close(alive.out)
+    os.close(alive.err)
+    hub.finish(alive.logs)
+
+
+@pytest.mark.parametrize("running", [True, False])
+def test_a_detached_actors_lines_wait_until_their_caller_is_known(hub: LogHub, reactor: Reactor, running: bool) -> None:
+    creator, caller, waiting = FakeLink(), FakeLink(), []
+    hub.find_job = lambda job_id, then: waiting.append(then)
+    hub.forward(b"jobA", creator)
+    pipes = Pipes(hub, reactor)
+    pipes.logs.job_id = b"jobA"
+    os.write(pipes.out, MARKER + b"A\nown\n" + MARKER + b"A\t" + b"jobB".hex().encode() + b"\none\nunterminated")
+    hub.send_last_output(b"jobB", caller, [], [pipes.logs])
+    assert caller.sent == []
+    if running:
+        hub.forward(b"jobB", caller)
+    for then in waiting:
+        then(running)
+
+    def texts(link: FakeLink) -> list[str]:
+        return [line[3] for message in link.sent for line in message.lines]
+
+    printed = ["one", "unterminated"]
+    assert (texts(creator), texts(caller)) == ((["own"], printed) if running else (["own", *printed], []))
+    assert caller.sent[-1].lines == ()
+    os.close(pipes.out)
+    os.close(pipes.err)
+    hub.finish(pipes.logs)

@@ -64,6 +64,19 @@ def test_all_output_of_an_actor_is_attributed_to_it() -> None:
     assert out.take() == "@Counter\none\n"
 
 
+def test_a_detached_actors_output_names_the_job_of_its_call() -> None:
+    out, first, second = Written(), TaskContext(b"", b""), TaskContext(b"", b"")
+    out.capture.set_actor("Counter")
+    out.capture.on_detached_call(first, b"", 1.0)
+    out.capture.on_detached_call(second, b"\0\0\0\2", 1.0)
+    assert out.take() == "@Counter\n@Counter\t00000002\n", "for subprocesses and native code"
+    variable = current_task.set(first)
+    print("in the earlier call", file=out.stream)
+    current_task.reset(variable)
+    print("outside calls", file=out.stream)
+    assert out.take() == "@Counter\nin the earlier call\n@Counter\t00000002\noutside calls\n"
+
+
 def test_markers_of_alternating_tasks_are_rate_limited() -> None:
     out = Written()
     for number in range(999):

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from ftray.config import Config
 from ftray.gcs.state.tables import JobRecord, JobState
 from ftray.raylet.base.clients import Clients, Job
 from ftray.raylet.base.logs import LogHub
@@ -33,7 +32,7 @@ class Node:
 
         unused: Any = None
         gcs: Any = SimpleNamespace(read=read)
-        self.jobs = Jobs(unused, unused, gcs, clients, unused, LogHub(unused, "", Config()), Traces(b""))
+        self.jobs = Jobs(unused, unused, gcs, clients, unused, LogHub(unused, ""), Traces(b""))
         self.jobs.on_job_ended.subscribe(self.ended.append)
 
 

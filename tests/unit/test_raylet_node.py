@@ -380,7 +380,7 @@ def test_worker_output_reaches_the_driver_and_the_files(node: NodeProcess, conne
     assert "raylet.log" in names
     assert tool.ask("log_tail", file=f"worker-{grant.pid}.out", lines=1)["lines"] == ["two"]
     assert tool.ask("log_tail", file=f"worker-{other.pid}.out", lines=1)["lines"] == ["unheard"]
-    tool.send(tool.link, m.ToolQuery(2, "log_tail", {"file": "../node.json", "lines": 1}))
+    tool.send(tool.link, m.ToolQuery(2, "log_read", {"file": "../node.json", "lines": 1}))
     assert "log file" in tool.take(m.ToolReply)[0].error
 
 
@@ -481,7 +481,7 @@ def test_a_killed_node_takes_its_processes_with_it(node: NodeProcess, connect: C
         wait_gone(pid)
     assert session.find_session(node.root) is None
     node.process.wait(20)
-    session.clean_dead_sessions(node.root)
+    session.clean_dead_sessions(node.root, kept=10)
     assert [entry.name for entry in Path(node.ready["session_dir"]).iterdir()] == ["logs"]
 
 

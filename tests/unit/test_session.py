@@ -187,9 +187,9 @@ def test_dead_sessions_are_swept_and_the_newest_kept(root: Path) -> None:
     starting = session.create_session(str(root))  # no node.json yet, but its process lives
     for minute in range(14):
         dead_session(root, f"session_20200101-00{minute:02}00_{DEAD_PID}", announced=minute % 2 == 0)
-    session.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root), kept=10)
     dead = sorted(path for path in root.iterdir() if path.name.startswith("session_2020"))
-    assert len(dead) == session.SESSIONS_KEPT
+    assert len(dead) == 10
     assert dead[0].name.startswith("session_20200101-0004")
     assert all([entry.name for entry in path.iterdir()] == ["logs"] for path in dead)
     assert os.path.exists(os.path.join(alive, "node.json"))
@@ -201,7 +201,7 @@ def test_folders_whose_maker_was_killed_are_swept(root: Path) -> None:
     for path in (old, new):
         path.mkdir()
     os.utime(old, (0, 0))
-    session.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root), kept=10)
     assert not old.exists() and new.exists()
 
 
@@ -213,9 +213,9 @@ def test_spilled_objects_are_swept_by_whoever_sees_them(root: Path) -> None:
     session.spill_elsewhere(str(path), str(disk))
     [spilled] = disk.iterdir()
     disk.rename(root / "away")
-    session.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root), kept=10)
     (root / "away").rename(disk)
-    session.clean_dead_sessions(str(root))
+    session.clean_dead_sessions(str(root), kept=10)
     assert not spilled.exists()
 
 
@@ -235,3 +235,12 @@ def test_what_a_link_leads_to_is_not_removed(root: Path) -> None:
     (path / "environments").symlink_to(root / "others")
     session.clean_session(str(path))
     assert not os.path.lexists(path / "environments") and (root / "others" / "file").exists()
+
+
+@pytest.mark.parametrize(("bytes_max", "left"), [(300, 3), (250, 2), (1, 1)])
+def test_old_sessions_go_once_their_logs_are_too_large(root: Path, bytes_max: int, left: int) -> None:
+    names = [f"session_20260101-00000{number}_{DEAD_PID}" for number in range(3)]
+    for name in names:
+        (dead_session(root, name) / "logs" / "raylet.log").write_bytes(bytes(100))
+    session.clean_dead_sessions(str(root), 10, bytes_max)
+    assert sorted(os.listdir(root)) == names[-left:]

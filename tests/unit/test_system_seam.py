@@ -40,7 +40,7 @@ NOT_SIMULATED = {
         "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
     ),
     "debugging tools": (
-        "api/trace_files.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
+        "api/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
         "worker/diagnostics/stacks.py",
     ),
 }  # fmt: skip
@@ -50,7 +50,6 @@ ALLOWED = {
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
-    "raylet/base/logs.py": {"open", "os.scandir"},  # `ftray logs`
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
     "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import

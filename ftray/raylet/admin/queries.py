@@ -1,4 +1,4 @@
-"""CLI queries about the cluster's state: status, resources, lists of records, and this node's logs.
+"""CLI queries about the cluster's state: status, resources, and lists of records.
 
 Role: shell. Cluster data comes from the GCS (`gcs_tables.py`); without the GCS, a node still reports its own state.
 """
@@ -18,7 +18,6 @@ from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Clients
-from ftray.raylet.base.logs import list_logs, tail_log
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peers import PeerNodes
@@ -30,7 +29,6 @@ REPLY_MS = 200.0
 """How long workers may take to report their running task."""
 STATUS_EXIT_MS, RESOURCES_EXIT_MS = 100.0, 1_000.0
 """How long to wait for exiting workers: for a status query, and for a driver's resource query."""
-TAIL_LINES = 100
 _LISTED = {"actors": Table.ACTORS, "jobs": Table.JOBS}
 _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
 
@@ -106,17 +104,6 @@ class StateQueries:
             query.reply({"rows": rows, **source})
 
         read_tables(self._gcs, (table, Table.NODES), on_tables)
-
-
-def on_logs(directory: str, query: Query) -> None:
-    query.reply({"directory": directory, "files": list_logs(directory)})
-
-
-def on_log_tail(directory: str, query: Query) -> None:
-    name, lines = query.arguments.get("file"), query.arguments.get("lines", TAIL_LINES)
-    if not isinstance(name, str) or not isinstance(lines, int):
-        raise ValueError("log_tail needs a file name and an integer number of lines")
-    query.reply({"file": name, "lines": tail_log(directory, name, lines)})
 
 
 def on_stop(stop: Callable[[str], None], query: Query) -> None:

@@ -4,7 +4,8 @@ Role: shell around `LineSplitter`, which is pure. The node reads at most `READ_B
 a worker that prints megabytes blocks in `write` instead of starving others.
 
 A worker marks its current task in the stream with `\\x01ftray-task:NAME\\n`. The marker is removed and labels the
-following lines. The last stderr lines are kept for the error about the worker's death.
+following lines. A detached actor appends a tab and the job of its caller, whose driver then gets the lines instead of
+the creator's, for as long as it runs. The last stderr lines are kept for the error about the worker's death.
 
 An unterminated line, such as a progress bar, is forwarded after a short delay, then periodically as it changes. The
 driver gets the text that a terminal would show: the part after the last carriage return, without cursor movements. The
@@ -24,11 +25,14 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from ftray import system
-from ftray.config import Config
 from ftray.raylet.base.clients import ClientLink
 from ftray.raylet.base.events import Debounced
+from ftray.raylet.base.log_files import EndedLogs, RotatedFile
 from ftray.wire.messages import LogLines
 from ftray.wire.reactor import Reactor, Timer
 
@@ -36,6 +40,7 @@ READ_BYTES = 65536
 LINE_BYTES_MAX = 65536
 DRIVER_BACKLOG_BYTES_MAX = 4 << 20
 """Lines are dropped while more than this waits for the driver."""
+LINE_OVERHEAD_BYTES = 200
 DROPPED_REPORT_MS = 100
 MARKER = b"\x01ftray-task:"
 MARKER_BYTES_MAX = 4096
@@ -48,6 +53,15 @@ _CURSOR = re.compile(rb"\x1b(?:\[[0-9;?]*[A-HJKSTfhlsu]|\][^\x07\x1b]*(?:\x07|\x
 
 Line = tuple[int, str, int, str]
 """As in `LogLines`: stream, name, pid, text."""
+_JOB = re.compile(rb"[0-9a-f]{8}")
+
+
+class Source(NamedTuple):
+    """What a marker says about the following lines."""
+
+    name: str = ""
+    caller: bytes = b""
+    """The job that called a detached actor, unless it is the actor's own."""
 
 
 def shown(line: bytes) -> str:
@@ -76,19 +90,19 @@ def _overtyped(text: str) -> str:
 class LineSplitter:
     """Splits a byte stream into lines and removes markers. Pure."""
 
-    __slots__ = ("_rest", "name")
+    __slots__ = ("_rest", "source")
 
     def __init__(self) -> None:
         self._rest = b""
-        self.name = ""
-        """The name in the last marker."""
+        self.source = Source()
+        """From the last marker."""
 
-    def feed(self, data: bytes) -> list[tuple[str, bytes]]:
-        """The lines that `data` completes, without newlines, each with its marker's name."""
+    def feed(self, data: bytes) -> list[tuple[Source, bytes]]:
+        """The lines that `data` completes, without newlines, each with its source."""
         if self._rest:
             data = self._rest + data
         *whole, self._rest = data.split(b"\n")
-        lines: list[tuple[str, bytes]] = []
+        lines: list[tuple[Source, bytes]] = []
         for line in whole:
             self._add(line, lines)
         if len(self._rest) > LINE_BYTES_MAX:
@@ -104,66 +118,23 @@ class LineSplitter:
         """The unterminated line so far, without any marker."""
         return self._rest.partition(b"\x01")[0]
 
-    def finish(self) -> list[tuple[str, bytes]]:
+    def finish(self) -> list[tuple[Source, bytes]]:
         """The remainder of a stream that ends without a newline."""
-        lines: list[tuple[str, bytes]] = []
+        lines: list[tuple[Source, bytes]] = []
         if self._rest:
             self._add(self._rest, lines)
             self._rest = b""
         return lines
 
-    def _add(self, line: bytes, lines: list[tuple[str, bytes]]) -> None:
+    def _add(self, line: bytes, lines: list[tuple[Source, bytes]]) -> None:
         before, marker, name = line.partition(MARKER)
         if before or not marker:
             for start in range(0, len(before) or 1, LINE_BYTES_MAX):
-                lines.append((self.name, before[start : start + LINE_BYTES_MAX]))
+                lines.append((self.source, before[start : start + LINE_BYTES_MAX]))
         if marker:
-            self.name = name.decode("utf-8", "replace")
-
-
-class RotatedFile:
-    """An append-only file that is rotated (`.1`, `.2`, ...) when too large. Opened on the first write."""
-
-    __slots__ = ("_bytes", "_bytes_max", "_fd", "_files_max", "failed", "path")
-
-    def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
-        self.path, self._bytes_max, self._files_max = path, bytes_max, files_max
-        self._fd = -1
-        self._bytes = 0
-        self.failed = 0
-        """Writes that failed (disk full)."""
-
-    def write(self, data: bytes) -> None:
-        """Appends; never raises."""
-        try:
-            if self._fd < 0:
-                self._open()
-            elif self._bytes + len(data) > self._bytes_max:
-                self._rotate()
-            self._bytes += system.write(self._fd, data)
-        except OSError:
-            self.failed += 1
-
-    def _open(self) -> None:
-        self._fd = system.open_fd(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        self._bytes = system.file_size(self._fd)
-
-    def _rotate(self) -> None:
-        self.close()
-        for number in range(self._files_max - 1, 0, -1):
-            older = f"{self.path}.{number - 1}" if number > 1 else self.path
-            try:
-                system.replace(older, f"{self.path}.{number}")
-            except FileNotFoundError:
-                pass
-        if self._files_max <= 1:
-            system.unlink(self.path)
-        self._open()
-
-    def close(self) -> None:
-        if self._fd >= 0:
-            system.close(self._fd)
-            self._fd = -1
+            name, _, job = name.partition(b"\t")
+            caller = bytes.fromhex(job.decode()) if _JOB.fullmatch(job) else b""
+            self.source = Source(name.decode("utf-8", "replace"), caller)
 
 
 class Stream:
@@ -203,11 +174,24 @@ class _Outlet:
         self.dropped = 0
 
 
+@dataclass(slots=True)
+class _Held:
+    """Lines for a calling job that is being looked up, each with the job that created the actor."""
+
+    lines: list[tuple[bytes, Line]]
+    chars: int = 0
+    dropped: int = 0
+
+
 class LogHub:
     """All pipes of a node. Everything runs under the reactor's lock."""
 
-    def __init__(self, reactor: Reactor, directory: str, config: Config) -> None:
-        self.directory, self._reactor, self._config = directory, reactor, config
+    def __init__(self, reactor: Reactor, directory: str) -> None:
+        self.directory, self._reactor = directory, reactor
+        self.find_job: Callable[[bytes, Callable[[bool], None]], None] = lambda job_id, then: then(False)
+        """Calls back, in order, with whether a job is running, after `forward` if its driver takes output."""
+        self._held: dict[bytes, _Held] = {}
+        self._ended = EndedLogs()
         self._outlets: dict[bytes, _Outlet] = {}
         self.warning: list[str] = []
         """A lasting problem of the node, for drivers that connect later."""
@@ -254,33 +238,58 @@ class LogHub:
             if outlet.dropped:  # even if no more lines follow
                 self._report_dropped.schedule(DROPPED_REPORT_MS)
 
-    def send_last_output(self, job_id: bytes, workers: Iterable[WorkerLogs]) -> bool:
-        """Flushes workers' output, including unterminated lines, to an exiting driver, then sends an empty message.
-        Returns False and sends nothing if the job's output is not forwarded."""
-        outlet = self._outlets.get(job_id)
-        if outlet is None:
-            return False
-        for logs in workers:
-            if logs.job_id == job_id:
-                for stream in logs.streams:
-                    self._read_all(logs, stream)
+    def send_last_output(
+        self, job_id: bytes, link: ClientLink, workers: Iterable[WorkerLogs], detached: Iterable[WorkerLogs] = ()
+    ) -> None:
+        """Sends an exiting driver what its workers and these detached actors have printed for it, including
+        unterminated lines, and then an empty message."""
+        for logs in (*(each for each in workers if each.job_id == job_id), *detached):
+            for stream in logs.streams:
+                self._read_all(logs, stream)
+                if (stream.splitter.source.caller or logs.job_id) == job_id:
                     self._lines(logs, stream, stream.splitter.finish())
-        self._flush()
-        outlet.link.send(LogLines((), 0))
-        return True
+
+        def finish(running: bool = True) -> None:
+            self._flush()
+            link.send(LogLines((), 0))
+
+        if job_id in self._held:
+            self.find_job(job_id, finish)  # after the call that releases the lines
+        else:
+            finish()
+
+    def _route(self, logs: WorkerLogs, caller: bytes, line: Line) -> None:
+        if not caller or caller in self._outlets:
+            self._put(caller or logs.job_id, line)
+        elif (held := self._held.get(caller)) is None:
+            self._held[caller] = _Held([(logs.job_id, line)])
+            self.find_job(caller, partial(self._release, caller))
+        elif held.chars > DRIVER_BACKLOG_BYTES_MAX:
+            held.dropped += 1
+        else:
+            held.lines.append((logs.job_id, line))
+            held.chars += len(line[3]) + LINE_OVERHEAD_BYTES
+
+    def _release(self, caller: bytes, running: bool) -> None:
+        held = self._held.pop(caller)
+        for creator, line in held.lines:
+            self._put(caller if running else creator, line)
+        if caller in self._outlets:
+            self._outlets[caller].dropped += held.dropped
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
     def add(self, pid: int, out_fd: int, err_fd: int) -> WorkerLogs:
         """Takes over the read ends of a new worker's pipes."""
-        config = self._config
-        streams = []
-        for number, fd, suffix in ((STDOUT, out_fd, "out"), (STDERR, err_fd, "err")):
-            system.set_blocking(fd, False)
-            path = os.path.join(self.directory, f"worker-{pid}.{suffix}")
-            streams.append(Stream(number, fd, RotatedFile(path, config.log_file_bytes_max, config.log_files_max)))
-        logs = WorkerLogs(pid, (streams[0], streams[1]), config.log_tail_lines)
+        config = self._reactor.config
+        paths = [os.path.join(self.directory, f"worker-{pid}.{suffix}") for suffix in ("out", "err")]
+        out, err = self._ended.take(pid) or [
+            RotatedFile(path, config.log_file_bytes_max, config.log_files_max) for path in paths
+        ]
+        streams = Stream(STDOUT, out_fd, out), Stream(STDERR, err_fd, err)
+        logs = WorkerLogs(pid, streams, config.log_tail_lines)
         for stream in streams:
+            system.set_blocking(stream.fd, False)
             self._reactor.watch(stream.fd, self._reader(logs, stream))
         return logs
 
@@ -312,25 +321,24 @@ class LogHub:
             if text == stream.opened or not text.strip():
                 return
             stream.opened = text
-            self._put(logs.job_id, (-stream.number, stream.splitter.name, logs.pid, text))
+            name, caller = stream.splitter.source
+            self._route(logs, caller, (-stream.number, name, logs.pid, text))
             self._forward_open_line(logs, stream, OPEN_AGAIN_MS)
 
         stream.timer = self._reactor.call_later(delay_ms, forward)
 
-    def _lines(self, logs: WorkerLogs, stream: Stream, lines: list[tuple[str, bytes]]) -> None:
+    def _lines(self, logs: WorkerLogs, stream: Stream, lines: list[tuple[Source, bytes]]) -> None:
         if not lines:
             return
         stream.opened = ""
         stream.file.write(b"\n".join([line for _, line in lines]) + b"\n")
         forwarded = logs.job_id in self._outlets
-        if not forwarded and stream.number != STDERR:
-            return
-        for name, line in lines:
-            text = shown(line)
-            if stream.number == STDERR:
-                logs.tail.append(text)
-            if forwarded:
-                self._put(logs.job_id, (stream.number, name, logs.pid, text))
+        for (name, caller), line in lines:
+            if forwarded or caller or stream.number == STDERR:
+                text = shown(line)
+                if stream.number == STDERR:
+                    logs.tail.append(text)
+                self._route(logs, caller, (stream.number, name, logs.pid, text))
 
     def _end(self, stream: Stream) -> None:
         if stream.timer is not None:
@@ -348,47 +356,11 @@ class LogHub:
                 break
 
     def finish(self, logs: WorkerLogs) -> None:
-        """Reads and closes a reaped process's pipes, up to their capacity."""
+        """Reads and closes a reaped process's pipes, up to their capacity. Deletes the oldest workers' files."""
         for stream in logs.streams:
             self._read_all(logs, stream)
             if stream.fd >= 0:
                 self._lines(logs, stream, stream.splitter.finish())
                 self._end(stream)
-
-
-# --- for the command line -------------------------------------------------------------------------------------------
-
-
-def list_logs(directory: str) -> list[dict[str, object]]:
-    """Log files with their sizes and modification times, sorted by name."""
-    rows: list[dict[str, object]] = []
-    try:
-        entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
-    except OSError:
-        return rows
-    for entry in entries:
-        try:
-            status = entry.stat(follow_symlinks=False)
-        except OSError:
-            continue
-        if entry.is_file(follow_symlinks=False):
-            rows.append({"file": entry.name, "size_bytes": status.st_size, "changed": status.st_mtime})
-    return rows
-
-
-TAIL_BYTES_MAX = 4 << 20
-
-
-def tail_log(directory: str, name: str, lines: int) -> list[str]:
-    """The last lines of a log file (of at most `TAIL_BYTES_MAX`). Raises ValueError if there is no such file."""
-    if os.path.basename(name) != name or name in ("", ".", ".."):
-        raise ValueError(f"{name!r} is not the name of a log file: ask for the list of them")
-    try:
-        with open(os.path.join(directory, name), "rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            file.seek(max(0, size - TAIL_BYTES_MAX))
-            data = file.read()
-    except OSError as error:
-        raise ValueError(f"cannot read the log file {name!r}: {error.strerror}") from None
-    found = data.decode("utf-8", "replace").splitlines()
-    return found[-lines:] if lines > 0 else []
+        config, files = self._reactor.config, [stream.file for stream in logs.streams]
+        self._ended.add(logs.pid, files, config.log_ended_files_max, config.log_ended_bytes_max)

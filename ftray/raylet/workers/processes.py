@@ -24,7 +24,7 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_server import End, Fork, Forked, ForkFailed, Kill, Report
-from ftray.wire.messages import LogLines, PrepareExit
+from ftray.wire.messages import PrepareExit
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -60,7 +60,7 @@ class Process:
         if self.logs is None:
             return ""
         out, err = self.logs.streams
-        return err.splitter.name or out.splitter.name
+        return err.splitter.source.name or out.splitter.source.name
 
 
 class Processes:
@@ -132,9 +132,9 @@ class Processes:
 
     def send_last_output(self, driver: Client) -> None:
         """Sends an exiting driver its workers' output so far, then an empty message."""
-        workers = [process.logs for process in self.by_id.values() if process.logs is not None]
-        if not self._logs.send_last_output(driver.job_id, workers):
-            driver.link.send(LogLines((), 0))
+        workers = {worker_id: each.logs for worker_id, each in self.by_id.items() if each.logs is not None}
+        detached = [logs for worker_id, logs in workers.items() if self.actor_owner(worker_id) == b""]
+        self._logs.send_last_output(driver.job_id, driver.link, workers.values(), detached)
 
     def close(self) -> None:
         """Ends the fork server and all workers, and reads their last output. Call it without the lock."""

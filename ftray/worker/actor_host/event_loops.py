@@ -125,6 +125,8 @@ class Lane:
         context = TaskContext(b"", message.task_id, message.attempt, mode.name(message.method), message.actor_id)
         if message.name:
             context.rename(message.name)
+        if host.detached:
+            host.on_detached_call(link, context, started)
         current_task.set(context)
         held = False
         try:

@@ -17,11 +17,13 @@ from ftray.wire.reactor import Link
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.generators import GeneratorRunner
+from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.coroutines import in_thread
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
@@ -37,7 +39,7 @@ class ActorHost:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, arguments: ArgumentLoader,
         results: ResultWriter, replies: ReplySender, generators: GeneratorRunner, deferred: DeferredCalls,
-        callbacks: Callbacks, force_exit: Callable[[], None],
+        callbacks: Callbacks, force_exit: Callable[[], None], output: OutputCapture,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._receiver = receiver
@@ -52,6 +54,13 @@ class ActorHost:
         self.reply_cancelled = replies.send_cancelled
         self.flush, self.schedule_flush = receiver.flush, receiver.schedule_flush
         self.force_exit = force_exit
+        self.detached = False
+        self._output = output
+
+    def on_detached_call(self, link: Link, context: TaskContext, now_s: float) -> None:
+        """Attributes the output of a detached actor's call to its caller's job."""
+        job_id = link.peer.job_id
+        self._output.on_detached_call(context, b"" if job_id == self._runtime.job_id else job_id, now_s)
 
     def set_reader_thread(self) -> None:
         """The calling thread reads the task channels from now on."""

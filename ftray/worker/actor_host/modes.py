@@ -110,6 +110,8 @@ class BaseMode(ActorMethods):
             if _borrowed is None:
                 return
         started = system.perf_counter()
+        if host.detached:
+            host.on_detached_call(link, context, started)
         variable = current_task.set(context)
         held = False
         try:

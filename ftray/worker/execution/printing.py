@@ -9,6 +9,9 @@ writes the marker when it prints. Native code and subprocesses cannot, so one is
 starts. These are limited to bursts of `MARKS_MAX` and one per `MARK_EVERY_S` on average, since each costs as much as a
 small task.
 
+A detached actor's marker also names the job of the caller, so that its driver gets the output. Output from outside a
+call counts as the latest caller's.
+
 Rejected: unbuffered writes (`print` calls `write` for each argument and the newline: a system call each).
 """
 
@@ -21,7 +24,7 @@ from typing import Any
 
 from ftray import system
 from ftray.wire.text import visible
-from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.context import TaskContext, current_task
 
 MARKER = "\x01ftray-task:"
 """Prefix of a line that names the source of the following output. The raylet strips it."""
@@ -39,6 +42,10 @@ class OutputCapture:
         """The name of the actor hosted here."""
         self.task = ""
         """The name of the task that the main thread started last."""
+        self.caller = b""
+        """The job of a detached actor's latest caller; empty for the actor's own job."""
+        self.shared: Any = None
+        """A lock, once another job has called: threads must not write between a marker and its text."""
         self.asleep = True
         self._wakeup: Any = None
         self._marks_left: float = MARKS_MAX
@@ -49,11 +56,28 @@ class OutputCapture:
     def on_task_started(self, task: str, now_s: float) -> None:
         """A different task starts in the main thread."""
         self.task = task
+        self._mark_if_affordable(task, now_s)
+
+    def on_detached_call(self, context: TaskContext, caller: bytes, now_s: float) -> None:
+        """A detached actor starts a call of the job `caller`, which is empty for its own job."""
+        context.caller = caller
+        if caller != self.caller:
+            self.caller = caller
+            if self.shared is None:
+                self._new_lock()
+                system.register_at_fork(after_in_child=self._new_lock)
+            with self.shared:
+                self._mark_if_affordable(self.actor, now_s)
+
+    def _new_lock(self) -> None:
+        self.shared = system.RLock()
+
+    def _mark_if_affordable(self, name: str, now_s: float) -> None:
         self._marks_left = min(MARKS_MAX, self._marks_left + (now_s - self._marked_s) / MARK_EVERY_S)
         self._marked_s = now_s
         if self._marks_left >= 1:
             self._marks_left -= 1
-            self._mark(task)
+            self._mark(name)
 
     def set_actor(self, actor: str) -> None:
         """Attributes all further output to this actor."""
@@ -63,7 +87,7 @@ class OutputCapture:
     def _mark(self, name: str) -> None:
         for stream in self.streams:
             try:
-                stream.mark(name)
+                stream.mark(name, self.caller)
             except (OSError, RuntimeError, ValueError):
                 pass  # closed by user code, or in the middle of a write
 
@@ -107,6 +131,7 @@ class TaskStream(io.TextIOWrapper):
     """stdout or stderr. Writes a marker whenever the source of the output changes."""
 
     _name = ""
+    _caller = b""
     partial = False
     """The buffer holds a partial line."""
     capture: OutputCapture
@@ -117,9 +142,15 @@ class TaskStream(io.TextIOWrapper):
         if not name:
             context = current_task.get()
             name = context.function_name if context is not None else capture.task
-        if name != self._name:
-            self.mark(name)
-        written = super().write(text)
+        if capture.shared is not None:
+            context = current_task.get()
+            with capture.shared:
+                self.mark(name, getattr(context, "caller", capture.caller))
+                written = super().write(text)
+        else:
+            if name != self._name:
+                self.mark(name)
+            written = super().write(text)
         if text.endswith("\n"):
             self.partial = False
         else:
@@ -128,11 +159,12 @@ class TaskStream(io.TextIOWrapper):
                 capture.wake()
         return written
 
-    def mark(self, name: str) -> None:
-        """Attributes the following output to `name`."""
-        if name != self._name:
-            self._name = name
-            super().write(f"{MARKER}{visible(name, NAME_CHARS_MAX)}\n")
+    def mark(self, name: str, caller: bytes = b"") -> None:
+        """Attributes the following output to `name`, and to the job `caller` if given."""
+        if name != self._name or caller != self._caller:
+            self._name, self._caller = name, caller
+            job = f"\t{caller.hex()}" if caller else ""
+            super().write(f"{MARKER}{visible(name, NAME_CHARS_MAX)}{job}\n")
 
 
 def wrap_streams() -> OutputCapture:

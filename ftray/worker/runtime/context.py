@@ -15,8 +15,12 @@ class TaskContext:
     """The task running in the current thread or coroutine: the parent of the tasks it submits."""
 
     __slots__ = (
-        "_prefix", "actor_id", "attempt", "cancelled", "counter", "function_name", "own_name", "place", "task_id",
+        "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
+        "task_id",
     )  # fmt: skip
+
+    caller: bytes
+    """Set only in a detached actor's calls: the calling job, or empty for the actor's own."""
 
     def __init__(self, prefix: bytes, task_id: bytes, attempt: int = 0, name: str = "", actor_id: bytes = b"") -> None:
         self._prefix = prefix

@@ -1,0 +1,215 @@
+"""Lists, finds and reads the log files of a cluster's nodes.
+
+Role: shell; blocking and thread-safe. Each raylet serves its own folder (`raylet/admin/log_queries.py`). The folder of
+the connection's local node is read directly, so that its logs are available while it hangs.
+"""
+
+from __future__ import annotations
+
+import base64
+import builtins
+import os
+import re
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from glob import escape
+from typing import Any, NamedTuple
+
+from ftray.admin.connection import ClusterConnection
+from ftray.exceptions import FtrayError
+from ftray.gcs.state.tables import NodeRecord, NodeState, Table
+from ftray.session.log_folder import CHUNK_BYTES, check_request, list_files, read_chunk
+from ftray.session.log_folder import LogChunk as LogChunk
+
+TIMEOUT_S = 3.0
+READ_TIMEOUT_S = 10.0
+FOLLOW_S = 0.2
+GLOB_CHARS_MAX = 255
+START = "0-0-0"
+"""The cursor before a log's first file."""
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+class LogNotFoundError(FtrayError, LookupError):
+    """There is no such log, or its node is dead."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogFile:
+    node_id: str
+    name: str
+    optional: bool = False
+    """A worker's file exists only once it has printed. Until then it reads as empty, with the cursor `START`."""
+
+
+class LogListing(NamedTuple):
+    files: list[dict[str, Any]]
+    """With `node_id`, `hostname`, `file`, `size_bytes` and `changed`; the local node's come first."""
+    unanswered: list[dict[str, str]]
+    """With `node_id`, `hostname` and `error`."""
+    directories: dict[str, str]
+    """The folder of each node that answered."""
+
+
+def plain(text: str) -> str:
+    """Escapes what would control a terminal; newlines and tabs stay."""
+    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
+
+
+def worker_files(node_id: str, pid: int, suffix: str | None = None) -> list[LogFile]:
+    return [LogFile(node_id, f"worker-{pid}.{each}", True) for each in ("out", "err") if suffix in (None, each)]
+
+
+def read_local(directory: str, log: LogFile, **request: Any) -> LogChunk:
+    """`ClusterLogs.read` for a folder on this machine."""
+    try:
+        return _found(log, read_chunk(directory, log.name, **request), request.get("cursor"))
+    except FileNotFoundError:
+        return _found(log, None, request.get("cursor"))
+
+
+def _found(log: LogFile, chunk: LogChunk | None, cursor: str | None) -> LogChunk:
+    if chunk is not None:
+        return chunk._replace(skipped=chunk.skipped and cursor != START)
+    if log.optional:
+        return LogChunk(b"", 0, cursor or START, False)
+    raise LogNotFoundError(f"there is no log file {log.name}" + (f" on node {log.node_id[:12]}" if log.node_id else ""))
+
+
+class ClusterLogs:
+    """A `node` is an id, the start of one, a host name, or an address with or without its port.
+
+    The methods raise ValueError for invalid arguments, LogNotFoundError, and the errors of `ClusterConnection`.
+    """
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
+        self._connection, self._timeout_s = connection, timeout_s
+        session = connection.address.session or {}
+        self._local_id: str = session.get("node_id", "")
+        self._local_folder = os.path.join(session.get("session_dir", ""), "logs")
+        self._live: dict[str, NodeRecord] = {}
+        """From the last look at the GCS, so that following a log needs no head."""
+
+    def list(self, node: str | None = None, glob: str = "*") -> LogListing:
+        """The files whose names match the shell pattern, on the matching or all live nodes."""
+        if not isinstance(glob, str) or len(glob) > GLOB_CHARS_MAX:
+            raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
+        nodes = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
+        remote = [each for each in nodes if each.node_id.hex() != self._local_id]
+        queries = [(each.endpoint, "logs", {"glob": glob}) for each in remote]
+        replies = dict(zip((each.node_id for each in remote), self._connection.query(queries, self._timeout_s)))
+        listing = LogListing([], [], {})
+        for record in nodes:
+            where, reply = {"node_id": record.node_id.hex(), "hostname": record.hostname}, replies.get(record.node_id)
+            if reply is not None and reply.error:
+                listing.unanswered.append({**where, "error": reply.error})
+                continue
+            folder = self._local_folder
+            answer: Any = reply.json() if reply is not None else {"directory": folder, "files": list_files(folder)}
+            listing.directories[where["node_id"]] = answer["directory"]
+            listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
+        return listing
+
+    def find(
+        self, *, node: str | None = None, file: str | None = None, pid: int | None = None, actor_id: str | None = None,
+        task_id: str | None = None, suffix: str | None = None,
+    ) -> builtins.list[LogFile]:  # fmt: skip
+        """The files with this name or of this worker, on each node that has any, or those of the latest worker of an
+        actor or task; never none. `suffix` selects "out" or "err". Raises FtrayError if none is found while a node does
+        not answer."""
+        if sum(each is not None for each in (file, pid, actor_id, task_id)) != 1:
+            raise ValueError("name a log by exactly one of its file name, a process id, an actor id and a task id")
+        if suffix not in (None, "out", "err"):
+            raise ValueError(f"suffix must be 'out' or 'err', not {suffix!r}")
+        if file is not None:
+            check_request(file, None, 0, None, CHUNK_BYTES)
+            listing, missing = self.list(node, escape(file)), f"there is no log file {file}"
+            found = [LogFile(row["node_id"], file) for row in listing.files]
+        elif pid is not None:
+            listing = self.list(node, f"worker-{int(pid)}.*")
+            missing = f"no worker with process id {pid} has a log file"
+            nodes = dict.fromkeys(row["node_id"] for row in listing.files)
+            found = [log for node_id in nodes for log in worker_files(node_id, pid, suffix)]
+        else:
+            where = self._worker_of("actor", actor_id) if actor_id is not None else self._worker_of("task", task_id)
+            return worker_files(*where, suffix)
+        if not found:
+            silent = "".join(f"; node {x['node_id'][:12]} did not answer ({x['error']})" for x in listing.unanswered)
+            raise (FtrayError if silent else LogNotFoundError)(missing + silent)
+        return found
+
+    def read(
+        self, log: LogFile, *, lines: int | None = None, offset: int = 0, cursor: str | None = None,
+        size_bytes_max: int = CHUNK_BYTES,
+    ) -> LogChunk:  # fmt: skip
+        """Reads from `cursor`, or else from the start of the last `lines` lines, or else from the byte `offset`.
+        Raises FtrayError if the node does not answer."""
+        check_request(log.name, lines, offset, cursor, size_bytes_max)
+        request = {"lines": lines, "offset": offset, "cursor": cursor, "size_bytes_max": size_bytes_max}
+        if log.node_id and log.node_id == self._local_id:
+            return read_local(self._local_folder, log, **request)
+        record = self._live.get(log.node_id) or self._node(log.node_id)
+        (reply,) = self._connection.query(
+            [(record.endpoint, "log_read", {"file": log.name, **request})], READ_TIMEOUT_S
+        )
+        if reply.error:
+            self._node(log.node_id)  # which raises if it has died
+            why = "it runs an earlier release of ftray" if reply.error.startswith("unknown query") else reply.error
+            raise FtrayError(f"node {log.node_id[:12]} did not send its log {log.name}: {why}")
+        answer = reply.json()
+        if answer is None:
+            return _found(log, None, cursor)
+        data = base64.b64decode(answer["data"])
+        return _found(
+            log, LogChunk(data, answer["offset"], answer["cursor"], answer["more"], answer["skipped"]), cursor
+        )
+
+    def stream(
+        self, log: LogFile, *, lines: int | None = None, follow: bool = False, interval_s: float = FOLLOW_S
+    ) -> Iterator[bytes]:
+        """The file or its last lines, in pieces; with `follow`, then all that is appended."""
+        chunk = self.read(log, lines=lines)
+        while True:
+            if chunk.data:
+                yield chunk.data
+            if not chunk.more:
+                if not follow:
+                    return
+                time.sleep(interval_s)
+            chunk = self.read(log, cursor=chunk.cursor)
+
+    def _worker_of(self, kind: str, identifier: str | None) -> tuple[str, int]:
+        """The node and pid of an actor's or task's latest worker."""
+        raise LogNotFoundError(f"no {kind} {identifier} is known")
+
+    def _node(self, node: str) -> NodeRecord:
+        first, *others = self._nodes(node)
+        if others:
+            raise ValueError(f"{node!r} matches {1 + len(others)} nodes: give the id of one")
+        return first
+
+    def _nodes(self, node: str | None) -> builtins.list[NodeRecord]:
+        """The matching live nodes. Raises LogNotFoundError if `node` is given and matches none."""
+        if node is not None and not (isinstance(node, str) and node):
+            raise ValueError(f"a node is named by its id, host or address, not by {node!r:.80}")
+        records: builtins.list[NodeRecord] = [*self._connection.read_all(Table.NODES, cached=True).values()]
+        self._live = {each.node_id.hex(): each for each in records if each.state is NodeState.ALIVE}
+        if node is None:
+            return [*self._live.values()]
+        matches = [each for each in records if node in _names(each)]
+        matches = matches or [each for each in records if each.node_id.hex().startswith(node.lower())]
+        if live := [each for each in matches if each.state is NodeState.ALIVE]:
+            return live
+        if matches:
+            raise LogNotFoundError(
+                f"node {matches[-1].node_id.hex()[:12]} is dead: its logs are only in its session folder on "
+                f"{matches[-1].hostname}, where `ftray logs --address FOLDER` reads them"
+            )
+        raise LogNotFoundError(f"the cluster has no node {node!r:.80}: `ftray status` lists its nodes")
+
+
+def _names(record: NodeRecord) -> tuple[str, ...]:
+    address = record.endpoint.removeprefix("tcp:")
+    return record.hostname, address, address.rpartition(":")[0].strip("[]")

@@ -1,0 +1,72 @@
+"""Queries for this node's log files.
+
+Role: shell. The disk is read in a thread, a few queries at a time, so that readers of logs never delay the node.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import Any
+
+import trio
+
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
+from ftray.session.log_folder import CHUNK_BYTES, CHUNK_BYTES_MAX, list_files, read_chunk
+from ftray.wire.threads import NoThreadError
+
+READERS_MAX = 2
+GLOB_CHARS_MAX = 255
+TAIL_LINES = 100
+
+
+class LogQueries:
+    def __init__(self, services: Services, directory: str) -> None:
+        self._services, self._directory = services, directory
+        self._readers = trio.Semaphore(READERS_MAX)
+
+    def on_list(self, query: Query) -> None:
+        self._services.start(self._answer, self._list, query)
+
+    def on_read(self, query: Query) -> None:
+        self._services.start(self._answer, self._read, query)
+
+    def on_tail(self, query: Query) -> None:
+        """For clients of earlier releases."""
+        self._services.start(self._answer, self._tail, query)
+
+    async def _answer(self, read: Callable[[dict[str, Any]], Any], query: Query) -> None:
+        try:
+            async with self._readers:
+                answer = await self._services.in_thread(read, query.arguments)
+        except (ValueError, OSError, NoThreadError) as error:
+            with self._services.locked():
+                query.fail(str(error))
+        else:
+            with self._services.locked():
+                query.reply(answer)
+
+    def _list(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        glob = arguments.get("glob", "*")
+        if not isinstance(glob, str) or len(glob) > GLOB_CHARS_MAX:
+            raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
+        files = [row for row in list_files(self._directory) if fnmatchcase(row["file"], glob)]
+        return {"directory": self._directory, "files": files}
+
+    def _read(self, arguments: dict[str, Any]) -> dict[str, Any] | None:
+        """None if there is no such file."""
+        try:
+            chunk = read_chunk(
+                self._directory, arguments.get("file", ""), arguments.get("lines"), arguments.get("offset", 0),
+                arguments.get("cursor"), arguments.get("size_bytes_max", CHUNK_BYTES),
+            )  # fmt: skip
+        except FileNotFoundError:
+            return None
+        return {**chunk._asdict(), "data": base64.b64encode(chunk.data).decode()}
+
+    def _tail(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        name, lines = arguments.get("file", ""), arguments.get("lines", TAIL_LINES)
+        chunk = read_chunk(self._directory, name, lines, size_bytes_max=CHUNK_BYTES_MAX)
+        return {"file": name, "lines": chunk.data.decode("utf-8", "replace").splitlines()}
