@@ -322,6 +322,7 @@ class Cluster:
 
     def _alive(self) -> set[int]:
         """Returns the pids of the nodes that the cluster considers alive; empty if no head responds."""
+        from ftray.wire.placement import is_driver_node
         from ftray.wire.tool_client import ToolClient
 
         for head in self.heads:
@@ -332,7 +333,7 @@ class Cluster:
                     nodes = client.query("status")["gcs"]["nodes"]
             except (OSError, FtrayError):
                 continue
-            return {node["pid"] for node in nodes if node["state"] == "ALIVE"}
+            return {node["pid"] for node in nodes if node["state"] == "ALIVE" and not is_driver_node(node["labels"])}
         return set()
 
     # --- heads --------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource, plain_resource
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.placement import is_driver_node
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
@@ -264,6 +265,7 @@ def nodes() -> list[dict[str, Any]]:
             "Pid": record.pid,
         }
         for record in answer.message or ()
+        if record.state == 1 or not is_driver_node(record.labels)
     ]
 
 

@@ -1,8 +1,8 @@
 """`init`, `shutdown`, `is_initialized`.
 
 Role: shell. Without an address, `init` starts a node process and joins it. With one, it joins a node running on this
-machine. The driver and the node run their slow imports in parallel: this module imports almost nothing, and the node's
-interpreter is launched before the arguments are fully validated.
+machine, or else starts a private one (`driver_node.py`). The driver and the node run their slow imports in parallel:
+this module imports almost nothing, and the node's interpreter is launched before the arguments are fully validated.
 
 Rule: session starts and shutdowns are serialized across threads; a later caller sees the earlier one's result.
 """
@@ -16,7 +16,7 @@ import threading
 
 from ftray.api.importing import load
 from ftray.api.init_types import check_names, check_trace, check_types, dashboard_fields, set_level
-from ftray.session.launcher import NodeProcess, NotStartedError
+from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -121,7 +121,9 @@ def init(
 
     Without `address` or FTRAY_ADDRESS, starts a node on this machine that ends with this program. Other programs can
     join it at `address_info["address"]` of the returned session. Values of `address`:
-    - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine.
+    - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine. Without one, it
+      starts a private node that runs no work and ends with this program. That needs the cluster's token in FTRAY_TOKEN,
+      and connections in both directions; FTRAY_NODE_HOST, FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
 
@@ -237,7 +239,8 @@ def _begin(
         address, new_node = os.environ["FTRAY_FORCED_ADDRESS"], {}
     if address is None:
         address = os.environ.get("FTRAY_ADDRESS") or None
-    if address in (None, "local"):
+    own_cluster = address in (None, "local")
+    if own_cluster:
         _node = NodeProcess(own_session=False)
     else:
         given = [name for name, value in new_node.items() if value is not None]
@@ -253,9 +256,16 @@ def _begin(
         if _node is not None:
             check_new_node(new_node)
             _node.begin({**node_spec(new_node, system_config), **dashboard})
+        found = None if own_cluster else _find(str(address))
+        if not own_cluster and found is None:
+            from ftray.api.driver_node import driver_node_spec
+
+            spec = driver_node_spec(str(address), os.environ)
+            _node = NodeProcess(own_session=False)
+            _node.begin(spec)
         # The node starts meanwhile.
         joining = load("ftray.api.objects", "ftray.api.remote_function", "ftray.api.joining")
-        info = _ready(_node) if _node is not None else _find(str(address))
+        info = _ready(_node, None if own_cluster else address) if _node is not None else dict(found or {})
         traced = None
         if trace:
             from ftray.api.trace_files import TraceFiles
@@ -263,7 +273,7 @@ def _begin(
             usual = os.path.join(info["session_dir"], "logs", f"trace-{os.getpid()}")
             traced = TraceFiles(trace if isinstance(trace, str) else usual)
         core, printer = joining.join(
-            info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, _node is not None, traced
+            info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, own_cluster, traced
         )
     except BaseException:
         node, _node = _node, None
@@ -321,24 +331,30 @@ def _session_of_worker() -> Session:
     return Session(core, info, None)
 
 
-def _ready(node: NodeProcess) -> dict[str, Any]:
+def _ready(node: NodeProcess, joins: str | None) -> dict[str, Any]:
     try:
         return node.ready(START_TIMEOUT_S)
     except NotStartedError as error:
+        from ftray.api.driver_node import join_error
         from ftray.exceptions import FtrayError
 
+        if joins is not None:
+            raise join_error(joins, error) from None
         raise FtrayError(f"the node process could not start: {error}") from None
 
 
-def _find(address: str) -> dict[str, Any]:
+def _find(address: str) -> dict[str, Any] | None:
+    """The node to join on this machine; None if the program needs a private one."""
     from ftray.exceptions import ClusterNotFoundError
-    from ftray.session.addresses import AUTO, sessions_at
+    from ftray.session.addresses import AUTO, names_heads, sessions_at
     from ftray.session.dir_lock import State
     from ftray.session.folders import default_root
 
     root = os.environ.get("FTRAY_SESSION_ROOT") or default_root()
     sessions = sessions_at(address, root)
     if not sessions:
+        if names_heads(address):
+            return None
         elsewhere = sessions_at(address, root, State.ELSEWHERE)
         if elsewhere:
             raise ClusterNotFoundError(
@@ -370,11 +386,12 @@ def shutdown() -> None:
         from ftray.api.joining import leave
 
         try:
-            leave(session._ftray_core, node_ends=_node is not None)
+            leave(session._ftray_core, node_ends=_node is not None and session.address_info["head"])
         finally:
             node, _node = _node, None
-            if node is not None:
-                node.stop()
+            if node is not None:  # A private node first moves the objects that others still hold.
+                drain_ms = 0 if session.address_info["head"] else session._ftray_core.runtime.config.stop_drain_ms
+                node.stop(timeout_s=STOP_TIMEOUT_S + drain_ms / 1000)
         if session._ftray_printer is not None:
             session._ftray_printer.close()
         if session._ftray_trace is not None:

@@ -6,6 +6,7 @@ Role: shell, the first step of the node's main task.
 from __future__ import annotations
 
 import select
+import socket
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -14,13 +15,20 @@ import msgspec
 
 from ftray import system
 from ftray.config import config_from, settings_of_cluster
-from ftray.exceptions import AuthenticationError, ProtocolVersionError
+from ftray.exceptions import (
+    AuthenticationError,
+    ClusterNotFoundError,
+    FtrayError,
+    GcsUnavailableError,
+    ProtocolError,
+    ProtocolVersionError,
+)
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Table, kv_key
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.raylet.cluster.admission import Admission, reachability_warning
+from ftray.raylet.cluster.admission import Admission, driver_reachability_error, reachability_warning
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
@@ -28,7 +36,8 @@ from ftray.raylet.shutdown import ExitState
 from ftray.session.own_address import ANYWHERE, LOOPBACK, address_for_peers, default_route_address, listen_address
 from ftray.session.spec import NodeSpec, SpecError
 from ftray.wire.endpoints import split_address, split_advertised, tcp_endpoint
-from ftray.wire.reactor import Handler, Link, Reactor
+from ftray.wire.handshake import ANY_CLUSTER
+from ftray.wire.reactor import CANNOT_CONNECT, Handler, Link, Reactor
 
 JOIN_TIMEOUT_MS = 10_000.0
 """For each answer of the GCS while the node joins."""
@@ -96,7 +105,9 @@ class Joiner:
         if not info.address or await services.wait_until(lambda: peers.is_known, KNOWN_MS):
             return ""
         await services.wait_until(lambda: peers.is_known or (peers.alive and not self._reachability()), REACHED_MS)
-        return self._reachability()
+        if (warning := self._reachability()) and spec.of_driver:
+            raise SpecError(warning)  # Its program would wait for results forever.
+        return warning
 
     async def _ask_gcs(self, read: Callable[[Callable[[Any], None]], object]) -> Any:
         answers: list[Any] = []
@@ -119,13 +130,34 @@ class Joiner:
         if self._exit.failure:
             raise SpecError(self._exit.failure)
         if not done():
-            raise self._refusal() or self._gcs.unavailable()
+            raise self._refusal() or (self._no_head(GcsUnavailableError) if spec.of_driver else self._gcs.unavailable())
 
     def _refusal(self) -> Exception | None:
         """The error, if every head has refused this node for a reason that retries do not change."""
         errors = [self._gcs.errors.get(endpoint) for endpoint in self._gcs.endpoints]
         final = all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in errors)
-        return errors[0] if errors and final else None
+        if errors and final:
+            return errors[0]
+        if (
+            self._spec.of_driver
+            and self._info.cluster_id == ANY_CLUSTER
+            and all(map(self._is_absent, self._gcs.endpoints))
+        ):
+            return self._no_head(ClusterNotFoundError)  # A program does not wait for its cluster to start.
+        return None
+
+    def _is_absent(self, endpoint: str) -> bool:
+        """Whether no head is at that address, rather than a slow one or one without a leader."""
+        failure, error = self._gcs.failures.get(endpoint, ""), self._gcs.errors.get(endpoint)
+        return failure.startswith(CANNOT_CONNECT) or isinstance(error, ProtocolError | socket.gaierror)
+
+    def _no_head(self, kind: type[FtrayError]) -> FtrayError:
+        failures = self._gcs.failures
+        tried = "; ".join(f"{x.removeprefix('tcp:')}: {failures.get(x, 'no answer')}" for x in self._gcs.endpoints)
+        return kind(
+            f"no leading head answers ({tried}). Check the address, that the heads run with a --host that this machine "
+            "reaches, and that no firewall blocks their port"
+        )
 
     def _adopt_cluster(self, record: Record | None) -> None:
         """Adopts the cluster's id and settings, so that all nodes agree."""
@@ -152,11 +184,14 @@ class Joiner:
             await admission.check_address(info.address, spec.head)
 
     def _reachability(self) -> str:
-        others = self._peers.alive.values()
-        reached, reaches = bool(self._peers.inbound), any(each.link is not None for each in others)
+        alive = self._peers.alive
+        others = [each for each in alive.values() if not each.of_driver]
+        reached = any(node_id not in alive or not alive[node_id].of_driver for node_id in self._peers.inbound)
+        reaches = any(each.link is not None for each in others)
         if self._spec.head and not (reached or reaches):
             return ""  # After a restart, all nodes on record may be gone.
-        return reachability_warning(self._info.address, [each.address for each in others], reached, reaches)
+        explain = driver_reachability_error if self._spec.of_driver else reachability_warning
+        return explain(self._info.address, [each.address for each in others], reached, reaches)
 
 
 def _launcher_is_gone() -> bool:

@@ -221,6 +221,8 @@ class Node:
         """Describes this node in its session folder, for discovery."""
         known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
+        if self.spec.of_driver:
+            known["private"] = True
         self._storage.announce({**self.ready(), **known})
 
     def _on_registered(self, first: bool) -> None:

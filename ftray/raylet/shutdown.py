@@ -4,7 +4,8 @@ Role: shell. Signals and the lifeline are tasks that record a reason in `ExitSta
 that, then runs `Shutdown.run` while the reactor is still driven.
 
 Rules: SIGINT stops the node at once. SIGTERM first drains what drivers on other nodes need; a second one stops it at
-once, unless it is a duplicate: a supervisor may signal both this process and a parent that forwards the signal.
+once, unless it is a duplicate: a supervisor may signal both this process and a parent that forwards the signal. A
+driver's private node also drains when its program ends.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ log = logging.getLogger("ftray.raylet")
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 LEAVE_TIMEOUT_MS = 100.0
+DRIVER_LEAVE_TIMEOUT_MS = 2_000.0
+"""A driver's private node may be far from the heads, and would count as failed if they missed its exit."""
+DRIVER_EXIT_MS = 1_000.0
 GRACE_MS = 300
 """How long workers may take to exit by themselves when the node stops."""
 TASKS_SHARE = 0.5
@@ -102,7 +106,12 @@ class Shutdown:
                 await trio.lowlevel.wait_readable(0)
                 if not system.read(0, 4096):
                     break
-        self._stop("the program that had begun the session is gone")
+        if not self._spec.of_driver:
+            self._stop("the program that had begun the session is gone")
+            return
+        # The job must end before its node does, and objects that others still hold must move.
+        await self._services.wait_until(lambda: not self._client_server.has_drivers(), DRIVER_EXIT_MS)
+        await self._drain("its program has ended")
 
     async def _drain(self, reason: str) -> None:
         """A finished drain stops the node before the time limit does."""
@@ -137,10 +146,11 @@ class Shutdown:
         self._status.stopping = True
         if self._hosting is not None and not self._exit.code:
             await self._hosting.resign(services)
-        if not is_sole_head(self._spec) and self._membership.registered and not self._exit.code:
+        of_driver = self._spec.of_driver
+        if not is_sole_head(self._spec) and self._membership.registered and (of_driver or not self._exit.code):
             # The cluster would otherwise detect the exit later.
             cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
             results: list[Result] = []
             with services.locked():
                 self._membership.leave(cause, results.append)
-            await services.wait_until(lambda: results, LEAVE_TIMEOUT_MS)
+            await services.wait_until(lambda: results, DRIVER_LEAVE_TIMEOUT_MS if of_driver else LEAVE_TIMEOUT_MS)

@@ -26,7 +26,7 @@ from collections.abc import Collection, Hashable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 
 from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
-from ftray.wire.placement import Where, labels_of
+from ftray.wire.placement import Where, is_driver_node, labels_of
 
 HALF = 2
 """Nodes are packed until 1/HALF of their resources is used."""
@@ -61,7 +61,7 @@ class _Node:
 class ClusterView:
     """The resources of all nodes, as seen by the local node `own`."""
 
-    __slots__ = ("_labels", "_leaving", "_nodes", "_promises", "own")
+    __slots__ = ("_driver_nodes", "_labels", "_leaving", "_nodes", "_promises", "own")
 
     def __init__(self, own: bytes) -> None:
         self.own = own
@@ -70,6 +70,7 @@ class ClusterView:
         """By requester: the nodes, and the number of leases pending on each."""
         self._labels: dict[bytes, Mapping[str, str]] = {}
         self._leaving: set[bytes] = set()
+        self._driver_nodes: set[bytes] = set()
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._nodes
@@ -80,6 +81,8 @@ class ClusterView:
     def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
         """Records a node's startup labels."""
         self._labels[node_id] = labels_of(node_id, labels)
+        if is_driver_node(labels):
+            self._driver_nodes.add(node_id)
 
     def report(
         self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0
@@ -106,14 +109,15 @@ class ClusterView:
         """Marks a node as draining."""
         self._leaving.add(node_id)
 
-    def is_leaving(self, node_id: bytes) -> bool:
-        return node_id in self._leaving
+    def stays(self, node_id: bytes) -> bool:
+        """Whether the node could take over from another: it is not draining, and does not end with a driver."""
+        return node_id not in self._leaving and node_id not in self._driver_nodes
 
     def staying(self) -> dict[bytes, float]:
-        """The other nodes that are neither silent nor draining, with the used share of their object stores."""
+        """The other nodes that are not silent, draining or a driver's, with the used share of their object stores."""
         return {
             node_id: node.store_used for node_id, node in self._nodes.items()
-            if node_id != self.own and not node.silent and node_id not in self._leaving
+            if node_id != self.own and not node.silent and self.stays(node_id)
         }  # fmt: skip
 
     def unlink(self, node_id: bytes) -> None:
@@ -144,6 +148,7 @@ class ClusterView:
         """Removes a dead node."""
         self._labels.pop(node_id, None)
         self._leaving.discard(node_id)
+        self._driver_nodes.discard(node_id)
         self._nodes.pop(node_id, None)
         for who in [who for who, made in self._promises.items() if any(each[0] == node_id for each in made)]:
             self._promises[who] = [each for each in self._promises[who] if each[0] != node_id]
@@ -231,6 +236,9 @@ class ClusterView:
         """The feasible nodes, narrowed to the preferred ones if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.is_feasible(request)}
         labels, leaving = self._labels, self._leaving
+        for node_id in self._driver_nodes:
+            if where is None or where.node != node_id:
+                able.pop(node_id, None)
         if where is not None:
             able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
         if leaving:

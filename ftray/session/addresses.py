@@ -43,7 +43,7 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
         session = read_session(folder, state)
         return [session] if session is not None else []
     wanted = set() if address == AUTO else {_head(part.strip()) for part in address.split(",")}
-    sessions = find_sessions(root, state)
+    sessions = [each for each in find_sessions(root, state) if not each.get("private")]  # It ends with its program.
     if address != AUTO:
         sessions = _with_head(sessions, wanted)
     started = [each for each in sessions if started_by_cli(each)]
@@ -54,9 +54,15 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
 
 def started_by_cli(session: Mapping[str, Any]) -> bool:
     """Whether `ftray start` created the session: it listens on TCP, or has joined one that does."""
-    if session.get("embedded"):
+    if session.get("embedded") or session.get("private"):
         return False
     return any(str(endpoint).startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
+
+
+def names_heads(address: str) -> bool:
+    """Whether the address is HOST:PORT of heads, which another machine can use too."""
+    address = address.strip().removeprefix("ftray://")
+    return address != AUTO and not _folder(address)
 
 
 def _folder(address: str) -> str:

@@ -23,6 +23,7 @@ from ftray.session.gpus import NO_GPUS, Gpus, find_gpus
 from ftray.session.machine import mapping_limit, memory_limit, usable_cpus
 from ftray.wire.endpoints import split_advertised
 from ftray.wire.paths import received
+from ftray.wire.placement import is_driver_node
 
 TOKEN_BYTES = 32
 STORE_SHARE = 0.3
@@ -85,6 +86,11 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     hooks: list[tuple[str, str]] = []
     """Pairs of `module:name` and a text argument, called before the node is built. The chaos harness uses them to
     inject network and disk faults. Workers inherit their effects."""
+
+    @property
+    def of_driver(self) -> bool:
+        """Whether this is a driver's private node (`api/driver_node.py`)."""
+        return self.lifeline and not self.head and is_driver_node(self.labels or {})
 
 
 def run_hooks(hooks: Iterable[tuple[str, str]]) -> None:

@@ -11,6 +11,12 @@ import msgspec
 IN, NOT_IN, EXISTS, ABSENT = 0, 1, 2, 3
 NODE_ID_LABELS = ("ftray.io/node-id", "ray.io/node-id")
 """Labels that every node has, with its id in hexadecimal."""
+DRIVER_NODE_LABEL = "ftray.io/driver-node"
+
+
+def is_driver_node(labels: Mapping[str, str]) -> bool:
+    """Whether this is the private node of a driver. It gets only work that names it by node affinity."""
+    return DRIVER_NODE_LABEL in labels
 
 
 def labels_of(node_id: bytes, given: Mapping[str, str]) -> dict[str, str]:

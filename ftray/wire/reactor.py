@@ -51,6 +51,8 @@ from ftray.wire.unauthenticated import UnauthenticatedLinks
 
 log = logging.getLogger("ftray.wire")
 
+CANNOT_CONNECT = "cannot connect"
+"""Starts the reason for which a link closes if it never connected."""
 EPOLLIN, EPOLLOUT = select.EPOLLIN, select.EPOLLOUT
 ACCEPT_PAUSE_MS = 100
 """How long accepting pauses after the process runs out of descriptors."""
@@ -431,7 +433,7 @@ class Reactor:
     def _on_connect_failed(self, link: Link, error: OSError) -> None:
         error.__traceback__ = None  # Its frames would keep alive the references of the task that drives the reactor.
         link.refused = isinstance(error, ConnectionRefusedError | FileNotFoundError)
-        self._on_connection_lost(link, f"cannot connect: {error.strerror or error}")
+        self._on_connection_lost(link, f"{CANNOT_CONNECT}: {error.strerror or error}")
 
     def _configure(self, sock: system.Socket, role: int) -> None:
         if sock.family != socket.AF_UNIX:

@@ -624,8 +624,9 @@ def test_auto_without_a_cluster_says_how_to_start_one(monkeypatch: pytest.Monkey
     monkeypatch.setenv("FTRAY_SESSION_ROOT", str(tmp_path))
     with pytest.raises(exceptions.ClusterNotFoundError, match="ftray start --head"):
         ftray.init(address="auto")
-    with pytest.raises(exceptions.ClusterNotFoundError, match=r"10\.1\.2\.3:6379"):
-        ftray.init(address="10.1.2.3:6379")
+    monkeypatch.delenv("FTRAY_TOKEN", raising=False)
+    with pytest.raises(exceptions.ClusterNotFoundError, match=r"127\.0\.0\.1:6379 .* FTRAY_TOKEN is not set"):
+        ftray.init(address="127.0.0.1:6379")
     monkeypatch.setenv("FTRAY_ADDRESS", "auto")
     with pytest.raises(exceptions.ClusterNotFoundError):
         ftray.init()

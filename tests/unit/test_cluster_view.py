@@ -6,6 +6,7 @@ import pytest
 
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
+from ftray.wire.placement import DRIVER_NODE_LABEL, Where
 
 A, B, C = b"a", b"b", b"c"
 CPU = ResourceSet.of({"CPU": 1})
@@ -85,3 +86,13 @@ def test_without_cpus_nodes_that_have_some_are_taken(spread: bool) -> None:
     only = ClusterView(A)
     only.report(A, {}, {})
     assert only.divide("x", ResourceSet.of({}), 2, {}, turns={} if spread else None) == {A: 2}
+
+
+def test_a_drivers_private_node_gets_only_work_that_names_it() -> None:
+    nodes, nothing = view(a=(0, 0), b=(0, 0)), ResourceSet.of({})
+    nodes.label(A, {DRIVER_NODE_LABEL: "true"})
+    nodes.silence(B)
+    assert nodes.divide("x", nothing, 2, {}) == {B: 2}
+    assert nodes.divide("x", nothing, 2, {}, turns={}, where=Where(B, soft=True)) == {B: 2}
+    assert nodes.divide("x", nothing, 2, {}, where=Where(A)) == {A: 2}
+    assert not nodes.stays(A) and nodes.stays(B)

@@ -5,7 +5,8 @@ one view, so no resource is assigned twice. Task usage is soft: nodes report it,
 are always somewhat stale, so if no other node fits, an actor goes to one that is busy with tasks and waits there.
 `group_placement.py` places bundles.
 
-A silent node keeps its work, but gets no more until it reports again. A draining node gets no new work at all.
+A silent node keeps its work, but gets no more until it reports again. A draining node gets no new work at all,
+and a driver's private node only actors that name it.
 
 Order of preference, among nodes that fit beside their holds: for an actor that needs no CPU, nodes that have CPUs (a
 head without any is not meant to run work); nodes that are not avoided; nodes that fit by their last report; any node
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
 
-from ftray.wire.placement import LabelRule, Where, labels_of
+from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
 
 UNITS = 10_000
 CPU = "CPU"
@@ -180,7 +181,11 @@ class Placement:
 
     def _allowed(self, asked: dict[str, int], where: Where | None) -> dict[bytes, _Node]:
         """The live nodes that could ever hold this; only the preferred ones, if there are any."""
-        able = {node_id: node for node_id, node in self._nodes.items() if node.could_hold(asked)}
+        named = where.node if where is not None else b""
+        able = {
+            node_id: node for node_id, node in self._nodes.items()
+            if node.could_hold(asked) and (node_id == named or not is_driver_node(node.labels))
+        }  # fmt: skip
         if where is None:
             return able
         able = {node_id: node for node_id, node in able.items() if where.allows(node_id, node.labels)}
@@ -197,7 +202,7 @@ class Placement:
         best: tuple[bool, bool, bool, bool, float, int, bool, bytes] | None = None
         no_cpu = CPU not in asked
         for node_id, node in (self._nodes if where is None else self._allowed(asked, where)).items():
-            if node.has_room(asked):
+            if node.has_room(asked) and (where is not None or not is_driver_node(node.labels)):
                 rank = (
                     no_cpu and CPU not in node.own,
                     node.avoided,

@@ -124,3 +124,19 @@ def reachability_warning(own: str, others: Sequence[str], reached: bool, reaches
         f"this node has joined, but cannot reach any other node at its advertised address, such as "
         f"{others[0].removeprefix('tcp:')}. Check the firewall, or restart that node with --advertise HOST:PORT"
     )
+
+
+def driver_reachability_error(own: str, others: Sequence[str], reached: bool, reaches: bool) -> str:
+    """As `reachability_warning`, for a driver's private node."""
+    if not others or (reached and reaches):
+        return ""
+    if not reached:
+        return (
+            f"the cluster cannot connect back to this machine at {own.removeprefix('tcp:')}, which workers need for "
+            "this program's objects. Open a port in the firewall and set FTRAY_NODE_PORT to it; behind NAT, also set "
+            "FTRAY_NODE_ADVERTISE=HOST:PORT. Or run the program on the cluster, with `ftray job submit`"
+        )
+    return (
+        f"this machine cannot reach any node at its advertised address, such as {others[0].removeprefix('tcp:')}. "
+        "Allow connections to the nodes' ports, or run the program on the cluster, with `ftray job submit`"
+    )

@@ -112,6 +112,9 @@ class ClientServer:
 
     # --- node shutdown -----------------------------------------------------------------------------------------------
 
+    def has_drivers(self) -> bool:
+        return any(client.driver for client in self._clients.by_id.values())
+
     def notify_drivers(self, reason: str) -> None:
         """Sends drivers the reason why the node stops, before their links close."""
         self._clients.broadcast(ExitWorker(reason), drivers=True)

@@ -33,6 +33,7 @@ from ftray.raylet.base.services import Services
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import Message, encode
 from ftray.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
+from ftray.wire.placement import is_driver_node
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.resend_buffer import ResendBuffer
 
@@ -45,8 +46,10 @@ EARLY_MESSAGES_MAX = 10_000
 class Peer:
     """A live peer node."""
 
-    def __init__(self, node_id: bytes, address: str, incarnation: int) -> None:
+    def __init__(self, node_id: bytes, address: str, incarnation: int, of_driver: bool = False) -> None:
         self.node_id, self.address, self.incarnation = node_id, address, incarnation
+        self.of_driver = of_driver
+        """It is a driver's private node."""
         self.link: Link | None = None
         """None while it is not open."""
         self.failed_dials = 0
@@ -185,7 +188,7 @@ class PeerNodes:
 
     def _add(self, record: NodeRecord) -> None:
         node_id = record.node_id
-        peer = self.alive[node_id] = Peer(node_id, record.endpoint, record.incarnation)
+        peer = self.alive[node_id] = Peer(node_id, record.endpoint, record.incarnation, is_driver_node(record.labels))
         self.dead.pop(node_id, None)
         self.on_joined.emit(record)
         self._dial(peer)
@@ -205,7 +208,7 @@ class PeerNodes:
         peer = self.alive.pop(node_id, None)
         if peer is None:
             return
-        log.warning("node %s: %s", short(node_id), why)
+        log.log(logging.INFO if peer.of_driver else logging.WARNING, "node %s: %s", short(node_id), why)
         link, peer.link, peer.routine_exit = peer.link, None, routine
         if link is not None:
             link.close("the node is dead")

@@ -173,7 +173,7 @@ class ClusterDemand:
 
     def has_staying_peer(self) -> bool:
         """Whether another node, even a suspect one, could take over from this one."""
-        return not all(map(self.view.is_leaving, self._peers.alive))
+        return any(map(self.view.stays, self._peers.alive))
 
     def _cut_off(self, node_id: bytes) -> None:
         """Cuts off the retriable leases on a node that has long been unreachable."""
