@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ftray import system
+from ftray.api.job_outcome import job_failed
 from ftray.api.output import OutputPrinter
 from ftray.api.trace_files import TraceFiles
 from ftray.config import Config
@@ -169,15 +170,19 @@ def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, A
     return {**(runtime_env or {}), "env_vars": {**counts, **((runtime_env or {}).get("env_vars") or {})}}
 
 
-def leave(core: Core, node_ends: bool = True) -> None:
+def leave(core: Core, node_ends: bool = True, failure: BaseException | None = None) -> None:
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
-    that others hold stay available."""
+    that others hold stay available. `failure` is what has ended the program."""
     core_module.set_core(None)
+    outcome = job_failed(core.runtime, failure) if failure is not None else None
     if not (node_ends or core.runtime.closed) and (
         core.runtime.table.holders() or core.actors.creation.may_restart_detached()
     ):
         core.ownership_transfer().hand_over()
     with core.runtime.lock:
+        if outcome is not None:
+            core.task_manager.history.record(outcome)
+        core.task_manager.history.close()
         connected = not core.runtime.closed
         if connected:
             core.raylet.send(Unregister("shutdown"))

@@ -383,10 +383,15 @@ def shutdown() -> None:
         if session is None:
             return
         atexit.unregister(shutdown)
+        from ftray.api import job_outcome
         from ftray.api.joining import leave
 
         try:
-            leave(session._ftray_core, node_ends=_node is not None and session.address_info["head"])
+            core, cluster_ends = session._ftray_core, _node is not None and session.address_info["head"]
+            failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()
+            if failure is None and not cluster_ends and session.session_dir:
+                job_outcome.report_if_uncaught(core.runtime, core.gcs.client.endpoints)
+            leave(core, node_ends=cluster_ends, failure=failure)
         finally:
             node, _node = _node, None
             if node is not None:  # A private node first moves the objects that others still hold.

@@ -35,6 +35,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),
     "heads": ("ftray.cli.heads", "Show, add, remove or replace the heads of a cluster with several."),
     "list": ("ftray.cli.listing", "List pending tasks, workers, actors, nodes or objects."),
+    "history": ("ftray.cli.history", "Show faults, what they cost, how they were recovered, and how jobs ended."),
     "memory": ("ftray.cli.memory", "Show objects in memory and on disk, and their holders."),
     "stack": ("ftray.cli.stack", "Show the stack of each driver and worker."),
     "debug": ("ftray.cli.debug", "Attach to a task that waits at a breakpoint."),

@@ -52,12 +52,14 @@ class Leader:
         config: Config,
         send_to_node: SendToNode,
         wake: Callable[[], None],
+        on_suspect: Callable[[bytes], None],
     ) -> None:
         now_ms = reactor.now_ms()
         self._reactor = reactor
         self._replica = replica
         self._send_to_node = send_to_node
         self._wake = wake
+        self._on_suspect = on_suspect
         self.actors = ActorManager(replica.state, infeasible_after_ms=config.infeasible_timeout_ms)
         self.groups = GroupManager(
             replica.state, self.actors.placement, infeasible_after_ms=config.infeasible_timeout_ms
@@ -153,6 +155,7 @@ class Leader:
             case e.Suspect(node_id):
                 log.warning("node %s is suspect: it gets no new work until its next heartbeat", node_id.hex())
                 self.actors.placement.silence(node_id)
+                self._on_suspect(node_id)
         return False
 
     def _submit(self, command: AnyCommand) -> bool:

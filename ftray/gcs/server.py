@@ -80,6 +80,19 @@ class Heads(Protocol):
         ...
 
 
+class GcsObserver(Protocol):
+    """Receives what a head knows beyond its tables."""
+
+    def on_leader(self, endpoint: str) -> None:
+        """This head, or another of several, leads; '' if none does. It may be repeated."""
+
+    def on_suspect(self, node_id: bytes) -> None:
+        """On the leader: the node's heartbeats are late."""
+
+    def on_heartbeat(self, node_id: bytes) -> None:
+        """On the leader: a live node has sent a heartbeat."""
+
+
 class GcsServer:
     """Serves GCS clients from one replica. Everything runs under `reactor.lock`."""
 
@@ -88,6 +101,7 @@ class GcsServer:
         self.replica = replica
         self.config = config
         self.heads = heads
+        self.observer: GcsObserver | None = None
         limit = lambda: self.config.output_backlog_bytes_max  # noqa: E731  (the cluster's settings may come later)
         self.serving = ReadService(reactor, replica, limit, heads is not None, self._when_confirmed)
         self.watchers = self.serving.watchers
@@ -270,6 +284,8 @@ class GcsServer:
             raise ProtocolError("a heartbeat for a node that this link does not belong to")
         leader = self._leader
         if leader is None or leader.on_heartbeat(client.node_id, message.available, message.avoided):
+            if self.observer is not None:
+                self.observer.on_heartbeat(client.node_id)
             if self.loads.get(client.node_id) != message.available:
                 self.loads[client.node_id] = message.available
                 self._wake()  # work that waits for resources may fit now
@@ -277,6 +293,10 @@ class GcsServer:
         node = self.replica.state.node(client.node_id)
         if node is not None and node.state is NodeState.DEAD:
             self._fence(link, node)
+
+    def _on_suspect(self, node_id: bytes) -> None:
+        if self.observer is not None:
+            self.observer.on_suspect(node_id)
 
     def _fence(self, link: Link, node: NodeRecord) -> None:
         cause = node.cause.reason if node.cause is not None else ""
@@ -379,6 +399,8 @@ class GcsServer:
         if not changed and not (leads and heads.endpoints() != self._announced_heads):
             return
         self._announced_leader, self._announced_heads = known, heads.endpoints()
+        if changed and self.observer is not None:
+            self.observer.on_leader(leader)
         if changed and leads:
             self.serving.forget_waits()  # clients resend their reads: a leader can report absent keys
         role = self._role()
@@ -412,7 +434,9 @@ class GcsServer:
         if leads and self._leader is None:
             if self.heads is not None:  # raylets that are already connected
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
-            self._leader = Leader(self.reactor, self.replica, self.config, self._send_to_node, self._wake)
+            self._leader = Leader(
+                self.reactor, self.replica, self.config, self._send_to_node, self._wake, self._on_suspect
+            )
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:

@@ -233,7 +233,7 @@ class ActorCalls:
             del self.inflight[task.task_id]
         for task_id in begun:
             if task_id in self.inflight:
-                self.inflight[task_id].attempt += 1
+                self.inflight[task_id].next_attempt()
         self.unsent()
         return failed
 

@@ -118,6 +118,15 @@ class Reconstruction:
         """Whether an object is pending because it was lost, and not because it has yet to be made."""
         return object_id in self._missing and self._states.is_pending(object_id)
 
+    def lost_from(self, object_id: bytes) -> bytes:
+        """The node that had an object which `is_lost`; else empty."""
+        return self._missing[object_id].location.node_id if self.is_lost(object_id) else b""
+
+    def missing_on(self, node_id: bytes) -> list[bytes]:
+        """The objects that are stranded on a node, or lost from it."""
+        stranded = [x for x, missing in self.stranded.items() if missing.location.node_id == node_id]
+        return stranded + [x for x in self._missing if self._is_missing_on(x, node_id)]
+
     def is_provisional(self, task: TaskRecord) -> bool:
         """Whether a task was resubmitted for the objects of a node that is only suspect."""
         run = self._run_of(task)

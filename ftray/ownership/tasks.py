@@ -58,6 +58,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     node_retries_left: int | None = None
     """The budget for lost nodes. None if the user has set the retry limit, which then covers these too."""
     deps_left: int = 0
+    last_run: tuple[Any, int | None] | None = None
+    """For the task log: the lease or site of the attempt that has just failed, and its run time in microseconds."""
     attempt: int = 0
     last_attempt: int = 0
     """The highest attempt number so far: an earlier attempt may have won a race."""
@@ -87,6 +89,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False)
+        copy.last_run = None
         if self.saved_retries is not None:
             (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None
         return copy

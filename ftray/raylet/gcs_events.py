@@ -34,7 +34,7 @@ class GcsSubscriber(Protocol):
 
     def on_gcs_connected(self) -> None: ...
 
-    def on_fenced(self, reason: str) -> None: ...
+    def on_fenced(self, reason: str, incarnation: int) -> None: ...
 
 
 class GcsEvents:
@@ -71,7 +71,7 @@ class GcsEvents:
             self._exit.stop(f"fenced while it was drained: {reason}")
         elif self._membership.registered and not is_sole_head(self._spec):
             log.warning("this node is fenced: %s; it rejoins as a new incarnation", reason)
-            self._subscriber.on_fenced(reason)
+            self._subscriber.on_fenced(reason, self._membership.incarnation)
             self._membership.rejoin()
         else:
             self._exit.failure, self._exit.code = f"this node is fenced: {reason}", 1

@@ -28,6 +28,7 @@ from ftray.wire.reactor import Handler, Link, Reactor, parse_endpoint
 if TYPE_CHECKING:
     from ftray.gcs.raft_host import RaftHost
     from ftray.gcs.replica import Replica
+    from ftray.gcs.server import GcsServer
 
 HEADS_JOURNAL = "heads.journal"
 """As in `gcs/raft_host.py`, which would be slow to import."""
@@ -38,6 +39,12 @@ RESIGN_TIMEOUT_MS = 500.0
 def is_sole_head(spec: NodeSpec) -> bool:
     """Whether the node hosts its cluster's only head, without Raft."""
     return spec.head and spec.head_endpoint is None
+
+
+def _keep_history(server: GcsServer) -> None:
+    from ftray.raylet.gcs_history import HeadHistory  # after the fork server has been forked
+
+    server.observer = HeadHistory(server)
 
 
 class _FormerHead:
@@ -110,6 +117,7 @@ class GcsHost:
         cleanups.append(replica.close)
         server = GcsServer(reactor, replica, reactor.config)
         cleanups.append(server.close)
+        _keep_history(server)
         self.endpoints.append(reactor.listen(endpoint, server.accept))
         if spec.port is not None:
             self.listens = self._listen(spec.port, lambda link: server.accept(link) or self._others(link))
@@ -126,6 +134,7 @@ class GcsHost:
             files=self._files,
         )  # fmt: skip
         cleanups.append(host.close)
+        _keep_history(host.server)
         self.replica = host.replica
         host.node_query_handler = self._others
         _, (_, port) = parse_endpoint(endpoint)

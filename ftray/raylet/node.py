@@ -191,6 +191,8 @@ class Node:
             else:
                 self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self._storage.touch)
                 await self._shutdown.wait_for_request(on_ready)
+            with self._services.locked():
+                self.raylet.history.flush()
             await self._shutdown.run()
 
     def _clean_up(self) -> None:

@@ -21,6 +21,7 @@ from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import QueryServer
@@ -43,6 +44,7 @@ from ftray.raylet.leasing.dispatcher import Dispatcher
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.raylet.leasing.worker_faults import WorkerFaults
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.prefetches import Prefetches
@@ -82,6 +84,7 @@ class Raylet:
         clients = self.clients = Clients()
         logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"))
         traces = self.traces = Traces(node_id)
+        self.history = HistoryWriter(reactor, gcs)
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
@@ -110,6 +113,7 @@ class Raylet:
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
+        self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
         self.memory = MemoryMonitor(reactor, services, clients, processes, leases, actors, self.supervisor)
 
         successors = Successors(reactor, status, gcs, clients, processes, pool, exits, peers, loads, store, demand)
@@ -191,6 +195,7 @@ class Raylet:
         local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
         local.register_with_payload(m.TransferOwnership, self.successors.on_owner_state)
+        local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))
         local.register(m.SuccessorReady, self.successors.on_inherited)
         local.register(m.TraceEvents, self.traces.on_worker_events)
         local.register_with_payload(m.ClientReply, self.worker_queries.on_reply)
@@ -247,6 +252,7 @@ class Raylet:
                 "logs": logs.on_list,
                 "log_read": logs.on_read,
                 "log_tail": logs.on_tail,
+                "record_history": self.history.on_query,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
                 "memory": processes.on_memory,
@@ -350,9 +356,11 @@ class Raylet:
         self.demand.on_client_gone(worker_id)
         self.relay.on_client_gone(client, has_successor)
         if client.driver:
+            self.history.flush()  # A finished job has its failures on record.
             self.jobs.on_driver_gone(client, self.exits.get(worker_id))
         else:
             self.supervisor.on_worker_gone(client, activity, has_successor)
+            self.worker_faults.on_worker_gone(client, activity)
         self.leases.on_owner_gone(client)
         self.pulls.on_client_gone(client)
         self.prefetches.on_client_gone(client)
@@ -379,8 +387,9 @@ class Raylet:
         self.groups.on_gcs_connected()
         self.jobs.on_gcs_connected()
 
-    def on_fenced(self, reason: str) -> None:
+    def on_fenced(self, reason: str, incarnation: int) -> None:
         """Ends all work here, since other nodes have taken it over."""
+        self.history.on_fenced(incarnation)
         for client in list(self.clients.by_id.values()):
             self.processes.kill(client.worker_id, f"its node was fenced: {reason}")
             self.reactor.drop(client.link, f"the node was fenced: {reason}")

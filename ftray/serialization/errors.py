@@ -84,6 +84,21 @@ def remote_traceback(exc: BaseException) -> str:
     return _guarded(lambda: _format(exc)) or f"{_type_name(exc)}: {_text_of(exc)}\n"
 
 
+def describe_error(error: object) -> tuple[str, str, str]:
+    """The type name, message and traceback of an exception, or of a payload, whose exception stays pickled. A task's
+    error is named after the exception that the task raised. Never raises."""
+    if isinstance(error, BaseException):
+        cause = error
+        while isinstance(cause, TaskError) and isinstance(cause.cause, BaseException):
+            cause = cause.cause
+        return _type_name(cause), _text_of(cause), remote_traceback(error) if error.__traceback__ else ""
+    try:
+        _, _, text, _, _, chain = pickle.loads(error)  # type: ignore[arg-type]
+        return chain[0][2], chain[0][3], text
+    except Exception:
+        return "Exception", "its error could not be read", ""
+
+
 # --- packing --------------------------------------------------------------------------------------------------------
 
 

@@ -104,6 +104,8 @@ class KillWorker(Message, tag=34):
 
     worker_id: bytes
     reason: str
+    crashed: bool = False
+    """The worker has closed its channel, so it has probably died already."""
 
 
 class LeaseGranted(Message, tag=41):

@@ -155,6 +155,10 @@ class Unregister(Message, tag=35):
     code: int = 0
 
 
+class RecordHistory(Message, tag=176):
+    """Payload: a batch of `history/storage.py`."""
+
+
 class ClientReply(Message, tag=36):
     """The answer to `ClientQuery`. Payload: JSON."""
 
@@ -187,6 +191,8 @@ class Registered(Message, tag=40):
     """The cause of `error` is that the GCS does not respond."""
     endpoint: str = ""
     """The endpoint at which other processes reach the client (`process_endpoints.py`)."""
+    keeps_history: bool = False
+    """The raylet accepts `RecordHistory`."""
 
 
 class DeathCauseReply(Message, tag=46):
@@ -326,6 +332,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
+    | RecordHistory
     | LivenessMessage | NodeMessage | TraceEvents
 )  # fmt: skip
 

@@ -167,6 +167,8 @@ class PeerStates(Message, tag=150):
     """From a raylet to its drivers and workers: the cluster has other nodes, of which these are suspect."""
 
     suspects: tuple[bytes, ...]
+    incarnations: dict[bytes, int] = {}
+    """Of the live nodes that have rejoined."""
 
 
 class AvoidNode(Message, tag=151):

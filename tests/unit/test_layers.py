@@ -32,6 +32,7 @@ LOGIC = (
     "ftray.scheduling",
     "ftray.store",
     "ftray.gcs.state",
+    "ftray.history",
     "ftray.runtime_env",
     "ftray.wire.frames",
     "ftray.wire.group_messages",
@@ -55,7 +56,7 @@ LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions")
 SYSTEM = "ftray.system"
 CORE = (
     *LEAVES, SYSTEM, "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling", "ftray.store",
-    "ftray.gcs",
+    "ftray.gcs", "ftray.history",
 )  # fmt: skip
 BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker", "ftray.admin")
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
@@ -91,6 +92,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.placement",
     ),
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
+    "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.placement"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session")),

@@ -6,6 +6,7 @@ outlives its driver as long as detached actors do.
 
 from __future__ import annotations
 
+import enum
 from collections import OrderedDict, deque
 from typing import Any, Protocol
 
@@ -39,13 +40,21 @@ UNREPORTED_MAX = 2_048
 """More results than a worker stores ahead of its replies, with the default settings."""
 
 
+class KillCause(enum.Enum):
+    ROUTINE = enum.auto()
+    """It is not needed, or its work was cancelled."""
+    MEMORY = enum.auto()
+    CRASHED = enum.auto()
+    """It seems to have died already."""
+
+
 class Client:
     """A driver or worker with a link to this raylet, identified by `worker_id`."""
 
     __slots__ = (
-        "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "lease_id",
-        "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms", "spread",
-        "wants_peer_states", "worker_id",
+        "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
+        "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
+        "spread", "wants_peer_states", "worker_id",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -60,6 +69,8 @@ class Client:
         """The reason that it announced, if any."""
         self.exit_code = 0
         """The exit code that it announced."""
+        self.kill_cause: KillCause | None = None
+        """Why this node has killed it, if it has."""
         self.gone = False
         self.lease_id = 0
         """Its current lease (task or actor), or 0."""

@@ -195,7 +195,7 @@ class PeerNodes:
         for _ in range(len(self._early)):
             self.send(*self._early.popleft())  # which queues those for other unknown nodes again
         self.suspicion.on_heartbeat(node_id, self._reactor.now_ms())
-        if len(self.alive) == 1:
+        if len(self.alive) == 1 or record.incarnation > 1:
             self.on_suspects_changed.emit()
             self._checks.start(self.suspicion.period_ms)
 

@@ -157,7 +157,8 @@ class ClientRelay:
 
     def send_suspects(self, client: Client) -> None:
         if self._peers.alive and client.wants_peer_states:
-            client.link.send(PeerStates(tuple(self._peers.suspicion.suspects)))
+            rejoined = {x: peer.incarnation for x, peer in self._peers.alive.items() if peer.incarnation > 1}
+            client.link.send(PeerStates(tuple(self._peers.suspicion.suspects), rejoined))
 
     def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause) -> None:
         self._leases.write_off(client.worker_id, message.lease_id)

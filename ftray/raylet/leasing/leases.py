@@ -11,7 +11,7 @@ from functools import partial
 
 from ftray.exceptions import ProtocolError
 from ftray.ids import short
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
@@ -280,7 +280,8 @@ class Leases:
         if worker is not client and self.holder_of(worker) != client.worker_id:
             log.warning("client %s requests to kill a worker that it has not leased", short(client.worker_id))
             return
-        self._processes.kill(message.worker_id, message.reason or "its owner requested the kill")
+        cause = KillCause.CRASHED if message.crashed else KillCause.ROUTINE
+        self._processes.kill(message.worker_id, message.reason or "its owner requested the kill", cause)
 
     def assign(
         self, worker: Worker, client: Client, lease_id: int, num_cpus: float, environment: Environment | None,

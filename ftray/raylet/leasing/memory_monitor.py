@@ -18,7 +18,7 @@ import logging
 import trio
 
 from ftray.ids import short
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
@@ -143,4 +143,4 @@ class MemoryMonitor:
     def _kill(self, worker_id: bytes) -> None:
         if worker_id == self._victim:
             self._leases.pool.retire(worker_id)
-            self._processes.kill(worker_id, self._reason)
+            self._processes.kill(worker_id, self._reason, KillCause.MEMORY)

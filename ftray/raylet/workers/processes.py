@@ -17,7 +17,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftray import system
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub, WorkerLogs
 from ftray.raylet.base.node_info import NodeInfo
@@ -109,7 +109,7 @@ class Processes:
         self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start)), (out_w, err_w))
         return True
 
-    def kill(self, worker_id: bytes, reason: str) -> bool:
+    def kill(self, worker_id: bytes, reason: str, cause: KillCause = KillCause.ROUTINE) -> bool:
         """Ends the worker and its child processes. False if it is already gone."""
         process = self.by_id.get(worker_id)
         if process is None or process.status is not None:
@@ -118,6 +118,8 @@ class Processes:
             process.kill_reason = reason
             gracefully = self.is_left_over(worker_id)
             client = self._clients.by_id.get(worker_id)
+            if client is not None:
+                client.kill_cause = cause
             if gracefully and client is not None:
                 client.link.send(PrepareExit())
                 client.link.flush()  # must arrive before the signal

@@ -117,6 +117,7 @@ class ActorSubmitter:
         """Drops the state of an actor that is no longer needed here."""
         calls = self.calls.pop(actor_id, None)
         self._last_deaths.pop(actor_id, None)
+        self._tasks.history.forget_actor(actor_id)
         self._placement_waits.on_actor(actor_id, None)
         if calls is not None:
             self._gcs.unwatch_actor(actor_id)
@@ -321,11 +322,14 @@ class ActorSubmitter:
             calls.requeue(task)
             self.pump(calls)
         else:
+            task.last_run = (calls, message.work_us)
             self._tasks.fail(task, bytes(payload))
 
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""
         link = calls.link
+        history, started = self._tasks.history, [calls.inflight[x] for x in message.started if x in calls.inflight]
+        history.on_interrupted(started, history.fault_of(calls.node_id), calls.node_id)
         for task in calls.returned(message.started):
             error = ActorUnavailableError(
                 f"its node was drained while it ran {calls.name}.{task.method}, which took too long and cannot be "
@@ -355,6 +359,8 @@ class ActorSubmitter:
             link = calls.link
         if state == RESTARTING and record.cause is not None:
             self._last_deaths[actor_id] = record.cause
+        if record.incarnation > calls.linked >= 0:
+            self._tasks.history.on_actor_ended(record)
         reconnected = False
         cause: Any = record if state == DEAD else None
         if calls.update(state, record.incarnation, record.worker_id, record.node_id, record.endpoint, cause):
@@ -363,6 +369,7 @@ class ActorSubmitter:
                 link.tag = None
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
+            self._tasks.history.forget_actor(actor_id)
             self._connect(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
@@ -418,6 +425,7 @@ class ActorSubmitter:
         """The actor is alive. If it was when the previous channel broke, the calls sent there get no reply."""
         if isinstance(link.tag, ActorCalls):
             link.tag.ran = ""
+            self._tasks.history.on_calls_survived(link.tag.actor_id)
             self._fail_unanswered(link.tag, survived=True)
 
     def on_closed(self, link: Link, reason: str) -> None:
@@ -454,6 +462,7 @@ class ActorSubmitter:
         if calls.link is not None and calls.link.handshake is not None:
             calls.unsent()
             return
+        self._tasks.history.on_calls_cut(calls.actor_id, calls.inflight.values())
         failed = calls.lost()
         if failed:
             self.unanswered.setdefault(calls.actor_id, []).extend(failed)

@@ -27,6 +27,7 @@ from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.dependencies import DependencyResolver
+from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
 from ftray.worker.submission.oom_retries import OomRetries
 from ftray.worker.submission.placement_groups import GroupWatcher
@@ -54,6 +55,10 @@ class Submission:
         def dispatch() -> None:
             self.submitter.dispatch()
 
+        def on_peer_states(message: PeerStates) -> None:
+            history.on_incarnations(message.incarnations)
+            failures.on_suspects(frozenset(message.suspects))
+
         def ownership_transfer() -> OwnershipTransfer:
             from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
 
@@ -69,9 +74,12 @@ class Submission:
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
-        self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter)
+        history = OwnerHistory(runtime, raylet)
+        self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter, history)
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
-        self.task_manager = tasks = TaskManager(runtime, objects, borrowing, dispatcher, streams, logic, recovery)
+        self.task_manager = tasks = TaskManager(
+            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history
+        )
         resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery)
         self.groups = groups = GroupWatcher(
             runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
@@ -103,5 +111,5 @@ class Submission:
         register(messages.WorkerKillNotice, oom.on_kill_announced)
         register(messages.ObjectsMoved, recovery.on_objects_moved)
         register(LeaseUnreachable, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
-        register(PeerStates, lambda message: failures.on_suspects(frozenset(message.suspects)))
+        register(PeerStates, on_peer_states)
         peers.router.register(messages.CancelObject, self.canceller.on_cancel_object)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 
 from ftray.exceptions import OutOfMemoryError, WorkerCrashedError
+from ftray.history.events import worker_fault
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
@@ -46,7 +47,10 @@ class OomRetries:
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
         """Retries or fails a task whose worker was killed."""
-        if isinstance(lease.kill_pending, Drained):
+        history, drained = self._tasks.history, isinstance(lease.kill_pending, Drained)
+        fault = history.fault_of(lease.node_id) if drained else worker_fault(lease.worker_id)
+        history.on_interrupted([task], fault, lease.node_id)
+        if drained:
             self._retry_after_drain(lease, task)
             return
         config = self._runtime.config

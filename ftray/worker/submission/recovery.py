@@ -36,6 +36,8 @@ from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
 from ftray.worker.objects.store_client import StoreClient
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.history import OwnerHistory
+from ftray.worker.submission.lost_objects import LostObjects
 
 log = logging.getLogger("ftray.worker")
 
@@ -45,7 +47,7 @@ class Recovery:
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, store: StoreClient, logic: Reconstruction,
-        resubmitter: TaskResubmitter,
+        resubmitter: TaskResubmitter, history: OwnerHistory,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -53,6 +55,7 @@ class Recovery:
         self._logic = logic
         self._resubmitter = resubmitter
         self._busy = False
+        self._lost = LostObjects(runtime.states, logic, history)
         self.lineage = logic.lineage
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -77,10 +80,14 @@ class Recovery:
 
     def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
         self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, error)
+        if self._lost.by_task:
+            self._lost.on_task_ended(task.task_id, error is None)
         self._run_effects()
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         self._logic.on_freed(object_id, node_id)
+        if self._lost.by_task:
+            self._lost.review((object_id,), "objects_reconstructed")
         self._run_effects()
 
     def on_objects_moved(self, message: ObjectsMoved) -> None:
@@ -96,11 +103,13 @@ class Recovery:
 
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
+        self._lost.on_node_dead(node_id)
         self._run_effects()
         return count
 
     def on_suspects(self, suspects: frozenset[bytes]) -> bool:
         stranded = self._logic.on_suspects(suspects)
+        self._lost.on_suspects()
         self._run_effects()
         return stranded
 
@@ -112,6 +121,7 @@ class Recovery:
     def _on_searched(self, search: SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
+            self._lost.review(search.object_ids, "objects_found")
             self._run_effects()
         self._runtime.flush()
 
@@ -133,6 +143,7 @@ class Recovery:
         if isinstance(effect, FreeCopies):
             self._store.free_in_store(effect.object_id, EVERYWHERE if effect.node_id is None else effect.node_id)
         elif isinstance(effect, Wake):
+            self._lost.review((effect.object_id,), "objects_reconstructed")
             self._runtime.states.wake(effect.object_id, effect.entry)
         elif isinstance(effect, ScheduleSearch):
             self._runtime.reactor.call_later(0, self._start_search)
@@ -152,6 +163,7 @@ class Recovery:
             assert_never(effect)
 
     def _search(self, search: SearchCopies) -> None:
+        self._lost.on_search(search.object_ids)
         more = len(search.object_ids) - 1
         what = short_object(search.object_ids[0]) + (f" (and {more} more)" if more else "")
         log.debug("object %s can't be read from node %s: %s", what, short(search.origins[0]), search.why)

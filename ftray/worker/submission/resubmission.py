@@ -57,6 +57,7 @@ class Resubmitter:
         if self.find(task.task_id) is not task:
             return
         self._tasks.partial.pop(task.task_id, None)
+        self._tasks.history.on_ended(task, "tasks_cancelled")
         if task.actor is None:
             self._tasks.abandon(task)
         else:

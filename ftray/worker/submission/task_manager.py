@@ -23,6 +23,7 @@ from ftray.wire.messages import TaskReturns, TaskYield
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
 
@@ -38,7 +39,7 @@ class TaskManager:
 
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
-        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery,
+        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -46,6 +47,7 @@ class TaskManager:
         self._streams = streams
         self._reconstruction = reconstruction
         self._recovery = recovery
+        self.history = history
         self.unfinished: dict[bytes, TaskRecord] = {}
         """Tasks and actor calls that wait for dependencies."""
         self.parked: dict[bytes, tuple[TaskRecord, str]] = {}
@@ -65,7 +67,7 @@ class TaskManager:
         entry = runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
             runtime.states.resolve(object_id, entry, payload)
-        if task.holds or task.attempt:
+        if task.holds or task.last_attempt:
             if task.attempt:
                 self._recovery.on_ended(task)
             self.release(task)
@@ -153,11 +155,15 @@ class TaskManager:
                 self._borrowing.ack_returns((worker_id, endpoint, task.task_id, task.attempt, index))
         self.fail(task, None)
 
-    def on_attempt_ended(self, lease: Lease, attempt: TaskRecord, final: bool = False) -> TaskRecord | None:
+    def on_attempt_ended(
+        self, lease: Lease, attempt: TaskRecord, final: bool = False, work_us: int | None = None
+    ) -> TaskRecord | None:
         """An attempt has ended without a result. Returns the task unless another attempt runs or has won."""
         task = attempt if attempt.original is None else self.backups.lose(attempt, final)
         if task is None:
             self.discard(lease, attempt)
+        else:
+            task.last_run = (lease, work_us)
         return task
 
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
@@ -222,6 +228,7 @@ class TaskManager:
             error = cancelled_error(task)
         if task.deps:
             self.unfinished.pop(task.task_id, None)
+        self.history.on_failed(task, error)
         for index in range(0 if task.rerun else task.num_returns):
             object_id = return_id(task.task_id, index)
             entry = self._runtime.entries.get(object_id)
@@ -258,8 +265,10 @@ class TaskManager:
             self.oom_kills.pop(task.task_id, None)
         if self.partial:
             self.partial.pop(task.task_id, None)
-        if task.attempt:
-            self._objects.free_leftovers(task.task_id, task.num_returns)
+        if task.last_attempt:
+            self.history.on_ended(task)
+            if task.attempt:
+                self._objects.free_leftovers(task.task_id, task.num_returns)
         if task.holds:
             holds, task.holds = task.holds, ()
             self._runtime.table.remove_submitted(holds)

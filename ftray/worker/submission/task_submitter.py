@@ -193,9 +193,7 @@ class TaskSubmitter:
                 if may_lose_objects and task.deps and not task.cancelled and self._resolver.has_lost_argument(task):
                     self._take_back(lease, task)
                     continue
-                if task.original is not None and (
-                    lease.inflight.get(task.task_id) is not task or not self.backups.on_push(lease, task)
-                ):
+                if task.original is not None and not self._starts_backup(lease, task):
                     self.dispatcher.take_back(lease, task)
                     continue
                 link = lease.link
@@ -212,6 +210,15 @@ class TaskSubmitter:
                 elif not link.dirty:
                     link.dirty = True
                     dirty.append(link)
+
+    def _starts_backup(self, lease: Lease, backup: TaskRecord) -> bool:
+        if lease.inflight.get(backup.task_id) is not backup or not self.backups.on_push(lease, backup):
+            return False
+        history = self._tasks.history
+        for other in self.backups.races[backup.task_id].running:
+            if other.node_id in self._reconstruction.suspects:
+                history.on_interrupted([backup], history.fault_of(other.node_id), other.node_id)
+        return True
 
     def _take_back(self, lease: Lease, task: TaskRecord) -> None:
         """Takes a task back until its arguments are reconstructed."""
@@ -303,6 +310,7 @@ class TaskSubmitter:
             if not lease.inflight:
                 self.dispatcher.give_back(lease)
         self._leases.send()
+        self._tasks.history.close()
 
     def release_idle_leases(self) -> None:
         """Returns idle leases, and lowers the demand to what the tasks need: both look like resources in use."""
@@ -399,7 +407,7 @@ class TaskSubmitter:
         return task
 
     def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        task = self._tasks.on_attempt_ended(lease, attempt, final=not is_retriable(attempt, message))
+        task = self._tasks.on_attempt_ended(lease, attempt, not is_retriable(attempt, message), message.work_us)
         if task is not None:
             task.cancelled = task.cancelled or message.cancelled
             if not self._retries.on_exception(lease, task, message, self._runtime.reactor.now_ms()):

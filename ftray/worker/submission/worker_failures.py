@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftray.exceptions import DeathCause, WorkerCrashedError
+from ftray.history.events import worker_fault
 from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
@@ -92,7 +93,7 @@ class WorkerFailures:
             return
         attempts = self._dispatcher.lost(lease)
         # If only the channel broke, the worker must not keep running tasks that are about to be retried.
-        self._raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}"))
+        self._raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}", not lease.node_lost))
         self._attempts.forced.pop(lease.lease_id, None)
         tasks: list[TaskRecord] = []
         running: TaskRecord | None = None
@@ -132,11 +133,15 @@ class WorkerFailures:
     def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
         """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
         failing: list[TaskRecord] = []
+        history = self._tasks.history
         if lease.node_lost and not lease.ending and not lease.kill_pending:
             self.interrupted[lease.node_id] += len(tasks)
+            history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
             self._dispatcher.close_on(lease.cls.family, lease.node_id)
             failing = self._retries.on_node_lost(tasks)
         else:
+            if running is not None:
+                history.on_interrupted([running], worker_fault(lease.worker_id), lease.node_id)
             self._retries.requeue_unstarted([task for task in tasks if task is not running])
             if running is not None and not self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
                 failing = [running]

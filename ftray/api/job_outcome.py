@@ -1,0 +1,73 @@
+"""Finds out whether a driver's program has failed, for the history of jobs.
+
+Role: shell. Python leaves an uncaught exception in `sys.last_value` before it runs `atexit` functions, so no hook is
+needed. A program may also call `shutdown` while an exception unwinds it, as in a `with` or `finally` block. That
+exception may still be caught, so it is reported at exit, and only if it was not.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import sys
+from collections.abc import Sequence
+
+from ftray import system
+from ftray.exceptions import FtrayError
+from ftray.history.events import Error, Event, clip
+from ftray.history.storage import VERSION, Batch, encode_batch
+from ftray.serialization.errors import describe_error
+from ftray.worker.runtime.state import Runtime
+
+TRACEBACK_CHARS_MAX = 4_000
+REPORT_TIMEOUT_S = 1.0
+
+
+def uncaught_exception() -> BaseException | None:
+    """The exception that has ended the main program. Shells and test runners set `sys.last_value` too."""
+    error: BaseException | None = getattr(sys, "last_value", None)
+    traceback = getattr(sys, "last_traceback", None)
+    if hasattr(sys, "ps1") or traceback is None or traceback.tb_frame.f_back is not None:
+        return None
+    return error if traceback.tb_frame.f_globals.get("__name__") in ("__main__", "runpy") else None
+
+
+def exit_with_error() -> BaseException | None:
+    """The `SystemExit` that is unwinding this thread, if its code is not zero."""
+    error = sys.exception()
+    return error if isinstance(error, SystemExit) and error.code not in (None, 0) else None
+
+
+def job_failed(runtime: Runtime, failure: BaseException) -> Event:
+    error = Error.clipped(*describe_error(failure), TRACEBACK_CHARS_MAX)
+    message = clip(f"job {runtime.job_id.hex()} failed: {error.headline()}")
+    ids = runtime.node_id, runtime.worker_id, runtime.job_id
+    return Event(system.wall_time(), "job_failed", message, "", *ids, error=error)
+
+
+def report_if_uncaught(runtime: Runtime, heads: Sequence[str]) -> None:
+    """If an exception is in flight, reports it at exit unless it was caught: to the driver's node, or else a head."""
+    atexit.unregister(_report)
+    if (error := sys.exception()) is not None:
+        atexit.register(_report, runtime, (runtime.raylet_endpoint, *heads), id(error), os.getpid())
+
+
+def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int) -> None:
+    from ftray.wire.tool_client import ToolClient
+
+    link = error = uncaught_exception()
+    chain = set()
+    while link is not None and id(link) not in chain:
+        chain.add(id(link))
+        link = link.__context__
+    if error is None or error_id not in chain or os.getpid() != pid:
+        return
+    batch = encode_batch(Batch(VERSION, events=[job_failed(runtime, error)]))
+    for endpoint in endpoints:
+        with (
+            contextlib.suppress(OSError, FtrayError),
+            ToolClient(endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S) as node,
+        ):
+            node.query("record_history", batch=batch)
+            return

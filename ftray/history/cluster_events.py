@@ -1,0 +1,181 @@
+"""Derives the events of nodes, jobs, actors and placement groups from the changes of the GCS tables.
+
+Role: pure. Every head runs it on the same changes, so a new leader has the events that the old one did not store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.lifecycle import ON_NODE
+from ftray.gcs.state.store import Store
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.gcs.state.tables import (
+    ActorRecord,
+    ActorState,
+    Change,
+    DeathKind,
+    GroupRecord,
+    GroupState,
+    JobRecord,
+    JobState,
+    NodeRecord,
+    NodeState,
+    Table,
+)
+from ftray.history.events import NAME_CHARS_MAX, Event, Example, actor_fault, clip, id_in, node_fault, worker_fault
+from ftray.history.losses import Losses
+from ftray.ids import short
+from ftray.wire.placement import DRIVER_NODE_LABEL
+
+_OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
+
+
+class ClusterEvents:
+    """Follows the tables from the state in `store`. `heads()` gives the endpoints of the heads, if there are
+    several."""
+
+    def __init__(self, store: Store, now_s: float, heads: Callable[[], Collection[str]]) -> None:
+        self._heads = heads
+        self._events: list[Event] = []
+        self.nodes = dict(store.nodes)
+        self._actors = {key: each for key, each in store.actors.items() if each.state is not ActorState.DEAD}
+        self._jobs = {key for key, each in store.jobs.items() if each.state is JobState.RUNNING}
+        self._lost_actors = Losses("actors_interrupted", self._report)
+        self._lost_drivers = Losses("drivers_lost", self._report)
+        self._lost_groups = Losses("groups_interrupted", self._report)
+        for actor in self._actors.values():
+            if actor.state is not ActorState.ALIVE and (fault := actor_fault(actor, self.fault_of)):
+                self._losses_of(actor)[0].resume(actor.actor_id, _name_of(actor), fault, now_s)
+        for group in store.placement_groups.values():
+            if group.made and group.state not in (GroupState.CREATED, GroupState.REMOVED) and group.cause is not None:
+                self._lost_groups.resume(group.group_id, group.name, self.fault_of(id_in(group.cause.node_id)), now_s)
+
+    def fault_of(self, node_id: bytes) -> str:
+        node = self.nodes.get(node_id)
+        return node_fault(node_id, node.incarnation if node is not None else 1)
+
+    def node_event(self, now_s: float, kind: str, node: NodeRecord, what: str) -> Event:
+        role = "head" if node.endpoint in self._heads() else "node"
+        message = clip(f"{role} {short(node.node_id)} on {node.hostname} {what}")
+        return Event(now_s, kind, message, node_fault(node.node_id, node.incarnation), node.node_id)
+
+    def on_command(self, changes: Sequence[Change], now_s: float) -> list[Event]:
+        """The events of one command's changes."""
+        nodes = {each.key: each.record for each in changes if each.table is Table.NODES}
+        supervisors = 0
+        for change in changes:
+            if isinstance(change.record, ActorRecord):
+                supervisors += self._on_actor(change.record, now_s) and change.record.namespace == SUBMISSIONS
+            elif isinstance(change.record, GroupRecord):
+                self._on_group(change.record, nodes, now_s)
+        for change in changes:
+            if isinstance(change.record, JobRecord) and change.record.namespace != SUBMISSIONS:
+                supervisors -= self._on_job(change.record, now_s, is_counted=supervisors > 0)
+        for node_id, record in nodes.items():  # Last: the rest belongs to the incarnation that a node had before.
+            if isinstance(record, NodeRecord):
+                self._on_node(self.nodes.get(node_id), record, now_s)
+                self.nodes[node_id] = record
+            else:
+                self.nodes.pop(node_id, None)
+        events, self._events = self._events, []
+        return events
+
+    def _report(self, now_s: float, kind: str, fault: str, example: Example) -> None:
+        self._events.append(Event(now_s, kind, fault=fault, examples=(example,)))
+
+    def _on_node(self, old: NodeRecord | None, node: NodeRecord, now_s: float) -> None:
+        if old is None:
+            return
+        events, rejoined = [], node.incarnation > old.incarnation
+        if old.state is NodeState.ALIVE and (rejoined or node.state is NodeState.DEAD):
+            reason = node.cause.reason if node.cause is not None else "it has started again"
+            if node.draining:
+                events.append(("node_drained", f"was drained: {node.draining}"))
+            elif DRIVER_NODE_LABEL in old.labels and not self._events:
+                events.append(("node_left", "has left with its driver"))
+            else:
+                events.append(("head_lost" if old.endpoint in self._heads() else "node_dead", f"is dead: {reason}"))
+        elif node.draining and not old.draining:
+            events.append(("node_draining", f"is draining: {node.draining}"))
+        if rejoined:
+            events.append(("node_rejoined", f"has rejoined as incarnation {node.incarnation}"))
+        self._events[:0] = [self.node_event(now_s, kind, old, what) for kind, what in events]
+
+    def _on_job(self, job: JobRecord, now_s: float, is_counted: bool) -> bool:
+        """Returns whether its driver has died. `is_counted`: as the driver of a submitted job."""
+
+        def add(kind: str, what: str, fault: str = "") -> None:
+            example = Example(job.job_id, clip(job.entrypoint, NAME_CHARS_MAX))
+            ids = job.node_id, job.driver_worker_id, job.job_id
+            self._events.append(Event(now_s, kind, clip(what), fault, *ids, examples=(example,)))
+
+        name, cause = f"job {job.job_id.hex()}", job.cause
+        if job.state is JobState.RUNNING:
+            self._jobs.add(job.job_id)
+            add("job_started", f"{name} started")
+        elif job.job_id in self._jobs:
+            self._jobs.remove(job.job_id)
+            if cause is None:
+                add("job_finished", f"{name} ended")
+                return False
+            on_node = cause.what == "node"
+            fault = self.fault_of(job.node_id) if on_node else worker_fault(job.driver_worker_id)
+            how = f"died with its node: {cause.reason}" if on_node else f"died: {describe_cause(cause)}"
+            add("driver_died", f"the driver of {name}, pid {job.driver_pid}, {how}", fault)
+            add("job_failed", f"{name} failed: its driver {how}")
+            if not is_counted:
+                self._lost_drivers.lose(job.job_id, job.entrypoint, fault, now_s, job.node_id)
+                self._lost_drivers.settle(job.job_id, "drivers_failed", now_s)
+            return True
+        return False
+
+    def _losses_of(self, actor: ActorRecord) -> tuple[Losses, str]:
+        """The supervisor of a submitted job stands for its driver."""
+        return (self._lost_drivers, "drivers") if actor.namespace == SUBMISSIONS else (self._lost_actors, "actors")
+
+    def _on_actor(self, actor: ActorRecord, now_s: float) -> bool:
+        """Returns whether a fault has hit it."""
+        actor_id, dead = actor.actor_id, actor.state is ActorState.DEAD
+        old = self._actors.pop(actor_id, None)
+        if not dead:
+            self._actors[actor_id] = actor
+        if old is None:
+            return False
+        losses, subject = self._losses_of(actor)
+        ended = dead or (old.state in ON_NODE and actor.state is ActorState.RESTARTING)
+        fault = actor_fault(actor, self.fault_of) if ended else ""
+        if fault and actor.cause is not None:
+            if actor.kind in _OWN_FAULTS:
+                verb = "died" if old.state is ActorState.ALIVE else "could not start"
+                message = clip(f"actor {_name_of(actor)} {verb}: {describe_cause(actor.cause)}")
+                ids = old.node_id, old.worker_id, actor.job_id, actor_id
+                self._events.append(Event(now_s, "actor_died", message, fault, *ids))
+            losses.lose(actor_id, _name_of(actor), fault, now_s, old.node_id)
+        if dead:
+            losses.settle(actor_id, f"{subject}_failed" if fault else f"{subject}_released", now_s)
+        elif actor.state is ActorState.ALIVE:
+            losses.settle(actor_id, f"{subject}_restarted", now_s, actor.node_id)
+        return bool(fault)
+
+    def _on_group(self, group: GroupRecord, changed_nodes: Collection[bytes], now_s: float) -> None:
+        if group.state is GroupState.CREATED:
+            self._lost_groups.settle(group.group_id, "groups_rescheduled", now_s)
+        elif group.state is GroupState.REMOVED:
+            self._lost_groups.settle(group.group_id, "groups_removed", now_s)
+        elif group.state is GroupState.RESCHEDULING and group.cause is not None:
+            node = self.nodes.get(id_in(group.cause.node_id))
+            if node is not None and (node.draining or node.node_id in changed_nodes):
+                self._lost_groups.lose(group.group_id, group.name, self.fault_of(node.node_id), now_s, node.node_id)
+
+
+def _name_of(actor: ActorRecord) -> str:
+    if actor.namespace == SUBMISSIONS:
+        return actor.name.rpartition("#")[0]
+    return f"{actor.class_name} {actor.name!r}" if actor.name else actor.class_name
+
+
+def describe_cause(cause: DeathCauseRecord) -> str:
+    parts = [f"signal {cause.signal}" if cause.signal else f"exit code {cause.exit_code}" if cause.exit_code else ""]
+    return ", ".join(filter(None, (*parts, cause.reason.strip()))) or "the cause is not known"

@@ -1,0 +1,112 @@
+"""How the history is stored in the key-value table, and how much of it.
+
+Role: pure. A value is a `Batch` of one *stream*. Each stream has its own limits, so that failing tasks or crashing
+workers never push out the death of a node. Writers only add keys, and whichever head leads deletes the oldest.
+
+Rejected: a store outside Raft on each head (it needs its own replication, catch-up and backup, for a few writes a
+minute); a record for each event (writes in proportion to the failures).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from ftray.history.events import JOB_KINDS, Event, FailedTask
+
+NAMESPACE = "ftray.history"
+VERSION = 1
+"""Raised only if old readers would misread a batch. They then skip it."""
+
+NODES, PROCESSES, JOBS, TASKS = b"n", b"p", b"j", b"t"
+EVENT_STREAMS = (NODES, PROCESSES, JOBS)
+
+
+class Limits(NamedTuple):
+    batches: int
+    size_bytes: int
+
+
+LIMITS = {
+    NODES: Limits(2_000, 1 << 20),
+    PROCESSES: Limits(1_000, 1 << 20),
+    JOBS: Limits(3_000, 3 << 20),
+    TASKS: Limits(1_000, 2 << 20),
+}
+
+
+class Header(msgspec.Struct, omit_defaults=True):
+    """The part of a batch that heads read."""
+
+    version: int
+    revision: int = 0
+    """From a leader: the events of this stream that follow from the tables are stored up to this revision."""
+    suspects: tuple[bytes, ...] = ()
+    """From a leader: the nodes that it has reported as silent, and has not heard from since."""
+
+
+class Batch(Header, omit_defaults=True):
+    events: list[Event] = []
+    tasks: list[FailedTask] = []
+    tasks_omitted: int = 0
+    """Failed tasks that were only counted."""
+
+
+encode_batch = msgspec.msgpack.Encoder().encode
+_batches, _headers = msgspec.msgpack.Decoder(Batch), msgspec.msgpack.Decoder(Header)
+
+
+def decode_batch(value: bytes | bytearray) -> Batch:
+    """An unreadable batch is empty."""
+    try:
+        batch = _batches.decode(value)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return Batch(VERSION)
+    return batch if batch.version == VERSION else Batch(VERSION)
+
+
+def decode_header(value: bytes) -> Header:
+    try:
+        return _headers.decode(value)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return Header(VERSION)
+
+
+def stream_of(event: Event) -> bytes:
+    if event.kind in JOB_KINDS:
+        return JOBS
+    return NODES if event.fault.startswith("node:") else PROCESSES
+
+
+def key_of(stream: bytes, time_s: float, writer_id: bytes, sequence: int) -> bytes:
+    """A stream's keys sort by time."""
+    return stream + max(0, int(time_s * 1000)).to_bytes(8) + writer_id[:8] + sequence.to_bytes(6)
+
+
+class Retention:
+    """The stored batches in the order of their arrival, which a writer's wrong clock cannot disturb."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[bytes, dict[bytes, int]] = {stream: {} for stream in LIMITS}
+        self._totals = dict.fromkeys(LIMITS, 0)
+
+    def on_key(self, key: bytes, size_bytes: int | None) -> None:
+        """A key was written, or deleted (None)."""
+        stream = key[:1] if key[:1] in LIMITS else PROCESSES  # A later release may have more streams.
+        sizes = self._sizes[stream]
+        self._totals[stream] += (size_bytes or 0) - sizes.pop(key, 0)
+        if size_bytes is not None:
+            sizes[key] = size_bytes
+
+    def excess(self) -> list[bytes]:
+        """The keys to delete."""
+        keys = []
+        for stream, sizes in self._sizes.items():
+            count, total, limits = len(sizes), self._totals[stream], LIMITS[stream]
+            for key, size_bytes in sizes.items():
+                if count <= limits.batches and total <= limits.size_bytes:
+                    break
+                keys.append(key)
+                count, total = count - 1, total - size_bytes
+        return keys

@@ -1,0 +1,83 @@
+"""Writes the history that this node and its drivers and workers record to the GCS.
+
+Role: shell, under the reactor's lock. Writes are rate-limited for the whole node, and wait for the previous one. So
+while the GCS is away, events collect in a bounded buffer.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from ftray import system
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.tables import Result
+from ftray.history.buffer import Buffer, WriteRate
+from ftray.history.events import Event, node_fault
+from ftray.history.storage import NAMESPACE, decode_batch, encode_batch, key_of
+from ftray.ids import short
+from ftray.raylet.base.query_server import Query
+from ftray.wire.reactor import Reactor
+
+log = logging.getLogger("ftray.raylet")
+
+DELAY_MS = 50.0
+BURST, PERIOD_MS = 10, 2_000.0
+
+
+class HistoryWriter:
+    def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
+        self._reactor, self._gcs = reactor, gcs
+        self._buffer = Buffer()
+        self._rate = WriteRate(BURST, PERIOD_MS)
+        self._scheduled = False
+        self._sequence = self._in_flight = 0
+
+    def record(self, event: Event) -> None:
+        self._buffer.add(event)
+        self._schedule()
+
+    def on_batch(self, payload: bytes | bytearray) -> None:
+        """A driver or worker has sent what it recorded."""
+        batch = decode_batch(payload)
+        for event in batch.events:
+            if event.kind == "job_failed" and event.error is not None:
+                log.error("%s\n%s", event.message, event.error.traceback.rstrip())
+        self._buffer.add_batch(batch)
+        self._schedule()
+
+    def on_query(self, query: Query) -> None:
+        """The same from a driver that has left its session."""
+        batch = query.arguments.get("batch")
+        if not isinstance(batch, bytes):
+            raise ValueError("batch must be an encoded batch of events")
+        self.on_batch(batch)
+        query.reply(None)
+
+    def on_fenced(self, incarnation: int) -> None:
+        node_id = self._gcs.node_id
+        message = f"node {short(node_id)} was fenced: it has learned that it was declared dead, and ended its work"
+        self.record(Event(system.wall_time(), "node_fenced", message, node_fault(node_id, incarnation), node_id))
+
+    def flush(self) -> None:
+        """Writes now, ahead of this node's later commands."""
+        for stream, batch in self._buffer.take().items():
+            self._sequence += 1
+            self._in_flight += 1
+            key = key_of(stream, system.wall_time(), self._gcs.node_id, self._sequence)
+            self._gcs.command(KvPut(NAMESPACE, key, encode_batch(batch)), self._on_written)
+
+    def _schedule(self) -> None:
+        if self._buffer and not self._scheduled and not self._in_flight:
+            self._scheduled = True
+            self._reactor.call_later(max(DELAY_MS, self._rate.reserve(self._reactor.now_ms())), self._on_due)
+
+    def _on_due(self) -> None:
+        self._scheduled = False
+        self.flush()
+
+    def _on_written(self, result: Result) -> None:
+        self._in_flight -= 1
+        if not result.ok:
+            log.info("a part of the history was not stored: %s", result.message)
+        self._schedule()
