@@ -7,14 +7,15 @@ threads may share one connection. GCS requests follow the leader, and a command 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.config import Config
 from ftray.exceptions import (
     AuthenticationError,
@@ -23,7 +24,7 @@ from ftray.exceptions import (
     GcsUnavailableError,
     ProtocolVersionError,
 )
-from ftray.gcs.client import GcsClient
+from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.session.addresses import AUTO, sessions_at
@@ -34,9 +35,14 @@ from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link, Reactor
 
 TIMEOUT_S = 10.0
+CONNECT_TIMEOUT_S = 2.0
+RELAY_AFTER_S = 0.25
+LEADER_WAIT_S = 1.0
 POLL_MAX_S = 0.05
 READER_WAIT_S = 0.002
 """How often a thread checks for its reply while another thread drives the reactor."""
+
+Tables = dict[Table, dict[bytes, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +83,7 @@ def locate(address: str | None = None, session_root: str | None = None) -> Clust
 
 
 class NodeReply:
-    """The reply to one query of a raylet: `error`, or else the JSON in `payload`. It handles the query's link."""
+    """The reply to one query of a raylet: `error`, or else the JSON in `payload`."""
 
     def __init__(self) -> None:
         self.done = False
@@ -94,12 +100,43 @@ class NodeReply:
         if not self.done:
             self.error, self.done = error, True
 
+
+class _Route:
+    """One way to a raylet, direct or through a head. It handles its link."""
+
+    def __init__(self, reactor: Reactor, endpoint: str, query: ToolQuery) -> None:
+        self.reply = NodeReply()
+        self.answered = self.opened = False
+        self.link: Link | None = None
+        try:
+            self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
+        except (OSError, ValueError) as error:
+            self.reply.fail(f"cannot connect: {error}")
+        else:
+            self.link.send(query)
+
+    def _on_open(self, link: Link) -> None:
+        self.opened = True
+
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply) and not self.done:
-            self.error, self.payload, self.done = message.error, bytes(payload), True
+        if isinstance(message, ToolReply) and not self.reply.done:
+            self.reply.payload, self.answered = bytes(payload), True
+            self.reply.fail(message.error)
 
     def on_closed(self, link: Link, reason: str) -> None:
-        self.fail(reason)
+        self.reply.fail(reason)
+
+
+def _outcome(routes: Sequence[_Route]) -> NodeReply | None:
+    """The reply of the direct route, which is the first, or of the relay. None while one may still succeed."""
+    direct, last = routes[0], routes[-1]
+    if direct.answered or (direct.opened and direct.reply.done):
+        return direct.reply
+    if last.answered and not last.reply.error:
+        return last.reply
+    if not all(route.reply.done for route in routes):
+        return None
+    return last.reply if last.answered and "unknown query 'relay'" not in last.reply.error else direct.reply
 
 
 class ClusterConnection:
@@ -110,7 +147,7 @@ class ClusterConnection:
         self.address = address
         self.timeout_s = timeout_s
         self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin")
-        self._gcs = GcsClient(self._reactor, address.heads, os.urandom(16))
+        self._gcs = GcsClient(self._reactor, address.heads, system.urandom(16))
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
@@ -132,6 +169,46 @@ class ClusterConnection:
             lambda done, failed: self._gcs.read_all(table, done, failed, cached, prefix)
         )
         return rows
+
+    def read_tables(self, tables: Sequence[Table], timeout_s: float | None = None) -> tuple[Tables, str]:
+        """Whole tables from the leader, or from any head if no leader answers soon. The text then warns of that."""
+        found: dict[bool, Tables] = {False: {}, True: {}}
+        outcomes: list[bool | FtrayError] = []
+        handles: list[int] = []
+
+        def on_rows(cached: bool, table: Table, rows: dict[bytes, Any]) -> None:
+            found[cached][table] = rows
+            if len(found[cached]) == len(tables):
+                outcomes.append(cached)
+
+        def on_error(code: Code, text: str) -> None:
+            outcomes.append(FtrayError(f"cannot read the GCS: {text}"))
+
+        def start(cached: bool) -> None:
+            with self._reactor.lock:
+                for table in tables:
+                    handles.append(self._gcs.read_all(table, partial(on_rows, cached, table), on_error, cached))
+
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        try:
+            start(cached=False)
+            self._wait(lambda: bool(outcomes) or self._refusal() is not None, min(LEADER_WAIT_S, timeout_s / 2))
+            if not outcomes:
+                start(cached=True)
+                self._wait_for_gcs(outcomes, max(timeout_s - LEADER_WAIT_S, timeout_s / 2))
+        finally:
+            with self._reactor.lock:
+                for handle in handles:
+                    self._gcs.cancel_read(handle)
+                note = "" if self._gcs.connected else leaderless_note(self._gcs)
+        if isinstance(outcomes[0], FtrayError):
+            raise outcomes[0]
+        return found[outcomes[0]], note if outcomes[0] else ""
+
+    def heads(self) -> tuple[str, tuple[str, ...]]:
+        """After a request: the head that serves this connection, and all heads if there are several."""
+        with self._reactor.lock:
+            return self._gcs.served_by, self._gcs.heads
 
     def kv_get(self, namespace: str, key: bytes) -> bytes | None:
         record = self.read(Table.KV, kv_key(namespace, key))
@@ -166,8 +243,8 @@ class ClusterConnection:
             raise outcomes[0]
         return outcomes[0]
 
-    def _wait_for_gcs(self, outcomes: list[Any]) -> None:
-        self._wait(lambda: bool(outcomes) or self._refusal() is not None, self.timeout_s)
+    def _wait_for_gcs(self, outcomes: list[Any], timeout_s: float | None = None) -> None:
+        self._wait(lambda: bool(outcomes) or self._refusal() is not None, timeout_s or self.timeout_s)
         with self._reactor.lock:
             if not outcomes:
                 raise self._refusal() or GcsUnavailableError(str(self._gcs.unavailable()))
@@ -179,39 +256,60 @@ class ClusterConnection:
 
     # --- raylets ------------------------------------------------------------------------------------------------------
 
-    def query(self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float) -> list[NodeReply]:
-        """Sends each `(endpoint, query, arguments)` to its raylet, all at once, and returns the replies in order."""
-        replies = [NodeReply() for _ in queries]
-        links: list[Link] = []
-        with self._reactor.lock:
-            for (endpoint, what, arguments), reply in zip(queries, replies):
-                try:
-                    links.append(self._reactor.connect(endpoint, ROLE_TOOL, reply))
-                except (OSError, ValueError) as error:
-                    reply.fail(f"cannot connect: {error}")
-                else:
-                    links[-1].send(ToolQuery(1, what, arguments))
+    def query(
+        self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
+    ) -> list[NodeReply]:  # fmt: skip
+        """Sends each `(endpoint, query, arguments)` to its raylet, all at once, and returns the replies in order.
+
+        A raylet that is not reached at once is also asked through a head, so it may get a query twice. One that is
+        frozen or cut off costs only `connect_timeout_s`.
+        """
+        reactor, began = self._reactor, system.monotonic()
+        connect_timeout_s = min(connect_timeout_s, timeout_s)
+        with reactor.lock:
+            routes = [[_Route(reactor, endpoint, ToolQuery(1, *query))] for endpoint, *query in queries]  # type: ignore[arg-type]
+
+        def wait(done: Callable[[list[_Route]], object], until_s: float) -> None:
+            self._wait(lambda: all(map(done, routes)), began + until_s - system.monotonic())
+
+        def ended(each: list[_Route]) -> bool:
+            return _outcome(each) is not None
+
         try:
-            self._wait(lambda: all(reply.done for reply in replies), timeout_s)
+            wait(lambda each: each[0].opened or each[0].reply.done, min(RELAY_AFTER_S, timeout_s))
+            with reactor.lock:
+                head = self._gcs.served_by
+                for (endpoint, what, arguments), each in zip(queries, routes):
+                    if not each[0].opened and head and endpoint != head and endpoint.startswith("tcp:"):
+                        relayed = {"endpoint": endpoint, "what": what, "arguments": arguments, "timeout_s": timeout_s}
+                        relayed["connect_timeout_s"] = connect_timeout_s
+                        each.append(_Route(reactor, head, ToolQuery(1, "relay", relayed)))
+            wait(ended, connect_timeout_s)
+            self._fail([route for each in routes for route in each if not route.opened], connect_timeout_s)
+            wait(ended, timeout_s)
         finally:
-            with self._reactor.lock:
-                for link in links:
-                    link.close("the query has ended")
-                for reply in replies:
-                    reply.fail(f"no reply within {timeout_s:g} s")
-        return replies
+            self._fail([route for each in routes for route in each], timeout_s)
+        return [_outcome(each) or each[0].reply for each in routes]
+
+    def _fail(self, routes: list[_Route], timeout_s: float) -> None:
+        with self._reactor.lock:
+            for route in routes:
+                route.reply.fail(f"no reply within {timeout_s:g} s")
+                if route.link is not None:
+                    route.link.close("the query has ended")
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
     def _wait(self, done: Callable[[], bool], timeout_s: float) -> None:
         """Returns when `done()`, which runs under the lock, or after the timeout."""
-        reactor, deadline = self._reactor, time.monotonic() + timeout_s
+        reactor, deadline = self._reactor, system.monotonic() + timeout_s
         while True:
             with reactor.lock:
                 if reactor.closed:
                     raise FtrayError("the connection to the cluster was closed")
                 reactor.flush_dirty()
-                left_s = deadline - time.monotonic()
+                left_s = deadline - system.monotonic()
                 if done() or left_s <= 0:
                     return
             if reactor.reader.acquire(blocking=False):
@@ -223,7 +321,7 @@ class ClusterConnection:
                 finally:
                     reactor.reader.release()
             else:
-                time.sleep(READER_WAIT_S)
+                system.sleep(READER_WAIT_S)
 
     def close(self) -> None:
         """Idempotent."""

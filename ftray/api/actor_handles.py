@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 
 import msgspec
 
+from ftray import system
 from ftray.api.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.arguments import pack
 from ftray.api.entry import running_core
@@ -239,7 +240,7 @@ class ActorMethod(Method[P, R]):
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id, method.info, count, method.retries, method.retry_exceptions, (*holds, handle._ftray_ref._id),
-            b"", deps,
+            b"", deps, None, False, None, 0, context.task_id, system.wall_time(),
         )  # fmt: skip
         task.method = method.name
         if method.group:

@@ -185,6 +185,8 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
         core.task_manager.history.close()
         connected = not core.runtime.closed
         if connected:
+            if not node_ends:
+                core.unfinished_tasks.report_exit()
             core.raylet.send(Unregister("shutdown"))
             core.runtime.flush()
     if connected:

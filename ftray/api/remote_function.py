@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
+from ftray import system
 from ftray.api.arguments import pack
 from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
@@ -180,7 +181,7 @@ class RemoteFunction(Runs[F]):
         task = TaskRecord(
             task_id, self._ftray_info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
             self._ftray_class,
-            not self._max_retries, self._node_retries,
+            not self._max_retries, self._node_retries, 0, context.task_id, system.wall_time(),
         )  # fmt: skip
         if count < 0:
             task.ahead_max = self._ahead_max

@@ -1,34 +1,55 @@
 """`ftray.timeline()`: task timings in the trace event format of Chrome and Perfetto.
 
-Role: shell around a raylet query; `trace_of` is pure.
+Role: shell around queries of all nodes; `trace_of` is pure.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 from pathlib import Path
 from typing import Any
 
-from ftray.api.context import ask_raylet
+from ftray.api.entry import running_core
 
-LIMIT = 100_000
+log = logging.getLogger("ftray")
 
 
 def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
-    """Returns this node's trace as a list of events. With `filename`, writes it there as JSON and returns None.
+    """Returns the cluster's trace as a list of events. With `filename`, writes it there as JSON and returns None.
 
-    Raises NotInitializedError, FtrayError if the node does not respond, OSError if the file cannot be written.
+    Logs a warning for each node that does not respond. Raises NotInitializedError, FtrayError if none does, and OSError
+    if the file cannot be written.
     """
-    events = trace_of(ask_raylet("timeline", limit=LIMIT))
+    from ftray.admin.nodes import describe_unanswered
+    from ftray.admin.state import ClusterState
+    from ftray.api.admin_access import session_connection
+
+    with session_connection(running_core()) as connection:
+        answer = ClusterState(connection).timeline()
+    for row in answer["unanswered"]:
+        log.warning("the timeline is incomplete: %s", describe_unanswered(row))
+    events = trace_of(*answer["nodes"])
     if filename is None:
         return events
     Path(filename).write_text(json.dumps(events))
     return None
 
 
-def trace_of(answer: dict[str, Any]) -> list[dict[str, Any]]:
-    """Converts the raylet's reply to trace events. The node becomes a process, and each worker a thread."""
-    node_pid = answer["node_pid"]
+def trace_of(*answers: dict[str, Any]) -> list[dict[str, Any]]:
+    """Converts the raylets' replies to trace events. Each node becomes a process, and each worker a thread."""
+    events: list[dict[str, Any]] = []
+    used: set[int] = set()
+    for answer in answers:
+        node_pid = answer["node_pid"]
+        while node_pid in used:  # nodes on different machines may have the same pid
+            node_pid += 1
+        used.add(node_pid)
+        events += _node_trace(answer, node_pid)
+    return events
+
+
+def _node_trace(answer: dict[str, Any], node_pid: int) -> list[dict[str, Any]]:
     node = f"node {answer['node_id'][:12]}"
     found: list[dict[str, Any]] = [
         {"name": "process_name", "ph": "M", "pid": node_pid, "tid": 0, "args": {"name": node}}

@@ -1,19 +1,48 @@
-"""Finds the node that a command targets, and queries it.
+"""Finds the cluster or the node that a command targets.
 
 Role: shell. The default is this user's newest local node. An address has the same meaning as in `init`
-(`session/addresses.py`). Only local nodes are queried, because their tokens are readable here.
+(`session/addresses.py`). A local node supplies the token; on a machine without one, `FTRAY_TOKEN` does.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from ftray.cli.output import NOT_FOUND, Failure, no_cluster
-from ftray.exceptions import AuthenticationError, FtrayError
+from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
+from ftray.cli.output import NOT_FOUND, USAGE, Failure, no_cluster
+from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError
 from ftray.session.addresses import AUTO, sessions_at
 from ftray.session.dir_lock import State
 from ftray.session.folders import default_root, find_sessions
 from ftray.wire.tool_client import ToolClient
+
+
+@contextmanager
+def connect(root: str | None, address: str | None) -> Iterator[ClusterConnection]:
+    """A connection to the cluster, from any machine. Raises Failure, also for a ValueError in the block."""
+    try:
+        with ClusterConnection(_locate(root, address)) as connection:
+            yield connection
+    except ValueError as error:
+        raise Failure(str(error), exit_code=USAGE) from None
+
+
+def _locate(root: str | None, address: str | None) -> ClusterAddress:
+    try:
+        session = local_session(root, address)
+    except Failure as failure:
+        if failure.exit_code != NOT_FOUND or address is None or ":" not in address:
+            raise
+        try:
+            return locate(address, root)
+        except ClusterNotFoundError as error:
+            raise Failure(str(error), failure.remedy.replace("run", "or run", 1), NOT_FOUND) from None
+    try:
+        return ClusterAddress(tuple(session["gcs_endpoints"]), bytes.fromhex(session["token"]), session)
+    except (KeyError, ValueError) as error:
+        raise Failure(f"{session['session_dir']}/node.json is invalid ({error!r})") from None
 
 
 def local_session(root: str | None, address: str | None = None) -> dict[str, Any]:

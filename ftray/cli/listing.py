@@ -1,139 +1,144 @@
 """`ftray list`: one line per item of a kind.
 
-Role: shell. Queries the node, or its processes for pending work, and shows a table.
+Role: shell around `admin/state.py`. With `--json` a row has the keys and states that this command has always had, and
+beside them those of `ftray.util.state`.
 """
 
 from __future__ import annotations
 
+import json
 import re
+import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import finish
-from ftray.cli.tables import Rows, amount, console, size
+from ftray.cli.tables import Rows, amount, console, show_caveats, size
+from ftray.wire.filters import LIMIT_MAX
 from ftray.wire.text import visible
+
+if TYPE_CHECKING:
+    from ftray.admin.connection import ClusterConnection
 
 KINDS = (
     "pending", "tasks", "actors", "jobs", "workers", "nodes", "placement-groups", "drivers", "leases", "objects",
+    "references", "runtime-envs", "cluster-events",
 )  # fmt: skip
-_OF_CLUSTER = {"nodes": "nodes", "placement-groups": "placement_groups"}
-"""Kinds that come from the GCS, and their keys in the `status` answer."""
-_ENDED_TASKS_MAX = 10_000
+SOURCES = {"objects": "stored_objects", "references": "objects"}
+"""The kinds that `ClusterState` names differently."""
+_LIVE = {"actors": ("state", "!=", "DEAD"), "workers": ("is_alive", "=", True)}
+_FILTER = re.compile(r"\s*(\w+)\s*(!=|==?)(.*)", re.DOTALL)
+
+
+def _parse_filters(ctx: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> list[tuple[str, str, Any]]:
+    filters: list[tuple[str, str, Any]] = []
+    for text in texts:
+        if (match := _FILTER.fullmatch(text)) is None:
+            raise click.BadParameter(f"{text!r:.100} must be KEY=VALUE or KEY!=VALUE")
+        filters.append((match[1], match[2].replace("==", "="), match[3].strip()))
+    return filters
 
 
 @click.command("list")
 @click.argument("kind", type=click.Choice(KINDS))
-@click.option("-n", "--limit", type=click.IntRange(min=1), default=100, show_default=True, help="Maximum rows.")
-@click.option("--all", "ended", is_flag=True, help="Include dead actors.")
+@click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE", callback=_parse_filters,
+              help="Only rows with this value, or with KEY!=VALUE without it. May be repeated.")  # fmt: skip
+@click.option("-n", "--limit", type=click.IntRange(min=1), default=100, show_default=True,
+              help=f"Maximum rows; at most {LIMIT_MAX:,} are shown.")  # fmt: skip
+@click.option("--all", "ended", is_flag=True, help="Include dead actors and workers.")
 @address_option
 @session_root_option
 @json_option
-def command(kind: str, limit: int, ended: bool, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """List the items of one KIND.
+def command(
+    kind: str, filters: list[tuple[str, str, Any]], limit: int, ended: bool, address: str | None,
+    session_root: str | None, as_json: bool,
+) -> None:  # fmt: skip
+    """List the cluster's items of one KIND.
 
     \b
-    pending   unfinished tasks and actor calls, and blocked calls of get
-              and wait, with the reason each is waiting
-    tasks     the same, plus recently ended tasks and their outcomes
-    actors    the actors of the cluster
-    jobs      the programs that the cluster has run
-    workers   the worker processes of this node, and their tasks
-    nodes     the nodes of the cluster
+    pending     unfinished tasks and actor calls, and blocked calls of get
+                and wait, with the reason each is waiting
+    tasks       unfinished and recently ended tasks, and their outcomes
+    actors      actors, and why any are pending or dead
+    jobs        the programs that the cluster has run
+    workers     worker processes, and their tasks
+    nodes       nodes
     placement-groups
-              the placement groups of the cluster, and why any are pending
-    drivers   the programs connected to this node
-    leases    leased workers and their lease holders
-    objects   the objects in this node's store (`ftray memory` shows holders)
+                placement groups, and why any are pending
+    drivers     connected programs
+    leases      leased workers and their lease holders
+    objects     the objects in the stores (`ftray memory` shows holders)
+    references  each process's references to objects
+    runtime-envs
+                the runtime environments on each node
+    cluster-events
+                jobs, failures and recoveries, newest first
 
     \b
     Examples:
       ftray list pending
+      ftray list tasks --filter state=FAILED --filter name=train
       ftray list workers --json | jq '.rows[].pid'
 
     \b
     Exit codes:
       0  shown
-      1  the node does not answer
+      1  the cluster does not answer
       2  usage error
-      3  no cluster was found on this machine
+      3  no cluster was found
     """
+    if kind == "pending" and filters:
+        raise click.UsageError("pending takes no filters: use `ftray list tasks --filter state=PENDING --filter ...`")
+    keys = {key.lower() for key, _, _ in filters}
+    if kind in _LIVE and not ended and not keys & {"state", "is_alive", "exit_type"}:
+        filters.append(_LIVE[kind])
+    if kind == "workers" and "worker_type" not in keys:
+        filters.append(("worker_type", "=", "WORKER"))
+    if kind == "tasks" and not keys:  # `list actors` shows what became of constructors
+        filters.append(("type", "!=", "ACTOR_CREATION_TASK"))
 
     def body() -> dict[str, Any]:
-        from ftray.cli.find import ask, local_session
+        from ftray.admin.state import ClusterState
+        from ftray.cli.find import connect
 
-        session = local_session(session_root, address)
-        note: dict[str, str] = {}
-        if kind == "pending":
-            return _pending(ask(session, "pending", limit=limit))
-        if kind == "tasks":
-            tasks = task_rows(ask(session, "pending", limit=limit), ask(session, "timeline", limit=_ENDED_TASKS_MAX))
-            return {**tasks, "rows": tasks["rows"][:limit]}
-        if kind == "objects":
-            rows = object_rows(ask(session, "memory", limit=max(limit, 1_000)))
-        elif kind in ("actors", "jobs"):
-            answer = ask(session, "list", kind=kind, ended=ended)
-            rows = answer["rows"]
-            note = {"note": answer["note"]} if answer.get("note") else {}
-        else:
-            status = ask(session, "status")
-            gcs = status["gcs"] or {}
-            rows = gcs.get(_OF_CLUSTER[kind], []) if kind in _OF_CLUSTER else status[kind]
-            if kind in _OF_CLUSTER and gcs.get("note"):
-                note["note"] = gcs["note"]
-        return {"rows": rows[:limit], "total": len(rows), **note}
+        with connect(session_root, address) as connection:
+            if kind == "pending":
+                return ClusterState(connection).pending(min(limit, LIMIT_MAX))
+            answer = ClusterState(connection).list(SOURCES.get(kind, kind), filters, min(limit, LIMIT_MAX))
+            if kind == "actors":
+                _add_stages(connection, answer["rows"])
+        for row in answer["rows"]:
+            if kind == "tasks":
+                row.update(_task_keys(row))
+            elif "gcs_state" in row:
+                row["state"] = row["gcs_state"]
+        return answer
 
     finish(as_json, body, _show_pending if kind == "pending" else _table_of(kind))
 
 
-def task_rows(pending: dict[str, Any], timeline: dict[str, Any]) -> dict[str, Any]:
-    """Unfinished tasks and actor calls, then the ended ones that workers remember, newest first."""
-    ended = [{**row, "pid": process["pid"]} for process in timeline["processes"] for row in _events(process)]
-    ended += timeline["left"]
-    ended.sort(key=lambda row: -(row["start_us"] + row["duration_us"]))
-    left = _pending(pending)
-    rows = [
-        {
-            "task_id": row["task_id"], "name": row["name"], "attempt": row["attempt"], "pid": row["pid"],
-            "state": "FAILED" if row["failed"] else "FINISHED", "start_us": row["start_us"],
-            "duration_us": row["duration_us"],
-        }
-        for row in ended
-        if row["kind"] == "task"
-    ]  # fmt: skip
-    return {"rows": left["rows"] + rows, "total": left["total"] + len(rows)}
+def _add_stages(connection: ClusterConnection, actors: list[dict[str, Any]]) -> None:
+    """Adds what this machine's node knows about its own actors."""
+    if (session := connection.address.session) is not None:
+        (reply,) = connection.query([(session["raylet_endpoint"], "node", {})], connection.timeout_s)
+        hosted = {} if reply.error else {row["actor_id"]: row for row in reply.json()["actors"]}
+        for row in actors:
+            row.update(hosted.get(row["actor_id"], {}))
 
 
-def _events(process: dict[str, Any]) -> list[dict[str, Any]]:
-    events: list[dict[str, Any]] = (process["answer"] or {}).get("events", [])
-    return events
-
-
-def object_rows(memory: dict[str, Any]) -> list[dict[str, Any]]:
-    """The store's objects, with their holders."""
-    from ftray.cli.memory_report import build
-
-    holders = {each["object_id"]: each["holders"] for each in build(memory)["objects"]}
-    return [{**row, "holders": holders.get(row["object_id"], [])} for row in memory["objects"]]
-
-
-def _pending(answer: dict[str, Any]) -> dict[str, Any]:
-    rows: list[dict[str, Any]] = []
-    blocked: list[dict[str, Any]] = []
-    silent: list[str] = []
-    total = 0
-    for process in answer["processes"]:
-        name = f"{process['kind']} {process['pid']}"
-        reply = process["answer"]
-        if reply is None:
-            silent.append(f"{name}: {process['error']}")
-            continue
-        total += reply["total"]
-        rows += [{"owner": name, **row} for row in reply["rows"]]
-        blocked += [{"process": name, **row} for row in reply["blocked"]]
-    return {"rows": rows, "total": total, "blocked": blocked, "silent": silent}
+def _task_keys(row: dict[str, Any]) -> dict[str, Any]:
+    state, is_call = row["state"].partition("_")[0], row["type"] == "ACTOR_TASK"
+    keys = {"state": state, "attempt": row["attempt_number"], "kind": "actor call" if is_call else "task"}
+    keys["owner"] = f"{row['owner_type'].lower()} {row['owner_pid']}" if row["owner_pid"] else ""
+    keys["pid"] = row["worker_pid"]
+    if row["end_time_ms"] is None:
+        return keys | {"waits": row["reason"] or (f"running on worker pid {row['worker_pid']}" * (state == "RUNNING"))}
+    keys["duration_us"] = row["duration_us"] or 0
+    keys["start_us"] = (row["start_time_ms"] or row["end_time_ms"]) * 1000
+    return keys
 
 
 def _show_pending(answer: dict[str, Any]) -> None:
@@ -152,34 +157,46 @@ def _show_pending(answer: dict[str, Any]) -> None:
             rows.add(short_object(row["task_id"]), row["owner"], row["name"], str(row["attempt"]), row["waits"])
         out.print(rows)
     else:
-        out.print("nothing is pending" + (" in the processes that answered" if answer["silent"] else ""))
+        out.print(
+            "nothing is pending"
+            + (" in the processes that answered" if answer["silent"] or answer["unanswered"] else "")
+        )
     if answer["total"] > len(answer["rows"]):
         out.print(f"and {answer['total'] - len(answer['rows'])} more (-n shows them)")
-    for line in answer["silent"]:
-        out.print(line, style="yellow")
+    show_caveats(answer)
 
 
 _COLUMNS: dict[str, tuple[str, ...]] = {
-    "tasks": ("task_id", "name", "state", "attempt", "pid", "duration_us", "waits"),
+    "tasks": ("task_id", "name", "state", "attempt", "node_id", "pid", "start_time_ms", "duration_us", "detail"),
     "actors": (
         "actor_id", "class_name", "name", "namespace", "state", "pid", "restarts", "job_id", "node_id", "reason",
     ),
-    "jobs": ("job_id", "state", "pid", "namespace", "entrypoint", "reason"),
-    "workers": ("worker_id", "pid", "state", "job_id", "blocked", "running"),
+    "jobs": ("job_id", "submission_id", "status", "start_time", "pid", "namespace", "entrypoint", "reason"),
+    "workers": ("worker_id", "node_id", "pid", "state", "job_id", "blocked", "running"),
     "placement-groups": ("group_id", "name", "state", "strategy", "bundles", "nodes", "job_id", "reason"),
     "nodes": ("node_id", "state", "hostname", "pid", "endpoint", "resources", "reason"),
-    "drivers": ("worker_id", "pid", "job_id", "namespace", "entrypoint"),
-    "leases": ("lease_id", "name", "owner", "worker_id", "resources", "blocked"),
-    "objects": ("object_id", "size", "state", "owner", "primary"),
+    "drivers": ("worker_id", "node_id", "pid", "job_id", "namespace", "entrypoint"),
+    "leases": ("lease_id", "node_id", "name", "owner", "worker_id", "resources", "blocked"),
+    "objects": ("object_id", "size", "state", "node_id", "owner", "primary"),
+    "references": ("object_id", "object_size", "reference_type", "type", "node_id", "pid", "call_site"),
+    "runtime-envs": ("node_id", "state", "ref_cnt", "runtime_env", "error"),
+    "cluster-events": ("time", "severity", "message"),
 }  # fmt: skip
+DETAIL_CHARS_MAX = 200
 _DRAWN = re.compile("[0-9a-f]{32}")
-_HEADINGS = {"duration_us": "took"}
+_HEADINGS = {"duration_us": "took", "start_time_ms": "started", "start_time": "started", "time": "time (UTC)"}
 
 
 def _cell(column: str, value: Any) -> str:
     """Formats a value for a table. Ids are shortened; `--json` has them in full."""
     from ftray.ids import short_object
 
+    if value is None:
+        return ""
+    if column.startswith("start_time"):
+        return time.strftime("%H:%M:%S", time.localtime(value / 1000))
+    if column == "runtime_env":
+        return json.dumps(value)
     if isinstance(value, bool):
         return "yes" if value else ""
     if column in ("object_id", "actor_id", "task_id"):
@@ -188,13 +205,13 @@ def _cell(column: str, value: Any) -> str:
         return str(len(value)) if value else ""  # a removed group may not have them any more
     if column in ("worker_id", "node_id", "owner", "group_id"):
         return str(value)[:12]
-    if column == "size":
+    if column in ("size", "object_size"):
         return size(value)
     if column == "duration_us":
         return f"{value / 1000:,.1f} ms" if value != "" else ""
     if column == "namespace" and _DRAWN.fullmatch(value):
         return ""  # an anonymous namespace
-    if column in ("state", "stage"):
+    if column in ("state", "status"):
         return str(value).lower()
     if isinstance(value, dict):
         return ", ".join(f"{amount(name, each)} {name}" for name, each in sorted(value.items()))
@@ -207,14 +224,22 @@ def _table_of(kind: str) -> Callable[[dict[str, Any]], None]:
         if answer.get("note"):
             out.print(f"{kind} {answer['note']}", style="yellow")
         if not answer["rows"]:
-            out.print(f"no {kind}")
+            out.print(f"no {kind}" + (" on the nodes that answered" if answer["unanswered"] else ""))
+            show_caveats(answer)
             return
         columns = _COLUMNS.get(kind, ())
         rows = Rows(*[_HEADINGS.get(column, column) for column in columns])
         for row in answer["rows"]:
+            if kind == "tasks":
+                row["detail"] = row["reason"] or _last_line(row["error_message"] or "")
             rows.add(*[_cell(column, row.get(column, "")) for column in columns])
         out.print(rows)
         if answer["total"] > len(answer["rows"]):
             out.print(f"and {answer['total'] - len(answer['rows'])} more (-n shows them)")
+        show_caveats(answer)
 
     return show
+
+
+def _last_line(text: str) -> str:
+    return visible(text.strip().rpartition("\n")[2], DETAIL_CHARS_MAX)

@@ -1,6 +1,6 @@
 """`ftray memory`: shows objects, their sizes and their holders.
 
-Role: shell around `memory_report.py`.
+Role: shell around `admin/memory_report.py`.
 """
 
 from __future__ import annotations
@@ -12,22 +12,19 @@ import click
 
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import FAILED, finish
-from ftray.cli.tables import Rows, console, size
-
-RECHECK_S = 0.3
-RECHECKS = 3
-"""A problem is reported only if every poll finds it."""
+from ftray.cli.tables import Rows, console, show_caveats, size
+from ftray.wire.text import visible
 
 
 @click.command("memory")
 @address_option
 @click.option("-n", "--objects", "shown", type=click.IntRange(min=0), default=20, show_default=True,
               help="How many objects to show, largest first.")  # fmt: skip
-@click.option("--check", is_flag=True, help="Exit with 1 if an object is leaked or missing.")
+@click.option("--check", is_flag=True, help="Exit with 1 if an object is leaked or missing, or a node does not answer.")
 @session_root_option
 @json_option
 def command(address: str | None, shown: int, check: bool, session_root: str | None, as_json: bool) -> None:
-    """Show the objects that this node's programs hold in memory and on disk, and why.
+    """Show the objects that the cluster's programs hold in memory and on disk, and why.
 
     Each object is listed with its holders: local references, unfinished tasks that take it as an argument, objects that
     contain it, and processes that borrow or map it. Start the program with FTRAY_RECORD_CALL_SITES=1 to add the line
@@ -42,25 +39,19 @@ def command(address: str | None, shown: int, check: bool, session_root: str | No
     \b
     Exit codes:
       0  shown (with --check: and nothing is wrong)
-      1  the node does not answer, or --check found a problem
-      3  no cluster was found on this machine
+      1  the cluster does not answer, or --check found a problem or could not check a node
+      3  no cluster was found
     """
     problems: list[Any] = []
 
     def body() -> dict[str, Any]:
-        import time
+        from ftray.admin.state import ClusterState
+        from ftray.cli.find import connect
+        from ftray.wire.filters import LIMIT_MAX
 
-        from ftray.cli.find import ask, local_session
-        from ftray.cli.memory_report import build, confirmed
-
-        session = local_session(session_root, address)
-        report = build(ask(session, "memory", limit=max(shown, 1_000)))
-        for _ in range(RECHECKS):
-            if report["problems"]:
-                time.sleep(RECHECK_S)  # lets messages in flight arrive
-                report = confirmed(report, build(ask(session, "memory", limit=max(shown, 1_000))))
-        report["objects"] = report["objects"][:shown]
-        problems.extend(report["problems"])
+        with connect(session_root, address) as connection:
+            report = ClusterState(connection).memory(min(shown, LIMIT_MAX))
+        problems.extend(report["problems"] + report["unanswered"])
         return report
 
     try:
@@ -75,34 +66,21 @@ def _show(report: dict[str, Any]) -> None:
     from ftray.ids import short_object
 
     out = console()
-    store = report["store"]
-    out.print(
-        f"object store of node {report['node_id'][:12]}: {size(store['used_bytes'])} of "
-        f"{size(store['capacity_bytes'])} in use, {size(store['pinned_bytes'])} pinned, "
-        f"{size(store['evictable_bytes'])} cached; on disk {size(store.get('spilled_bytes', 0))} in "
-        f"{store.get('spilled_objects', 0)} objects"
-    )
-    if store.get("waiting_creations"):
-        out.print(f"{store['waiting_creations']} allocations are waiting for space", style="yellow")
-    monitor = report["monitor"]
-    if monitor.get("limit_bytes"):
-        out.print(
-            f"memory: {size(monitor['used_bytes'])} of {size(monitor['limit_bytes'])} of {monitor['where']} in use; "
-            f"over {monitor['threshold_percent']:g} % a worker is killed ({monitor['kills']} so far)"
-        )
-    processes = Rows("process", "runs", "objects", "owns", "pending", "inline", "stored")
+    for node in report["nodes"]:
+        _show_node(node)
+    processes = Rows("process", "node", "runs", "objects", "owns", "pending", "inline", "stored")
     silent = [row for row in report["processes"] if "objects" not in row]
     for row in report["processes"]:
         if row in silent:
-            processes.add(row["process"], row["running"], *["?"] * 5)
+            processes.add(row["process"], row["node_id"][:12], row["running"], *["?"] * 5)
             continue
         processes.add(
-            row["process"], row["running"], str(row["objects"]), str(row["owned"]), str(row["pending"]),
-            size(row["inline_bytes"]), size(row["store_bytes_owned"]),
+            row["process"], row["node_id"][:12], row["running"], str(row["objects"]), str(row["owned"]),
+            str(row["pending"]), size(row["inline_bytes"]), size(row["store_bytes_owned"]),
         )  # fmt: skip
     out.print(processes)
     for row in silent:
-        out.print(f"{row['process']}: {row['error']}", style="yellow")
+        out.print(visible(f"{row['process']}: {row['error']}"), style="yellow")
     if report["objects"]:
         objects = Rows("object", "size", "where", "owner", "held by")
         for row in report["objects"]:
@@ -119,7 +97,27 @@ def _show(report: dict[str, Any]) -> None:
     out.print(f"primary copies: {kept} kept, {reachable} reachable by their owners")
     for problem in report["problems"]:
         what = f"{short_object(problem['object_id'])}, {size(problem['size_bytes'])}"
-        out.print(f"{problem['kind']}: {what}: {problem['text']}", style="red")
+        out.print(f"{problem['kind']}: {what}: {visible(problem['text'])}", style="red")
+    show_caveats(report)
+
+
+def _show_node(node: dict[str, Any]) -> None:
+    out = console()
+    store = node["store"]
+    out.print(
+        f"object store of node {node['node_id'][:12]}: {size(store['used_bytes'])} of "
+        f"{size(store['capacity_bytes'])} in use, {size(store['pinned_bytes'])} pinned, "
+        f"{size(store['evictable_bytes'])} cached; on disk {size(store.get('spilled_bytes', 0))} in "
+        f"{store.get('spilled_objects', 0)} objects"
+    )
+    if store.get("waiting_creations"):
+        out.print(f"{store['waiting_creations']} allocations are waiting for space", style="yellow")
+    monitor = node["monitor"]
+    if monitor.get("limit_bytes"):
+        out.print(
+            f"memory: {size(monitor['used_bytes'])} of {size(monitor['limit_bytes'])} of {monitor['where']} in use; "
+            f"over {monitor['threshold_percent']:g} % a worker is killed ({monitor['kills']} so far)"
+        )
 
 
 def _holder(holder: dict[str, Any]) -> str:

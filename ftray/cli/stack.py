@@ -1,4 +1,4 @@
-"""`ftray stack`: shows the stacks of this node's drivers and workers.
+"""`ftray stack`: shows the stacks of the cluster's drivers and workers.
 
 Role: shell.
 """
@@ -12,6 +12,7 @@ import click
 
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import finish
+from ftray.cli.tables import show_caveats
 from ftray.wire.text import visible
 
 _FILE = re.compile(r'(?: *File ")?(.*?)[:"]')
@@ -25,13 +26,16 @@ _START = "<string>"
 
 @click.command("stack")
 @click.argument("pid", type=int, required=False)
+@click.option("--node", metavar="ID", default="", help="Only the node whose id starts with this.")
 @address_option
 @click.option("-a", "--all", "everything", is_flag=True,
               help="Include idle workers and the runtime's threads and frames.")  # fmt: skip
 @session_root_option
 @json_option
-def command(pid: int | None, address: str | None, everything: bool, session_root: str | None, as_json: bool) -> None:
-    """Show the stack of every driver and worker of this node, or of the process PID.
+def command(
+    pid: int | None, node: str, address: str | None, everything: bool, session_root: str | None, as_json: bool
+) -> None:
+    """Show the stack of every driver and worker of the cluster, or of the process PID.
 
     The innermost call comes first. A worker whose interpreter is busy in C code does not answer; its stack is taken
     through a signal instead, which does not disturb it.
@@ -44,17 +48,16 @@ def command(pid: int | None, address: str | None, everything: bool, session_root
     \b
     Exit codes:
       0  shown
-      1  the node does not answer, or has no such process
-      3  no cluster was found on this machine
+      1  the cluster does not answer, or has no such process
+      3  no cluster was found
     """
 
     def body() -> dict[str, Any]:
-        from ftray.cli.find import ask, local_session
+        from ftray.admin.state import ClusterState
+        from ftray.cli.find import connect
 
-        arguments = {} if pid is None else {"pid": pid}
-        answer = ask(local_session(session_root, address), "stack", **arguments)
-        assert isinstance(answer, dict)
-        return answer
+        with connect(session_root, address) as connection:
+            return ClusterState(connection).stacks(pid, node)
 
     finish(as_json, body, lambda answer: _show(answer, everything, idle_too=everything or pid is not None))
 
@@ -94,6 +97,7 @@ def _dump_of_user(dump: str) -> list[str]:
 
 def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
     idle = 0
+    several = len({row.get("node_id") for row in answer["processes"]}) > 1
     for row in answer["processes"]:
         answered = row["answer"]
         running = visible((answered or {}).get("running") or row["running"])
@@ -102,21 +106,23 @@ def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
             idle += 1
             continue
         runs = "leased for" if answered is None and row["kind"] == "worker" else "runs"
-        click.secho(f"{row['kind']} {row['pid']}" + (f", {runs} {running}" if running else ""), bold=True)
+        where = f" on node {row['node_id'][:12]} ({visible(row['hostname'])})" if several else ""
+        click.secho(f"{row['kind']} {row['pid']}{where}" + (f", {runs} {running}" if running else ""), bold=True)
         if answered is None:
             click.echo(f"  {row['error']}")
             if row.get("dump"):
                 click.echo("  stack dumped by signal:")
                 lines = row["dump"].rstrip().splitlines() if everything else _dump_of_user(row["dump"])
-                click.echo("\n".join(f"    {line}" for line in lines))
+                click.echo("\n".join(f"    {visible(line)}" for line in lines))
             continue
         threads = [(each["thread"], each["frames"]) for each in answered["threads"]]
         if not everything:
             threads = [(name, of_user(frames, worker or name.startswith("ftray-"))) for name, frames in threads]
         for name, frames in threads:
             if frames:
-                click.echo("\n    ".join([f"  {visible(name)}", *frames]))
+                click.echo("\n    ".join([f"  {visible(name)}", *map(visible, frames)]))
         if not any(frames for _, frames in threads):
             click.echo("  waits for " + ("calls" if row["kind"] == "actor" else "tasks"))
     if idle:
         click.echo(f"{idle} idle worker{' is' if idle == 1 else 's are'} left out (--all shows them)")
+    show_caveats(answer)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from ftray.wire.text import visible
 
@@ -49,6 +50,14 @@ class Rows:
         for cells, style in self._rows:
             table.add_row(*cells, style=style)
         return table
+
+
+def show_caveats(answer: Mapping[str, Any]) -> None:
+    """Prints which nodes and processes are missing from an answer about the cluster."""
+    from ftray.admin.nodes import describe_unanswered
+
+    for line in (*answer.get("silent", ()), *map(describe_unanswered, answer.get("unanswered", ()))):
+        console().print(visible(line), style="yellow", soft_wrap=True)
 
 
 def amount(name: str, value: float) -> str:

@@ -13,6 +13,7 @@ import click
 
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import Failure, finish
+from ftray.cli.tables import show_caveats
 
 
 @click.command("timeline")
@@ -22,7 +23,7 @@ from ftray.cli.output import Failure, finish
 @session_root_option
 @json_option
 def command(output: Path, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Write the recent activity of this node's workers as a trace.
+    """Write the recent activity of the cluster's workers as a trace.
 
     Open the file at https://ui.perfetto.dev or chrome://tracing: a row per worker, a bar per task, actor call and wait.
     Each worker keeps its last 10,000 events (FTRAY_TASK_EVENTS_MAX). A killed worker's events are lost.
@@ -35,19 +36,27 @@ def command(output: Path, address: str | None, session_root: str | None, as_json
     \b
     Exit codes:
       0  written
-      1  the node does not answer, or the file can't be written
-      3  no cluster was found on this machine
+      1  the cluster does not answer, or the file can't be written
+      3  no cluster was found
     """
 
     def body() -> dict[str, Any]:
-        from ftray.api.timeline import LIMIT, trace_of
-        from ftray.cli.find import ask, local_session
+        from ftray.admin.state import ClusterState
+        from ftray.api.timeline import trace_of
+        from ftray.cli.find import connect
 
-        events = trace_of(ask(local_session(session_root, address), "timeline", limit=LIMIT))
+        with connect(session_root, address) as connection:
+            answer = ClusterState(connection).timeline()
+        events = trace_of(*answer["nodes"])
         try:
             output.write_text(json.dumps(events))
         except OSError as error:
             raise Failure(f"{output} can't be written: {error.strerror}") from None
-        return {"file": str(output), "events": len(events)}
+        return {"file": str(output), "events": len(events), "unanswered": answer["unanswered"]}
 
-    finish(as_json, body, lambda answer: click.echo(f"{answer['events']} events written to {answer['file']}"))
+    finish(as_json, body, _show)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    click.echo(f"{answer['events']} events written to {answer['file']}")
+    show_caveats(answer)

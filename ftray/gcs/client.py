@@ -538,3 +538,13 @@ class GcsClient:
     def _on_callback_error(self, error: Exception) -> None:
         log.exception("a callback of the GCS client failed")
         self.reactor.handler_errors.append(repr(error))
+
+
+def leaderless_note(gcs: GcsClient) -> str:
+    """The caveat for a reply that did not come from a leader."""
+    head = gcs.served_by
+    why = gcs.failures.get(head, "it does not lead")
+    return (
+        f"as the head {head.removeprefix('tcp:')} knows it: no leader has answered, so this may be some seconds old, "
+        f"or older if that head is cut off ({why})"
+    )

@@ -45,7 +45,7 @@ class ActorCalls:
     __slots__ = (
         "actor_id", "cause", "connecting", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
-        "pending_max", "queue", "ran", "state", "taken_out", "unowned", "waiting", "worker_id",
+        "pending_max", "queue", "ran", "site", "state", "taken_out", "unowned", "waiting", "worker_id",
     )  # fmt: skip
 
     def __init__(self, actor_id: bytes, name: str, handle_id: bytes, inflight_max: int = 4096) -> None:
@@ -58,6 +58,8 @@ class ActorCalls:
         self.node_id = b""
         self.endpoint = ""
         self.cause: Any = None
+        self.site: Any = None
+        """For the task log: where the linked incarnation runs."""
         self.link: Any = None
         self.linked = -1
         """The incarnation that the link leads to. The link may still be open when the next one is alive."""

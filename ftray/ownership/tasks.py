@@ -17,11 +17,12 @@ import msgspec
 class FunctionInfo:
     """The state that all submissions of a remote function or method share."""
 
-    __slots__ = ("function_id", "given", "max_calls", "mean_us", "name", "place", "speculative")
+    __slots__ = ("function_id", "given", "max_calls", "mean_us", "name", "own_name", "place", "speculative")
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
         self.function_id = function_id
         self.name = given or name
+        self.own_name = name
         self.given = given
         """The name from its options, which is sent to workers."""
         self.max_calls = 0
@@ -58,6 +59,9 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     node_retries_left: int | None = None
     """The budget for lost nodes. None if the user has set the retry limit, which then covers these too."""
     deps_left: int = 0
+    parent_id: bytes = b""
+    """The task that submitted it, if any."""
+    created_s: float = 0.0
     last_run: tuple[Any, int | None] | None = None
     """For the task log: the lease or site of the attempt that has just failed, and its run time in microseconds."""
     attempt: int = 0

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from ftray.gcs.client import GcsClient
+from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.membership import Membership
@@ -69,6 +70,9 @@ class GcsEvents:
             return
         if self._status.draining:
             self._exit.stop(f"fenced while it was drained: {reason}")
+        elif KILLED_BY_REQUEST in reason:
+            self._subscriber.on_fenced(reason, self._membership.incarnation)
+            self._exit.stop(reason)
         elif self._membership.registered and not is_sole_head(self._spec):
             log.warning("this node is fenced: %s; it rejoins as a new incarnation", reason)
             self._subscriber.on_fenced(reason, self._membership.incarnation)

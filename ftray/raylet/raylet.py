@@ -18,7 +18,10 @@ from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
+from ftray.raylet.admin.query_relay import on_relay
 from ftray.raylet.admin.reclaim import Reclaimer
+from ftray.raylet.admin.task_queries import TaskQueries
+from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.history import HistoryWriter
@@ -128,7 +131,9 @@ class Raylet:
         self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand)
         self.client_server = ClientServer(reactor, info, status, clients, processes, pool, jobs, self.relay)
         self.handover = Handover(reactor, self._socket_of, successors.is_pending)
-        self.worker_queries = WorkerQueries(reactor)
+        self.task_store = TaskStore(config.task_events_max, clients.by_id)
+        self.worker_queries = WorkerQueries(reactor, self.task_store)
+        self.task_queries = TaskQueries(clients, actors, self.worker_queries, self.task_store)
         self.query_server = self._query_server(control)
 
         self._route_clients()
@@ -257,6 +262,10 @@ class Raylet:
                 "drain_watch": self.drain.on_watch_query,
                 "memory": processes.on_memory,
                 "pending": processes.on_pending,
+                "tasks": self.task_queries.on_tasks,
+                "cancel": processes.on_cancel,
+                "peers": state.on_peers,
+                "relay": lambda query: on_relay(reactor, self.info.address, self.peers, query),
                 "stack": processes.on_stack,
                 "timeline": processes.on_timeline,
                 "stop": partial(on_stop, control.stop),
@@ -299,7 +308,7 @@ class Raylet:
         self.processes.on_restarted.subscribe(leases.dispatch_soon)
         self.supervisor.on_reaped.subscribe(successors.on_reaped)
         self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))
-        self.jobs.on_job_ended.subscribe(leases.kill_idle_of)
+        self.jobs.on_job_ended.subscribe(partial(self.task_queries.collect, then=leases.kill_idle_of))
         self.logs.find_job = self.jobs.find
         self.store.on_full = self.quarantine.begin
         self.quarantine.on_changed.subscribe(self._on_quarantine)

@@ -26,7 +26,7 @@ _WHERE = {
 }
 _MODULES = (
     "accelerators", "actor_pool", "completion", "dask", "executor", "joblib", "multiprocessing", "prefetching",
-    "queue", "scheduling_strategies", "serialization",
+    "queue", "scheduling_strategies", "serialization", "state",
 )  # fmt: skip
 
 __all__ = [*_WHERE]

@@ -51,7 +51,9 @@ def _on_query(core: Core, link: Link, message: ClientQuery, payload: bytes | byt
 def introspector(core: Core) -> Introspector:
     from ftray.worker.diagnostics.introspection import Introspector  # few processes are queried
 
-    return Introspector(core.runtime, core.objects, core.submitter, core.actors, core.execution)
+    return Introspector(
+        core.runtime, core.objects, core.submitter, core.actors, core.unfinished_tasks, core.canceller, core.execution
+    )
 
 
 def add_submission(core: Core, **types: Any) -> None:
@@ -64,3 +66,4 @@ def add_submission(core: Core, **types: Any) -> None:
     core.streams, core.groups, core.canceller = built.streams, built.groups, built.canceller
     core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
+    core.unfinished_tasks = built.unfinished_tasks

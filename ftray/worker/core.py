@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from ftray.worker.submission.streams import StreamManager
     from ftray.worker.submission.task_manager import TaskManager
     from ftray.worker.submission.task_submitter import TaskSubmitter
+    from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
     from ftray.worker.submission.worker_failures import WorkerFailures
 
 HANDLE_INDEX = bytes(4)
@@ -70,6 +71,7 @@ class Core:
     canceller: TaskCanceller
     leases: LeaseRequests
     failures: WorkerFailures
+    unfinished_tasks: UnfinishedTasks
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectAccess] = ObjectAccess) -> None:

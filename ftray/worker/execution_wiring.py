@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray import system
 from ftray.wire import messages
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.host import ActorHost
@@ -54,7 +55,7 @@ class Execution:
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
         function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
-        output: OutputCapture,
+        output: OutputCapture, report_tasks: Callable[[], None],
     ) -> None:  # fmt: skip
         def start_tracing() -> None:
             from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
@@ -83,7 +84,7 @@ class Execution:
         migration = Migration(runtime, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
-            lambda: ownership_transfer().hand_over(),
+            lambda: ownership_transfer().hand_over(), report_tasks,
         )  # fmt: skip
         runner = TaskRunner(state, functions, arguments, results, replies, output, shutdown.install)
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
@@ -123,6 +124,10 @@ class Execution:
     def running_name(self) -> str | None:
         running = self.state.running
         return None if running is None else self.functions.task_name(running)
+
+    def started_ms(self) -> dict[str, int]:
+        origin_s = system.wall_time() - system.perf_counter()
+        return {task_id.hex(): int((origin_s + at) * 1e3) for task_id, at in self.state.started.copy().items()}
 
     def recent_events(self, limit: int) -> list[dict[str, Any]]:
         return self.events.rows(limit)

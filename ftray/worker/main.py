@@ -68,7 +68,7 @@ def worker_main(start: WorkerStart) -> None:
     runtime.raylet_endpoint = start.raylet_endpoint
     core.execution = execution = Execution(
         runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.callbacks,
-        core.submitter, core.actors, core.canceller, core.ownership_transfer, output,
+        core.submitter, core.actors, core.canceller, core.ownership_transfer, output, core.unfinished_tasks.report_exit,
     )  # fmt: skip
     NAMES.share(start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)

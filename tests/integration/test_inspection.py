@@ -15,9 +15,9 @@ from click.testing import CliRunner
 from integration.harness import wait_until
 
 import ftray
+from ftray.admin.memory_report import build, confirmed
 from ftray.api.context import ask_raylet
 from ftray.cli import main
-from ftray.cli.memory_report import build, confirmed
 from ftray.session.folders import find_sessions
 
 SESSION = {"num_cpus": 2, "_system_config": {"record_call_sites": 1}}

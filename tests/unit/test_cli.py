@@ -9,7 +9,9 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -322,15 +324,19 @@ STATUS = {
 
 
 def test_status_in_tables_and_as_json(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ftray.cli.find.local_session", lambda root, address: {})
-    monkeypatch.setattr("ftray.cli.find.ask", lambda session, what: STATUS)
+    cluster = {"resources": STATUS["resources"], "store": STATUS["store"]}
+    silent = [{"node_id": "ee" * 16, "hostname": "h\x1b[2J", "error": "no reply within 2 s"}]
+    status = {**STATUS, "cluster": cluster, "nodes": [STATUS], "unanswered": silent}
+    monkeypatch.setattr("ftray.cli.find.connect", lambda root, address: nullcontext())
+    monkeypatch.setattr("ftray.admin.state.ClusterState", lambda connection: SimpleNamespace(status=lambda: status))
     monkeypatch.setenv("COLUMNS", "140")
     shown = run("status")
     assert shown.exit_code == 0
     for part in ("abababababab", "127.0.0.1:6380", "not connected", "my_task", "waits in get", "h2", "1 KiB", "64 CPU"):
         assert part in shown.stdout
-    assert json.loads(run("status", "--json").stdout) == {"ok": True, **STATUS}
-    monkeypatch.setattr("ftray.cli.find.ask", lambda session, what: {**STATUS, "gcs": None, "store": {}, "workers": []})
+    assert json.loads(run("status", "--json").stdout) == {"ok": True, **status}
+    assert "node eeeeeeeeeeee on h\\x1b[2J did not answer" in shown.stdout
+    status |= {"gcs": None, "cluster": {**cluster, "store": {}}, "nodes": [{**STATUS, "workers": []}]}
     assert run("status").exit_code == 0
 
 

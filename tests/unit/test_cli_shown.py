@@ -13,10 +13,11 @@ from ftray.cli.status_watch import watch
 from ftray.cli.tables import Rows
 
 NODE = {"node_id": "ab" * 16, "pid": 77, "head": True, "gcs_endpoints": []}
-STATUS: dict[str, Any] = {
+OWN: dict[str, Any] = {
     "node": NODE, "resources": {"total": {"CPU": 2.0}, "available": {"CPU": 1.0}}, "workers": [],
     "demands": [{"name": "[red]f[/]\n", "want": 5, "held": 1}],
 }  # fmt: skip
+STATUS = {**OWN, "nodes": [OWN], "cluster": {"resources": OWN["resources"], "store": {}}, "unanswered": []}
 
 
 def test_names_are_shown_as_they_are() -> None:

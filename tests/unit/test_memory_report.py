@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftray.cli.memory_report import build, confirmed
+from ftray.admin.memory_report import build, confirmed
 
 DRIVER, WORKER = "d" * 32, "e" * 32
 PINNERS = {"driver": DRIVER, "worker": WORKER, "gone": "f" * 32}

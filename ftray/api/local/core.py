@@ -124,7 +124,9 @@ class LocalCore(Core):
             }
             return {"node": {"labels": node.labels}, "leases": [row]}
         if what == "memory":
-            return {"objects": []}  # there is no object store
+            return {"objects": [], "processes": []}  # there is no object store
+        if what == "peers":
+            return {"node_id": self.runtime.node_id.hex()}
         if what == "timeline":
             return {
                 "node_pid": os.getpid(),

@@ -58,10 +58,12 @@ class NodeTable:
 
     def awaited(self, resources: Mapping[str, float], where: Where | None) -> str:
         """What a request waits for if only a dead node fits it, else ''."""
+        return "" if self.fits(resources, where) else self._lost.reason(resources, where)
+
+    def fits(self, resources: Mapping[str, float], where: Where | None) -> bool:
+        """Whether a live node could hold the request when idle."""
         asked = to_units(resources)
-        if any(_fits(node, node.node_id, asked, where) for node in self._alive):
-            return ""
-        return self._lost.reason(resources, where)
+        return any(_fits(node, node.node_id, asked, where) for node in self._alive)
 
 
 def never_fitted(missing: str, timeout_ms: float) -> str:

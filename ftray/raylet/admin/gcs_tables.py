@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ftray.gcs.client import GcsClient
+from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.tables import Record, Table
 
 GCS_WAIT_MS = 1_000
@@ -36,7 +36,7 @@ def read_tables(gcs: GcsClient, tables: Sequence[Table], done: Callable[[Tables,
             found[table] = rows
             source.update(head=gcs.served_by, leads=gcs.connected)
             if not gcs.connected:
-                source["note"] = _note(gcs)
+                source["note"] = leaderless_note(gcs)
             if len(found) == len(tables):
                 finish()
 
@@ -46,13 +46,3 @@ def read_tables(gcs: GcsClient, tables: Sequence[Table], done: Callable[[Tables,
     handles: list[int] = []
     for table in tables:
         handles.append(gcs.read_all(table, reader(table), cached=True))
-
-
-def _note(gcs: GcsClient) -> str:
-    """The caveat for a reply that did not come from a leader."""
-    head = gcs.served_by
-    why = gcs.failures.get(head, "it does not lead")
-    return (
-        f"as the head {head.removeprefix('tcp:')} knows it: no leader has answered, so this may be some seconds old, "
-        f"or older if that head is cut off ({why})"
-    )

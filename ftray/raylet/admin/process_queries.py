@@ -1,4 +1,4 @@
-"""CLI queries that involve this node's processes: memory, pending, stack, timeline.
+"""CLI queries that involve this node's processes: memory, pending, cancel, stack, timeline.
 
 Role: shell, under the reactor's lock. Each query gathers the replies of drivers and workers and adds the
 raylet's own data. The CLI joins and interprets them.
@@ -46,6 +46,9 @@ class ProcessQueries:
     def on_pending(self, query: Query) -> None:
         self._gather(query, self._selected(query), "pending", dict)
 
+    def on_cancel(self, query: Query) -> None:
+        self._gather(query, self._selected(query), "cancel", dict)
+
     def on_timeline(self, query: Query) -> None:
         self._gather(query, [client for client in self._selected(query) if not client.driver], "events", self._history)
 
@@ -61,8 +64,8 @@ class ProcessQueries:
         return clients
 
     def _gather(self, query: Query, clients: list[Client], what: str, own: Callable[[], dict[str, Any]]) -> None:
-        limit = {"limit": query.arguments.get("limit", 1_000)}
-        self._queries.ask(clients, what, limit, REPLY_MS, lambda replies: query.reply(self._processes(replies) | own()))
+        arguments = {"limit": 1_000, **query.arguments}
+        self._queries.ask(clients, what, arguments, REPLY_MS, lambda got: query.reply(self._processes(got) | own()))
 
     def _processes(self, replies: list[Reply]) -> dict[str, Any]:
         rows = sorted(map(self._process, replies), key=lambda row: (row["kind"] != "driver", row["pid"]))
@@ -70,9 +73,9 @@ class ProcessQueries:
 
     def _process(self, reply: Reply) -> dict[str, Any]:
         client, actor = self._clients.by_id.get(reply.worker_id), self._actors.in_worker(reply.worker_id)
-        running = ""
+        running, said = "", reply.answer
         if client is not None and not reply.driver:  # the node knows only a worker's lease, not its task
-            answer = reply.answer if actor is None else None
+            answer = said if actor is None else None
             running = str(answer.get("running", "")) if answer is not None else self._supervisor.activity(client)
         return {
             "worker_id": reply.worker_id.hex(),
@@ -81,7 +84,7 @@ class ProcessQueries:
             "running": running,
             "job_id": client.job_id.hex() if client is not None else "",
             "error": reply.error,
-            "answer": reply.answer,
+            "answer": said,
         }
 
     def _memory_usage(self) -> dict[str, Any]:

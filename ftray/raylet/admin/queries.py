@@ -10,10 +10,10 @@ from typing import Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.groups import reason_of
+from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.rows import actor_row, group_row, is_listed, job_row, node_row, waiting_actors
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
 from ftray.raylet.admin.gcs_tables import Tables, read_tables
-from ftray.raylet.admin.listing import actor_rows, job_rows, waiting_actors
 from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
@@ -62,6 +62,7 @@ class StateQueries:
         self._reclaimer.reclaim(bytes.fromhex(requester), RESOURCES_EXIT_MS, lambda: self._loads.request_all(reply))
 
     def on_status(self, query: Query) -> None:
+        """The argument `gcs=False` leaves out the GCS's tables."""
         self._reclaimer.reclaim(b"", STATUS_EXIT_MS, lambda: self._status(query))
 
     def _status(self, query: Query) -> None:
@@ -84,24 +85,32 @@ class StateQueries:
         # Only a worker knows its running task; the node knows just its lease.
         leased = [x for x in self._clients.by_id.values() if x.lease_id and self._actors.in_worker(x.worker_id) is None]
         self._queries.ask(leased, "running", {}, REPLY_MS, on_replies)
-        read_tables(self._gcs, _TABLES, on_tables)
+        if query.arguments.get("gcs", True):
+            read_tables(self._gcs, _TABLES, on_tables)
+        else:
+            on_tables({}, {})
+
+    def on_peers(self, query: Query) -> None:
+        """Replies with what this node knows about the others beyond their GCS records."""
+        query.reply(
+            {
+                "node_id": self._gcs.node_id.hex(),
+                "suspects": sorted(each.hex() for each in self._peers.suspicion.suspects),
+                "avoided": {node_id.hex(): why for node_id, why in self._demand.avoided.items()},
+            }
+        )
 
     def on_list(self, query: Query) -> None:
+        """For the CLI of earlier releases; today's reads the GCS itself."""
         table = _LISTED.get(query.arguments.get("kind", ""))
         if table is None:
             raise ValueError(f"list needs a kind: {', '.join(_LISTED)}")
 
         def on_tables(tables: Tables, source: dict[str, Any]) -> None:
-            records = tables.get(table, {})
-            if table is Table.JOBS:
-                rows = job_rows(records)
-            else:
-                rows = actor_rows(records, self._actors.hosted.values(), bool(query.arguments.get("ended")))
-                reasons = {row["actor_id"]: row["reason"] for row in waiting_actors(tables)}
-                for row in rows:
-                    if row["actor_id"] in reasons:
-                        row["reason"] = reasons[row["actor_id"]]
-            query.reply({"rows": rows, **source})
+            records, nodes = tables.get(table, {}).values(), NodeTable(tables.get(Table.NODES, {}).values())
+            rows = [job_row(each) for each in records if isinstance(each, JobRecord)]
+            rows += [actor_row(each, nodes) for each in records if isinstance(each, ActorRecord)]
+            query.reply({"rows": [x for x in rows if x["state"] != "DEAD" or query.arguments.get("ended")], **source})
 
         read_tables(self._gcs, (table, Table.NODES), on_tables)
 
@@ -117,54 +126,20 @@ def _add(amounts: dict[str, float], more: dict[str, float]) -> None:
         amounts[name] = amounts.get(name, 0.0) + amount
 
 
-def _group(group: GroupRecord) -> dict[str, Any]:
-    return {
-        "group_id": group.group_id.hex(),
-        "name": group.name,
-        "namespace": group.namespace,
-        "state": group.state.name,
-        "strategy": group.strategy.value,
-        "job_id": group.job_id.hex(),
-        "detached": group.detached,
-        "attempt": group.attempt,
-        "bundles": [
-            {"resources": each.resources, "state": each.state.name, "node_id": each.node_id.hex()}
-            for each in group.bundles
-        ],
-        "nodes": len({each.node_id for each in group.bundles if each.node_id}),
-        "reason": reason_of(group),
-    }
-
-
 def _gcs_status(tables: Tables, suspects: Collection[bytes], avoided: Mapping[bytes, str]) -> dict[str, Any]:
     counts: dict[str, dict[str, int]] = {}
     nodes = []
     groups: list[dict[str, Any]] = []
     for table, rows in tables.items():
         states: dict[str, int] = {}
-        for record in rows.values():
+        for record in filter(is_listed, rows.values()):
             if isinstance(record, GroupRecord):
-                groups.append(_group(record))
+                groups.append(group_row(record))
             if isinstance(record, NodeRecord | JobRecord | ActorRecord | GroupRecord):
                 state = record.condition if isinstance(record, NodeRecord) else record.state.name
                 states[state] = states.get(state, 0) + 1
             if isinstance(record, NodeRecord):
-                suspect, why = record.node_id in suspects, avoided.get(record.node_id, "")
-                note = "suspect: its heartbeats are missing" if suspect else why and f"avoided: {why}"
-                nodes.append(
-                    {
-                        "node_id": record.node_id.hex(),
-                        "state": record.condition,
-                        "hostname": record.hostname,
-                        "pid": record.pid,
-                        "endpoint": record.endpoint,
-                        "resources": record.resources,
-                        "labels": record.labels,
-                        "reason": record.cause.reason if record.cause is not None else record.draining or note,
-                        "suspect": suspect,
-                        "avoided": bool(why),
-                    }
-                )
+                nodes.append(node_row(record, record.node_id in suspects, avoided.get(record.node_id, "")))
         if states or table is not Table.PLACEMENT_GROUPS:  # few programs create any
             counts[table.value] = states
     return {"counts": counts, "nodes": nodes, "placement_groups": groups, "waiting_actors": waiting_actors(tables)}

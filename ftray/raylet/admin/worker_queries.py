@@ -12,9 +12,11 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from ftray import system
+from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.base.clients import Client
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Reactor, Timer
+from ftray.wire.task_reports import REPORT_REQUEST
 
 EXITED_EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
@@ -22,14 +24,19 @@ BUSY = "it does not answer: its interpreter is busy, or it is stopped"
 
 
 class Reply(NamedTuple):
-    """One process's reply. Without one, `answer` is None and `error` says why."""
+    """One process's reply. Without one, `payload` is None and `error` says why."""
 
     worker_id: bytes
     pid: int
     driver: bool
-    answer: dict[str, Any] | None
+    payload: bytes | None
     error: str
     timed_out: bool = False
+
+    @property
+    def answer(self) -> dict[str, Any] | None:
+        answer: dict[str, Any] | None = None if self.payload is None else json.loads(self.payload)
+        return answer
 
 
 class _Query:
@@ -45,7 +52,8 @@ class _Query:
 class WorkerQueries:
     """The pending queries to local processes."""
 
-    def __init__(self, reactor: Reactor) -> None:
+    def __init__(self, reactor: Reactor, tasks: TaskStore) -> None:
+        self._tasks = tasks
         self._reactor = reactor
         self._queries: dict[int, _Query] = {}
         self._next = 0
@@ -73,6 +81,9 @@ class WorkerQueries:
 
     def on_reply(self, client: Client, message: ClientReply, payload: bytes) -> None:
         """Handles a reply. Request 0 is the unsolicited report of an exiting process."""
+        if message.request == REPORT_REQUEST:
+            self._tasks.on_report(client.worker_id, payload)
+            return
         if message.request == 0:
             for row in json.loads(payload).get("events", ()):
                 row["pid"] = client.pid
@@ -81,7 +92,7 @@ class WorkerQueries:
         query = self._queries.get(message.request)
         if query is None or query.waiting.pop(client.worker_id, None) is None:
             return  # it was late
-        answer = None if message.error else json.loads(payload)
+        answer = None if message.error else bytes(payload)
         query.replies.append(Reply(client.worker_id, client.pid, client.driver, answer, message.error))
         self._finish_if_all(message.request, query)
 

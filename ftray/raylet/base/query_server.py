@@ -20,6 +20,9 @@ class Query(NamedTuple):
     def reply(self, answer: Any) -> None:
         self.link.send(ToolReply(self.request), json.dumps(answer).encode())
 
+    def reply_encoded(self, payload: bytes) -> None:
+        self.link.send(ToolReply(self.request), payload)
+
     def fail(self, error: str) -> None:
         self.link.send(ToolReply(self.request, error))
 

@@ -128,6 +128,7 @@ class Lane:
         if host.detached:
             host.on_detached_call(link, context, started)
         current_task.set(context)
+        host.state.started[message.task_id] = started
         held = False
         try:
             if message.deps and any(dep.value.kind == IN_STORE for dep in message.deps):  # large, or even on disk
@@ -154,6 +155,8 @@ class Lane:
                 return  # cancelled by the actor's exit, which the caller must see instead
             if not exit_uncleanly(host.state, error):
                 host.fail(link, message, error, started, held, context.function_name)
+        finally:
+            host.state.started.pop(message.task_id, None)
         self.on_replied()
 
 

@@ -109,7 +109,8 @@ class BaseMode(ActorMethods):
             _borrowed = deferred.admit(link, message, payload, self.ordered_group(message))
             if _borrowed is None:
                 return
-        started = system.perf_counter()
+        running = host.state.started
+        started = running[message.task_id] = system.perf_counter()
         if host.detached:
             host.on_detached_call(link, context, started)
         variable = current_task.set(context)
@@ -131,6 +132,7 @@ class BaseMode(ActorMethods):
             return
         finally:
             current_task.reset(variable)
+            running.pop(message.task_id, None)
         if not deferred.defer(link, message, payload, self.ordered_group(message)):
             self.call(link, message, payload, context)
 

@@ -12,17 +12,23 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Protocol
 
+import msgspec
+
 from ftray.ids import return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.reference_audit import reasons
+from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire.task_reports import TaskQuery
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 
 LIMIT = 1_000
 _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "error"}
@@ -32,25 +38,30 @@ class TaskActivity(Protocol):
     """The tasks that a worker runs."""
 
     def running_name(self) -> str | None: ...
+    def started_ms(self) -> dict[str, int]: ...
     def recent_events(self, limit: int) -> list[dict[str, Any]]: ...
 
 
 class Introspector:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
-        activity: TaskActivity | None,
+        unfinished: UnfinishedTasks, canceller: TaskCanceller, activity: TaskActivity | None,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
         self._submitter = submitter
         self._actors = actors
+        self._unfinished = unfinished
+        self._canceller = canceller
         self._activity = activity
 
     def answer(self, query: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Answers a query. Raises ValueError for an unknown one."""
         activity = self._activity
         queries: dict[str, Callable[[int], dict[str, Any]]] = {
-            "references": self._references,
+            "references": lambda limit: self._references(limit, arguments.get("prefix", "")),
+            "tasks": lambda limit: self._tasks(TaskQuery.of(arguments)),
+            "cancel": lambda limit: self._cancel(arguments),
             "pending": self._pending,
             "stack": lambda limit: {"threads": stacks.snapshot(limit)},
             "events": lambda limit: {"events": [] if activity is None else activity.recent_events(limit)},
@@ -69,8 +80,12 @@ class Introspector:
             result["running"] = running
         return result
 
-    def _references(self, limit: int) -> dict[str, Any]:
-        """Every object known here, largest first, with why each is held; and totals."""
+    def _tasks(self, query: TaskQuery) -> dict[str, Any]:
+        started_ms = {} if self._activity is None else self._activity.started_ms()
+        return msgspec.structs.asdict(self._unfinished.answer(query, started_ms))
+
+    def _references(self, limit: int, prefix: str) -> dict[str, Any]:
+        """Every object known here whose id starts with `prefix`, largest first, with why each is held; and totals."""
         sizes: list[tuple[int, bytes]] = []
         totals = {"objects": 0, "owned": 0, "inline_bytes": 0, "store_bytes_owned": 0, "pending": 0}
         stored: list[str] = []
@@ -90,7 +105,8 @@ class Introspector:
                     stored.append(object_id.hex())
             elif state is PENDING:
                 totals["pending"] += 1
-            sizes.append((size, object_id))
+            if not prefix or object_id.hex().startswith(prefix):
+                sizes.append((size, object_id))
         if len(sizes) > limit:
             import heapq
 
@@ -108,6 +124,7 @@ class Introspector:
                     "state": _STATES[entry.state],
                     "size_bytes": size,
                     "reasons": list(reasons(entry)),
+                    "reference_type": self._reference_type(object_id, entry),
                     "site": shown(self._objects.sites.get(object_id, "")) if self._objects.sites is not None else "",
                 }
             )
@@ -128,28 +145,32 @@ class Introspector:
 
     def _pending_tasks(self) -> Iterator[tuple[TaskRecord, str, str]]:
         """Each unfinished task and call, its state, and what it waits for."""
-        submitter = self._submitter
-        for lease in submitter.dispatcher.leases.values():
-            for index, task in enumerate(lease.inflight.values()):
-                state, where = ("SUBMITTED", "queued at") if index else ("RUNNING", "running on")
-                yield task, state, f"{where} {submitter.describe_worker(lease)}"
-        for task in submitter.unfinished.values():
-            missing = [x for _, x in task.deps if self._is_pending(x)]
-            yield task, "PENDING", _waits_for(missing)
-        for task, reason in submitter.parked.values():
-            yield task, "PENDING", reason
-        for cls in submitter.dispatcher.by_id.values():
-            why = submitter.infeasible_classes.get(cls.class_id)
-            needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
-            for task in cls.queue:
-                if not task.cancelled:
-                    yield task, "PENDING", f"queued for a lease of {needs}" + (f" ({why})" if why else "")
-        for calls in self._actors.calls.values():
-            for task in calls.inflight.values():
-                yield task, "SUBMITTED", "running or queued in the actor"
-            for task in calls.queued():
-                if not task.deps_left:  # otherwise already listed under `unfinished`
-                    yield task, "PENDING", f"waits for the actor ({self._actors.describe_state(calls)})"
+        for group in self._unfinished.groups():
+            for task in group.tasks:
+                yield task, group.state.partition("_")[0], group.reason_of(task)
+
+    def _cancel(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Cancels a task and its children, if this process owns it."""
+        task_id = bytes.fromhex(arguments["task_id"])
+        found = self._canceller.find(task_id) is not None
+        try:
+            self._canceller.cancel_task(task_id, bool(arguments.get("force")), recursive=True)
+        except ValueError as error:
+            return {"refused": str(error)}
+        self._runtime.flush()
+        return {"cancelled": found}
+
+    def _reference_type(self, object_id: bytes, entry: Entry) -> str:
+        """Ray's name for the strongest hold on an object."""
+        if object_id[:16] in self._actors.calls:
+            return "ACTOR_HANDLE"
+        if entry.submitted:
+            return "USED_BY_PENDING_TASK"
+        if entry.local:
+            return "LOCAL_REFERENCE"
+        if entry.pinned or object_id in self._objects.pins:
+            return "PINNED_IN_MEMORY"
+        return "CAPTURED_IN_OBJECT" if entry.contained else "UNKNOWN_STATUS"
 
     def _pending(self, limit: int) -> dict[str, Any]:
         """Tasks and actor calls submitted here that have not ended, and what each waits for."""
@@ -179,9 +200,3 @@ class Introspector:
         """Releases idle leases before available resources are reported."""
         self._submitter.release_idle_leases()
         return {}
-
-
-def _waits_for(missing: list[bytes]) -> str:
-    more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
-    plural = "" if len(missing) == 1 else "s"
-    return f"waits for {len(missing)} argument{plural}: {', '.join(map(short_object, missing[:3]))}{more}"

@@ -68,7 +68,7 @@ class Shutdown:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, owned: OwnedState,
         migration: Migration, functions: FunctionCache, events: TaskEvents, output: OutputCapture, raylet: RayletClient,
-        return_leases: Callable[[], None], transfer_ownership: Callable[[], None],
+        return_leases: Callable[[], None], transfer_ownership: Callable[[], None], report_tasks: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -82,6 +82,7 @@ class Shutdown:
         self._raylet = raylet
         self._return_leases = return_leases
         self._transfer_ownership = transfer_ownership
+        self._report_tasks = report_tasks
         self._installed = False
         self._forking = threading.local()
         self._started = False
@@ -133,6 +134,7 @@ class Shutdown:
         self.graceful = True
         self._wait_for_submitted()
         with runtime.lock:
+            self._report_tasks()
             if self._raylet.link is not None and (rows := self._events.rows(self._events.capacity)):
                 self._raylet.link.send(ClientReply(0), msgspec.json.encode({"events": rows}))
             self._raylet.send(Unregister(state.exit_reason, state.exit_code))

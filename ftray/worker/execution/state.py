@@ -73,6 +73,8 @@ class WorkerState:
         self._wake = wake
         self.main_thread = system.get_ident()
         self.running: PushTask | None = None
+        self.started: dict[bytes, float] = {}
+        """The running tasks and calls, and their start by `perf_counter`."""
         self.cancelled: set[bytes] = set()
         """Tasks and calls here that their owners have cancelled, until they are answered."""
         self.dead_owners: set[bytes] = set()

@@ -55,7 +55,7 @@ class TaskRunner:
         if message.max_calls:
             count = self._calls[message.function_id] = self._calls.get(message.function_id, 0) + 1
             state.last_task = count >= message.max_calls
-        started = system.perf_counter()
+        started = state.started[task_id] = system.perf_counter()
         context = task_context(task_id, message.attempt, "")
         if message.place:
             context.place = message.place
@@ -100,4 +100,5 @@ class TaskRunner:
             self._results.fail(link, message, error, started, held, context.function_name)
         finally:
             current_task.reset(variable)
+            del state.started[task_id]
             state.running = None

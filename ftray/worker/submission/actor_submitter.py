@@ -43,6 +43,7 @@ from ftray.wire.messages import (
     encode,
 )
 from ftray.wire.reactor import Link
+from ftray.wire.task_reports import site_of
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
@@ -81,6 +82,7 @@ class ActorSubmitter:
         self._peers = peers
         self._streams = streams
         self._tasks = tasks
+        self._on_finished = tasks.log.on_finished
         self._resolver = resolver
         self.calls: dict[bytes, ActorCalls] = {}
         self.unanswered: dict[bytes, list[TaskRecord]] = {}
@@ -305,8 +307,11 @@ class ActorSubmitter:
             if task.cancelled:
                 self._tasks.discard_cancelled(task)
                 return
+            self._on_finished(task, calls.site, message.work_us)  # type: ignore[attr-defined]
             self._tasks.done(task, payload)
         elif isinstance(message, TaskReturns):
+            if not task.cancelled:
+                self._on_finished(task, calls.site, message.work_us)
             self._tasks.finish(task, message, payload, calls.worker_id, calls.endpoint)
         elif isinstance(message, TaskFailed):
             self._on_raised(calls, task, message, payload)
@@ -322,7 +327,7 @@ class ActorSubmitter:
             calls.requeue(task)
             self.pump(calls)
         else:
-            task.last_run = (calls, message.work_us)
+            task.last_run = (calls.site, message.work_us)
             self._tasks.fail(task, bytes(payload))
 
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
@@ -370,6 +375,7 @@ class ActorSubmitter:
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
             self._tasks.history.forget_actor(actor_id)
+            calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
             self._connect(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)

@@ -34,8 +34,10 @@ from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.resubmission import Resubmitter
 from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 from ftray.worker.submission.wait_reasons import describe
 from ftray.worker.submission.worker_failures import WorkerFailures
 
@@ -77,8 +79,9 @@ class Submission:
         history = OwnerHistory(runtime, raylet)
         self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter, history)
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
+        log = TaskLog(runtime, raylet)
         self.task_manager = tasks = TaskManager(
-            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history
+            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log
         )
         resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery)
         self.groups = groups = GroupWatcher(
@@ -96,6 +99,7 @@ class Submission:
             runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
         )
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
+        self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 

@@ -78,12 +78,13 @@ class OwnerHistory:
             fault = self.tasks.settle(task.task_id, "tasks_failed", now_s)
         if self._buffer.takes_tasks:
             actor = task.actor
-            node_id, worker_id = (b"", b"") if place is None else (place.node_id, place.worker_id)
+            ran = actor or place
+            node_id, worker_id = (b"", b"") if ran is None else (ran.node_id, ran.worker_id)
             failed = FailedTask(
                 task.task_id, clip(task.function.name, NAME_CHARS_MAX), runtime.job_id, runtime.worker_id,
                 task.attempt + 1 - task.unstarted, now_s, Error.clipped(*describe_error(error), TRACEBACK_CHARS_MAX),
                 None if work_us is None else now_s - max(0, work_us) / 1e6, b"" if actor is None else actor.actor_id,
-                node_id, worker_id, getattr(place, "pid", 0), fault,
+                node_id, worker_id, getattr(place, "pid", 0) or 0, fault,
             )  # fmt: skip
             self._buffer.add_task(failed)
         else:

@@ -26,6 +26,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_log import TaskLog
 
 INDEX0 = RETURN_INDEX[0]
 
@@ -39,7 +40,7 @@ class TaskManager:
 
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
-        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory,
+        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory, log: TaskLog,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -48,6 +49,7 @@ class TaskManager:
         self._reconstruction = reconstruction
         self._recovery = recovery
         self.history = history
+        self.log = log
         self.unfinished: dict[bytes, TaskRecord] = {}
         """Tasks and actor calls that wait for dependencies."""
         self.parked: dict[bytes, tuple[TaskRecord, str]] = {}
@@ -226,6 +228,7 @@ class TaskManager:
             return
         if task.cancelled:
             error = cancelled_error(task)
+        self.log.on_failed(task, error)
         if task.deps:
             self.unfinished.pop(task.task_id, None)
         self.history.on_failed(task, error)

@@ -79,6 +79,7 @@ class TaskSubmitter:
         self._retries = retries
         self._streams = streams
         self._tasks = tasks
+        self._on_finished = tasks.log.on_finished
         self._reconstruction = reconstruction
         self._recovery = recovery
         self._resolver = resolver
@@ -348,6 +349,7 @@ class TaskSubmitter:
                     self._tasks.discard_cancelled(task)
                     self.dispatch()
                     return
+                self._on_finished(task, lease, message.work_us)  # type: ignore[attr-defined]
                 self._tasks.done(task, payload)
             if dispatcher.pushes or dispatcher.returns or self.backups.cancels:
                 self.dispatch()
@@ -369,6 +371,8 @@ class TaskSubmitter:
             if task is not None and (task.original is not None or self._watched):
                 task = self._on_returned(lease, task, message)
             if task is not None:
+                if not task.cancelled:
+                    self._on_finished(task, lease, message.work_us)
                 self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
             self.dispatch()
         elif isinstance(message, TaskFailed):

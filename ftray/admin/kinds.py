@@ -1,0 +1,50 @@
+"""The kinds of things that can be listed: the key that identifies a row, and the keys that filters may use."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ftray.wire.task_reports import TASK_KEYS
+
+
+class Kind(NamedTuple):
+    id_key: str
+    keys: frozenset[str]
+    name_key: str = ""
+    """A key whose value also identifies a row."""
+
+
+def _kind(keys: str, name_key: str = "") -> Kind:
+    return Kind(keys.split(maxsplit=1)[0], frozenset(keys.split()), name_key)
+
+
+KINDS = {
+    "tasks": Kind("task_id", TASK_KEYS),
+    "actors": _kind(
+        "actor_id class_name name namespace ray_namespace state job_id node_id worker_id pid is_detached detached "
+        "num_restarts restarts max_restarts placement_group_id",
+        "name",
+    ),
+    "jobs": _kind(
+        "job_id submission_id type status state entrypoint namespace node_id pid error_type driver_exit_code",
+        "submission_id",
+    ),
+    "nodes": _kind("node_id state hostname node_name node_ip endpoint pid is_head_node suspect avoided"),
+    "placement_groups": _kind(
+        "placement_group_id group_id name namespace state strategy creator_job_id job_id is_detached detached", "name"
+    ),
+    "workers": _kind("worker_id worker_type is_alive exit_type state node_id ip pid job_id actor_id blocked running"),
+    "objects": _kind("object_id object_size task_status reference_type call_site type pid ip node_id job_id owned"),
+    "stored_objects": _kind("object_id size state owner creator primary node_id"),
+    "runtime_envs": _kind("node_id success state ref_cnt"),
+    "cluster_events": _kind("event_id severity source_type kind node_id job_id"),
+    "drivers": _kind("worker_id pid job_id namespace entrypoint node_id"),
+    "leases": _kind("lease_id name owner actor job_id worker_id blocked node_id"),
+}
+
+
+def kind_of(name: str) -> Kind:
+    """Raises ValueError."""
+    if name not in KINDS:
+        raise ValueError(f"unknown kind {name!r:.100}: use one of {', '.join(KINDS)}")
+    return KINDS[name]

@@ -1,0 +1,111 @@
+"""Queries all live nodes of a cluster, and names those that do not answer.
+
+Role: shell. If no head answers, a node on this machine is still asked, so that its own state stays visible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ftray.admin.connection import ClusterConnection, Tables
+from ftray.exceptions import FtrayError, GcsUnavailableError
+from ftray.gcs.state.tables import NodeRecord, NodeState, Table
+
+HEADS_WAIT_S = 3.0
+"""How long to wait for a head before settling for the local node."""
+
+
+@dataclass(slots=True)
+class ClusterView:
+    """One reading of GCS tables, and what has gone unanswered since."""
+
+    tables: Tables
+    note: str
+    nodes: list[NodeRecord]
+    """The live ones: this machine's, then the heads, then the others."""
+    unanswered: list[dict[str, str]] = field(default_factory=list)
+
+    def records(self, table: Table) -> list[Any]:
+        return list(self.tables.get(table, {}).values())
+
+    def caveats(self) -> dict[str, Any]:
+        """The keys that every answer has."""
+        return {"unanswered": self.unanswered, **({"note": self.note} if self.note else {})}
+
+
+class Nodes:
+    def __init__(self, connection: ClusterConnection, timeout_s: float) -> None:
+        self._connection = connection
+        self._timeout_s = timeout_s
+        self._session = connection.address.session or {}
+        self._local_id = bytes.fromhex(self._session.get("node_id", ""))
+
+    def view(self, *tables: Table, optional: Sequence[Table] = ()) -> ClusterView:
+        """Reads the nodes, `tables` and `optional` ones. Raises the errors of `ClusterConnection`; without any head,
+        only if `tables` are wanted or no node runs on this machine."""
+        may_settle = bool(self._local_id) and not tables
+        try:
+            timeout_s = min(self._timeout_s, HEADS_WAIT_S) if may_settle else None
+            found, note = self._connection.read_tables(
+                list(dict.fromkeys((Table.NODES, *tables, *optional))), timeout_s
+            )
+        except GcsUnavailableError as error:
+            if not may_settle:
+                raise
+            local = NodeRecord(self._local_id, "", {}, {}, 0, "this machine", self._session.get("pid", 0))
+            return ClusterView({}, "", [local], [{"node_id": "", "hostname": "the heads", "error": str(error)}])
+        serving, heads = self._connection.heads()
+        live = [node for node in found[Table.NODES].values() if node.state is NodeState.ALIVE]
+        live.sort(key=lambda x: (x.node_id != self._local_id, x.endpoint != serving, x.endpoint not in heads))
+        return ClusterView(found, note, live)
+
+    def endpoint(self, node: NodeRecord) -> str:
+        return str(self._session["raylet_endpoint"]) if node.node_id == self._local_id else node.endpoint
+
+    def ask(
+        self, view: ClusterView, what: str, arguments: dict[str, Any] | Callable[[NodeRecord], dict[str, Any]],
+        nodes: Sequence[NodeRecord] | None = None, decode: Callable[[bytes], Any] = msgspec.json.decode,
+    ) -> list[tuple[NodeRecord, Any]]:  # fmt: skip
+        """The answers of `nodes`, by default all live ones. A node without one moves to `view.unanswered`."""
+        nodes = list(view.nodes if nodes is None else nodes)
+        queries = [(self.endpoint(x), what, arguments(x) if callable(arguments) else arguments) for x in nodes]
+        answers = []
+        for node, reply in zip(nodes, self._connection.query(queries, self._timeout_s)):
+            error = reply.error
+            if error.startswith("unknown query"):
+                error = f"it runs an earlier release of ftray, which does not know the query {what!r}"
+            if not error:
+                try:
+                    answers.append((node, decode(reply.payload)))
+                    continue
+                except msgspec.DecodeError as wrong:
+                    error = f"its answer cannot be read: {wrong}"
+            view.nodes.remove(node)
+            view.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": error})
+        return answers
+
+    def ask_some(self, view: ClusterView, what: str, arguments: Any) -> list[tuple[NodeRecord, Any]]:
+        """Like `ask`, but raises FtrayError if no node answers."""
+        answers = self.ask(view, what, arguments)
+        if not answers:
+            why = "; ".join(map(describe_unanswered, view.unanswered)) or "the cluster has no live node"
+            raise FtrayError(f"no node answers: {why}. See logs/raylet.log in their session folders")
+        return answers
+
+    def head_view(self, view: ClusterView) -> tuple[set[bytes], dict[str, Any]]:
+        """The ids of the heads' nodes, and the serving head's answer to `peers`, which is empty if it has none."""
+        serving, heads = self._connection.heads()
+        endpoint = serving if serving.startswith("tcp:") else self._session.get("raylet_endpoint", serving)
+        (reply,) = self._connection.query([(endpoint, "peers", {})], self._timeout_s)
+        peers = {} if reply.error else reply.json()
+        ids = {node.node_id for node in view.records(Table.NODES) if node.endpoint in (serving, *heads)}
+        return ids | {bytes.fromhex(peers.get("node_id", ""))}, peers
+
+
+def describe_unanswered(row: dict[str, str]) -> str:
+    who = f"node {row['node_id'][:12]} on {row['hostname']}" if row["node_id"] else row["hostname"]
+    return f"{who} did not answer ({row['error']})"

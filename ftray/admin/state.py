@@ -1,0 +1,291 @@
+"""The state of a whole cluster, as JSON-ready data: for the CLI, `ftray.util.state` and the dashboard.
+
+Role: shell. Records come from the GCS, and everything else from the live nodes, all asked at once. Nothing is cached.
+Every answer has `unanswered`, the nodes whose part is missing, and a `note` if it was read without a leader.
+
+Rejected: a central table of tasks in the GCS (every task would cost a message to the heads, and they would be the
+bottleneck).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.admin import memory_report, rows, task_rows
+from ftray.admin.connection import TIMEOUT_S, ClusterConnection
+from ftray.admin.history import failed_tasks, job_outcomes, read_history
+from ftray.admin.kinds import kind_of
+from ftray.admin.nodes import ClusterView, Nodes
+from ftray.admin.rows import Row
+from ftray.exceptions import FtrayError
+from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.rows import is_listed
+from ftray.gcs.state.tables import NodeRecord, Table
+from ftray.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
+from ftray.wire.task_reports import PENDING_ARGS_AVAIL, PENDING_NODE_ASSIGNMENT, SUBMITTED_TO_WORKER, TaskQuery, TaskRow
+
+LIMIT = 100
+REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
+"""How many of its largest objects each process lists at least, and for filters to choose from."""
+TIMELINE_EVENTS_MAX = 100_000
+RECHECK_S, RECHECKS = 0.3, 3
+"""A problem with objects is reported only if every poll finds it."""
+SUMMARIES = ("tasks", "actors", "objects")
+_TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
+    ("pending",): (PENDING_ARGS_AVAIL.lower(), PENDING_NODE_ASSIGNMENT.lower()),
+    ("submitted",): (SUBMITTED_TO_WORKER.lower(),),
+}
+"""The coarser states of `ftray list tasks`, which filters accept too."""
+_decode_tasks = msgspec.json.Decoder(task_rows.NodeTasks).decode
+
+Answers = list[tuple[NodeRecord, Any]]
+Rows = list[Row]
+
+
+class ClusterState:
+    """Thread-safe. Methods raise ValueError for bad arguments, and FtrayError if no head answers."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
+        self._connection = connection
+        self._nodes = Nodes(connection, timeout_s)
+
+    def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT) -> Row:
+        """The first `limit` `rows` that match all `(key, "=" or "!=", value)` filters, and the `total` that match.
+
+        `silent` names the drivers and workers that did not answer.
+        """
+        kind = kind.replace("-", "_")
+        return self._list(kind, parse_filters(filters, kind_of(kind).keys), check_limit(limit), "")
+
+    def get(self, kind: str, identifier: str) -> Row:
+        """The `row` with this id, name or unique id prefix, or None. An object has `rows`, one per reference."""
+        kind = kind.replace("-", "_")
+        id_key, _, name_key = kind_of(kind)
+        if not isinstance(identifier, str) or not 0 < len(identifier) <= VALUE_CHARS_MAX:
+            raise ValueError(f"an id must be text of 1 to {VALUE_CHARS_MAX:,} characters, not {identifier!r:.100}")
+        prefix, short, suffix = identifier.lower().encode(errors="replace").decode().partition("..")  # as in tables
+        answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
+        listed = answer.pop("rows")
+        found = [row for row in listed if name_key and row[name_key] == identifier]
+        found = [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
+        found = found or [x for x in listed if str(x[id_key]).startswith(prefix) and str(x[id_key]).endswith(suffix)]
+        ids = list(dict.fromkeys(str(row[id_key]) for row in found))
+        if len(ids) > 1:
+            more = ", ..." if len(ids) > 3 else ""
+            raise ValueError(f"{identifier!r} matches several {kind} ({', '.join(ids[:3])}{more}): give the full id")
+        return {**answer, "row": found[0] if found else None, "rows": found, "total": len(found)}
+
+    def summarize(self, kind: str, job_id: str | None = None) -> Row:
+        """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""
+        if kind not in SUMMARIES:
+            raise ValueError(f"cannot summarize {kind!r:.100}: use one of {', '.join(SUMMARIES)}")
+        filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
+        if kind == "tasks":
+            job_id = filters[0].values[0] if filters else ""
+            view = self._nodes.view(Table.ACTORS)
+            answers = self._nodes.ask(view, "tasks", {"job_id": job_id}, decode=_decode_tasks)
+            counts = task_rows.count([each for _, each in answers], _creations(view), job_id)
+            return task_rows.summary(counts) | {"silent": _silent_owners(answers)} | view.caveats()
+        answer = self._list(kind, filters, LIMIT_MAX, "")
+        summarize = rows.summarize_actors if kind == "actors" else rows.summarize_objects
+        del answer["total"]
+        return summarize(answer.pop("rows")) | answer
+
+    # --- lists --------------------------------------------------------------------------------------------------------
+
+    def _list(self, kind: str, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        """`prefix` is a hint: the sources may leave out rows whose ids do not start with it."""
+        if kind == "tasks":
+            return self._tasks(filters, limit, prefix)
+        extra: Row = {"silent": []}
+        unlisted = 0
+        if kind in ("objects", "stored_objects"):
+            view = self._nodes.view()
+            listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
+            answers = self._nodes.ask(view, "memory", {"limit": listed, "prefix": prefix})
+            found = rows.references(answers) if kind == "objects" else _stored_objects(answers)
+            extra["silent"] = _silent(answers)
+            if kind == "objects" and not filters and not prefix:
+                said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
+                unlisted = sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
+        else:
+            sources: dict[str, Callable[[], tuple[ClusterView, Rows]]] = {
+                "actors": self._actors,
+                "jobs": self._jobs,
+                "nodes": self._node_rows,
+                "placement_groups": self._placement_groups,
+                "workers": self._workers,
+                "cluster_events": self._events,
+                "runtime_envs": lambda: self._of_nodes("runtime_envs", "runtime_envs"),
+                "drivers": lambda: self._of_nodes("status", "drivers"),
+                "leases": lambda: self._of_nodes("status", "leases"),
+            }
+            view, found = sources[kind]()
+        found = [row for row in found if all(_admits(each, row) for each in filters)]
+        return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
+
+    def _tasks(self, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
+        filters = [
+            Filter(x.key, _TASK_STATES.get(x.values, x.values), x.negated) if x.key == "state" else x for x in filters
+        ]
+        query = TaskQuery(filters, limit, prefix)
+        view = self._nodes.view(optional=(Table.ACTORS,))
+        answers = self._nodes.ask(view, "tasks", msgspec.to_builtins(query), decode=_decode_tasks)
+        others = _creations(view)
+        if view.tables:
+            others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
+        found, total = task_rows.merge([each for _, each in answers], others, query)
+        listed = list(map(msgspec.structs.asdict, found))
+        return {"rows": listed, "total": total, "silent": _silent_owners(answers), **view.caveats()}
+
+    def _actors(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.ACTORS)
+        nodes = NodeTable(view.records(Table.NODES))
+        found = [rows.actor(record, nodes) for record in view.records(Table.ACTORS)]
+        return view, sorted(found, key=lambda row: row["state"] == "DEAD")
+
+    def _jobs(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.JOBS)
+        records = [each for each in view.records(Table.JOBS) if is_listed(each)]
+        submitted: Rows = []
+        found = rows.jobs(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
+        return view, sorted(found, key=lambda row: (row["state"] == "FINISHED", -(row["start_time"] or 0)))
+
+    def _node_rows(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.NODES)
+        heads, peers = self._nodes.head_view(view)
+        found = [rows.node(record, heads, peers) for record in view.records(Table.NODES) if is_listed(record)]
+        return view, sorted(found, key=lambda row: row["state"] == "DEAD")
+
+    def _placement_groups(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(Table.PLACEMENT_GROUPS)
+        found = map(rows.placement_group, view.records(Table.PLACEMENT_GROUPS))
+        return view, sorted(found, key=lambda row: row["state"] == "REMOVED")
+
+    def _workers(self) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view(optional=(Table.WORKER_FAILURES,))
+        return view, rows.workers(self._nodes.ask(view, "status", {"gcs": False}), view.records(Table.WORKER_FAILURES))
+
+    def _events(self) -> tuple[ClusterView, Rows]:
+        events = list(enumerate(read_history(self._connection)))
+        return ClusterView({}, "", []), [rows.cluster_event(index, event) for index, event in reversed(events)]
+
+    def _of_nodes(self, what: str, key: str) -> tuple[ClusterView, Rows]:
+        view = self._nodes.view()
+        answers = self._nodes.ask(view, what, {"gcs": False})
+        return view, [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer[key]]
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+
+    def status(self) -> Row:
+        """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`."""
+        view = self._nodes.view()
+        readers = view.nodes[:2]  # the second stands in if the first does not answer
+        answers = [each for _, each in self._nodes.ask_some(view, "status", lambda node: {"gcs": node in readers})]
+        gcs = [each.pop("gcs") for each in answers]
+        cluster = {
+            "resources": {key: _sum(each["resources"][key] for each in answers) for key in ("total", "available")},
+            "store": _sum(each["store"] for each in answers),
+        }
+        first = next(filter(None, gcs), None)
+        return {**answers[0], "gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
+
+    def pending(self, limit: int = LIMIT) -> Row:
+        """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""
+        view = self._nodes.view()
+        answers = self._nodes.ask_some(view, "pending", {"limit": check_limit(limit)})
+        found: Rows = []
+        blocked: Rows = []
+        total = 0
+        for node, answer in answers:
+            for process in answer["processes"]:
+                if (said := process["answer"]) is not None:
+                    name, node_id = f"{process['kind']} {process['pid']}", node.node_id.hex()
+                    total += said["total"]
+                    found += [{"owner": name, "owner_node_id": node_id, **row} for row in said["rows"]]
+                    blocked += [{"process": name, "node_id": node_id, **row} for row in said["blocked"]]
+        return {"rows": found, "total": total, "blocked": blocked, "silent": _silent(answers), **view.caveats()}
+
+    def memory(self, limit: int = LIMIT) -> Row:
+        """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""
+        arguments = {"limit": max(check_limit(limit), REFERENCES_MIN)}
+        view = self._nodes.view()
+
+        def poll() -> Row:
+            answers = [each for _, each in self._nodes.ask_some(view, "memory", arguments)]
+            return memory_report.build(*answers, complete=not view.unanswered)
+
+        report = poll()
+        for _ in range(RECHECKS):
+            if report["problems"]:
+                system.sleep(RECHECK_S)  # lets messages in flight arrive
+                report = memory_report.confirmed(report, poll())
+        return report | {"objects": report["objects"][:limit]} | view.caveats()
+
+    def stacks(self, pid: int | None = None, node_id: str = "") -> Row:
+        """The stacks of all drivers and workers, or of those with `pid` or on the nodes with this id prefix."""
+        view = self._nodes.view()
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex().startswith(node_id.lower())]
+        if not view.nodes:
+            raise FtrayError(f"no live node has an id that starts with {node_id!r:.100}: see `ftray list nodes`")
+        answers = self._nodes.ask(view, "stack", {} if pid is None else {"pid": pid})
+        view.unanswered[:] = [row for row in view.unanswered if "has the process id" not in row["error"]]
+        if not answers and not view.unanswered:
+            raise FtrayError(f"no driver or worker of this cluster has the process id {pid}")
+        processes = [
+            row | {"node_id": node.node_id.hex(), "hostname": node.hostname}
+            for node, answer in answers
+            for row in answer["processes"]
+        ]
+        return {"node_id": answers[0][1]["node_id"] if answers else "", "processes": processes, **view.caveats()}
+
+    def timeline(self) -> Row:
+        """`nodes`: each node's recent events, for `api.timeline.trace_of`."""
+        view = self._nodes.view()
+        answers = self._nodes.ask_some(view, "timeline", {"limit": TIMELINE_EVENTS_MAX})
+        return {"nodes": [each for _, each in answers], **view.caveats()}
+
+
+def _admits(condition: Filter, row: Row) -> bool:
+    """A filter on `state` takes the GCS's name for it too."""
+    verdicts = [condition.admits(row.get(condition.key))]
+    if condition.key == "state" and "gcs_state" in row:
+        verdicts.append(condition.admits(row["gcs_state"]))
+    return all(verdicts) if condition.negated else any(verdicts)
+
+
+def _creations(view: ClusterView) -> list[TaskRow]:
+    nodes = NodeTable(view.records(Table.NODES))
+    return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
+
+
+def _stored_objects(answers: Answers) -> Rows:
+    if not answers:
+        return []
+    report = memory_report.build(*(each for _, each in answers))
+    holders = {each["object_id"]: each["holders"] for each in report["objects"]}
+    return [
+        row | {"node_id": node.node_id.hex(), "holders": holders.get(row["object_id"], [])}
+        for node, answer in answers
+        for row in answer["objects"]
+    ]
+
+
+def _silent(answers: Answers) -> list[str]:
+    return [f"{x['kind']} {x['pid']}: {x['error']}" for _, each in answers for x in each["processes"] if x["error"]]
+
+
+def _silent_owners(answers: Answers) -> list[str]:
+    return [f"{x.kind} {x.pid}: {x.error}" for _, each in answers for x in each.processes if x.error]
+
+
+def _sum(amounts: Iterable[Row]) -> Row:
+    total: Counter[str] = Counter()
+    for each in amounts:
+        total.update({key: value for key, value in each.items() if isinstance(value, int | float)})
+    return dict(total)

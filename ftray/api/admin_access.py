@@ -1,0 +1,61 @@
+"""Connects admin clients to the cluster of this process's session.
+
+Role: shell. In local mode, a stand-in reads the GCS tables of this process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from ftray.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, NodeReply, Tables
+from ftray.api.local.core import LocalCore
+from ftray.gcs.state.tables import Table
+from ftray.worker.core import Core
+
+
+def session_connection(core: Core, timeout_s: float = TIMEOUT_S) -> ClusterConnection:
+    """A new connection, which the caller closes."""
+    if isinstance(core, LocalCore):
+        return _LocalConnection(core)
+    runtime = core.runtime
+    node = {"node_id": runtime.node_id.hex(), "raylet_endpoint": runtime.raylet_endpoint}
+    with runtime.lock:
+        heads = tuple(core.gcs.client.endpoints)
+    return ClusterConnection(ClusterAddress(heads, runtime.token, node), timeout_s)
+
+
+class _LocalConnection(ClusterConnection):
+    """Read-only."""
+
+    def __init__(self, core: LocalCore) -> None:
+        self.address, self.timeout_s = ClusterAddress((), b""), TIMEOUT_S
+        self._core = core
+
+    def read_all(self, table: Table, cached: bool = False, prefix: bytes = b"") -> dict[bytes, Any]:
+        with self._core.runtime.lock:
+            records = getattr(self._core.gcs.state.store, table.value)
+            return {key: record for key, record in records.items() if key.startswith(prefix)}
+
+    def read(self, table: Table, key: bytes, cached: bool = False) -> Any:
+        return self.read_all(table, prefix=key).get(key)
+
+    def read_tables(self, tables: Sequence[Table], timeout_s: float | None = None) -> tuple[Tables, str]:
+        return {table: self.read_all(table) for table in tables}, ""
+
+    def heads(self) -> tuple[str, tuple[str, ...]]:
+        return "", ()
+
+    def query(
+        self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float, connect_timeout_s: float = 0.0
+    ) -> list[NodeReply]:
+        """Raises FtrayError for a query that needs a real node."""
+        replies = [NodeReply() for _ in queries]
+        for (_, what, arguments), reply in zip(queries, replies):
+            reply.payload = msgspec.json.encode(self._core.ask_node(what, arguments))
+        return replies
+
+    def close(self) -> None:
+        """Does nothing: there is no link."""

@@ -1,0 +1,68 @@
+"""`ftray get`: shows every field of one item."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import Any
+
+import click
+
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import finish
+from ftray.cli.tables import show_caveats
+from ftray.wire.text import visible
+
+KINDS = ("task", "actor", "job", "node", "worker", "placement-group", "object")
+
+
+@click.command("get")
+@click.argument("kind", metavar="KIND", type=click.Choice([*KINDS, *(kind + "s" for kind in KINDS)]))
+@click.argument("identifier", metavar="ID")
+@address_option
+@session_root_option
+@json_option
+def command(kind: str, identifier: str, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Show one task, actor, job, node, worker, placement-group or object, with the fields of ftray.util.state.
+
+    ID is an id or a unique prefix, the name of an actor or placement group, or a submission id.
+
+    \b
+    Examples:
+      ftray get task 3fa85f..02000000
+      ftray get actor cache --json | jq .row.pid
+
+    \b
+    Exit codes:
+      0  shown
+      1  no such item, or the cluster does not answer
+      2  usage error
+      3  no cluster was found
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.admin.actions import find
+        from ftray.cli.find import connect
+
+        with connect(session_root, address) as connection:
+            return find(connection, kind.removesuffix("s") + "s", identifier)
+
+    finish(as_json, body, _show)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    for index, row in enumerate(answer["rows"]):
+        if index:
+            click.echo()
+        width = max(map(len, row))
+        for key, value in row.items():
+            if value not in (None, "", {}, []):
+                lines = _text(key, value).rstrip().split("\n")
+                click.echo(f"{key:{width}}  " + ("\n" + " " * (width + 2)).join(map(visible, lines)))
+    show_caveats(answer)
+
+
+def _text(key: str, value: Any) -> str:
+    if key.endswith(("_time", "_time_ms")) and isinstance(value, int):
+        return datetime.fromtimestamp(value / 1000).isoformat(" ", "milliseconds")
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,49 @@
+"""`ftray kill-actor`: kills an actor, whichever program owns it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import finish
+from ftray.wire.text import visible
+
+
+@click.command("kill-actor")
+@click.argument("actor")
+@click.option("--restart", is_flag=True, help="Let it restart, if it has restarts left (max_restarts).")
+@address_option
+@session_root_option
+@json_option
+def command(actor: str, restart: bool, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Kill ACTOR: its name, its id, or a unique prefix of its id.
+
+    \b
+    Examples:
+      ftray kill-actor cache
+      ftray kill-actor 3fa85f..01000000 --restart
+
+    \b
+    Exit codes:
+      0  killed, or it was already dead
+      1  no such actor, or the cluster does not answer
+      2  usage error
+      3  no cluster was found
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.admin.actions import kill_actor
+        from ftray.cli.find import connect
+
+        with connect(session_root, address) as connection:
+            return kill_actor(connection, actor, restart)
+
+    finish(as_json, body, _show)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    outcome = "is dead" if answer["state"] == "DEAD" else "was killed, and restarts"
+    name = visible(answer["class_name"])
+    click.echo(f"actor {answer['actor_id']} ({name}) {outcome if answer['killed'] else 'was already dead'}")

@@ -1,0 +1,50 @@
+"""`ftray kill-node`: declares a node dead."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import finish
+from ftray.wire.text import visible
+
+
+@click.command("kill-node")
+@click.argument("node")
+@address_option
+@session_root_option
+@json_option
+def command(node: str, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Declare NODE dead: its id, or a unique prefix.
+
+    Its tasks are retried and its actors restarted elsewhere at once. If the node still runs, it stops. Use this for a
+    machine that is known to be gone; `ftray drain` retires a healthy node without losing work. A head that the cluster
+    needs is refused.
+
+    \b
+    Examples:
+      ftray kill-node 9c1f04d2a7be
+
+    \b
+    Exit codes:
+      0  declared dead, or it was already dead
+      1  no such node, refused, or the cluster does not answer
+      2  usage error
+      3  no cluster was found
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.admin.actions import kill_node
+        from ftray.cli.find import connect
+
+        with connect(session_root, address) as connection:
+            return kill_node(connection, node)
+
+    finish(as_json, body, _show)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    outcome = "is declared dead" if answer["killed"] else "was already dead"
+    click.echo(f"node {answer['node_id'][:12]} on {visible(answer['hostname'])} {outcome}")

@@ -1,0 +1,62 @@
+"""`ftray summary`: counts tasks, actors or objects."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from ftray.cli.options import address_option, json_option, session_root_option
+from ftray.cli.output import finish
+from ftray.cli.tables import Rows, console, show_caveats, size
+
+
+@click.command("summary")
+@click.argument("kind", type=click.Choice(("tasks", "actors", "objects")))
+@click.option("--job", metavar="JOB_ID", help="Only those of this job.")
+@address_option
+@session_root_option
+@json_option
+def command(kind: str, job: str | None, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Count tasks by function and state, actors by class and state, or objects by call site.
+
+    Task counts include the tasks that are too old for `ftray list tasks`.
+
+    \b
+    Examples:
+      ftray summary tasks
+      ftray summary actors --job 1a2b3c4d
+
+    \b
+    Exit codes:
+      0  shown
+      1  the cluster does not answer
+      2  usage error
+      3  no cluster was found
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.admin.state import ClusterState
+        from ftray.cli.find import connect
+
+        with connect(session_root, address) as connection:
+            return ClusterState(connection).summarize(kind, job)
+
+    finish(as_json, body, _show)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    summary = answer["summary"]
+    if answer["summary_by"] == "callsite":
+        rows = Rows("call site", "references", "size", "processes", "nodes")
+        for site, each in summary.items():
+            counts = (str(each[key]) for key in ("total_num_workers", "total_num_nodes"))
+            rows.add(site, f"{each['total_objects']:,}", size(int(each["total_size_mb"] * 2**20)), *counts)
+    else:
+        states = sorted({state for each in summary.values() for state in each["state_counts"]}, reverse=True)
+        rows = Rows("name", "total", *map(str.lower, states))
+        for name, each in summary.items():
+            by_state = each["state_counts"]
+            rows.add(name, f"{sum(by_state.values()):,}", *(f"{by_state.get(state, 0):,}" for state in states))
+    console().print(rows if summary else "nothing to count")
+    show_caveats(answer)

@@ -1,0 +1,82 @@
+"""Passes a CLI query on to another node, for a client that reaches only this one.
+
+Role: shell, under the reactor's lock. It dials only live members of the cluster, and does not decode the reply.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.cluster.peers import PeerNodes
+from ftray.wire.handshake import ROLE_TOOL
+from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.reactor import Link, Reactor
+
+TIMEOUT_MAX_S = 600.0
+
+
+class _Request(msgspec.Struct):
+    endpoint: str
+    what: str
+    arguments: dict[str, object]
+    timeout_s: float
+    connect_timeout_s: float
+
+
+class _Relayed:
+    """Handles the link to the other node."""
+
+    def __init__(self, reactor: Reactor, query: Query, request: _Request) -> None:
+        self._query: Query | None = query
+        self._link = reactor.connect(request.endpoint, ROLE_TOOL, self, self._on_open)
+        self._link.send(ToolQuery(1, request.what, request.arguments))
+        self._timers = [
+            reactor.call_later(_bounded(request.timeout_s) * 1000, partial(self._on_timeout, request.timeout_s)),
+            reactor.call_later(
+                _bounded(request.connect_timeout_s) * 1000, partial(self._on_timeout, request.connect_timeout_s)
+            ),
+        ]
+
+    def _on_open(self, link: Link) -> None:
+        self._timers[1].cancel()
+
+    def _on_timeout(self, timeout_s: float) -> None:
+        self._end(f"no reply within {timeout_s:g} s")
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if isinstance(message, ToolReply):
+            self._end(message.error, message.code, bytes(payload))
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        self._end(reason)
+
+    def _end(self, error: str, code: str = "", payload: bytes = b"") -> None:
+        query, self._query = self._query, None
+        if query is not None:
+            query.link.send(ToolReply(query.request, error, code), payload)
+            for timer in self._timers:
+                timer.cancel()
+            self._link.close("the relayed query has ended")
+
+
+def _bounded(timeout_s: float) -> float:
+    return timeout_s if 0 <= timeout_s <= TIMEOUT_MAX_S else TIMEOUT_MAX_S
+
+
+def on_relay(reactor: Reactor, own_address: str, peers: PeerNodes, query: Query) -> None:
+    """Raises ValueError for bad arguments."""
+    try:
+        request = msgspec.convert(query.arguments, _Request)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"invalid query to relay: {error}") from None
+    if request.what == "relay":
+        raise ValueError("a query is relayed only once")
+    if request.endpoint != own_address and all(peer.address != request.endpoint for peer in peers.alive.values()):
+        raise ValueError(f"no live node of this cluster listens at {request.endpoint!r:.100}")
+    try:
+        _Relayed(reactor, query, request)
+    except OSError as error:
+        query.fail(f"cannot connect: {error}")

@@ -1,0 +1,60 @@
+"""Answers the query `tasks`: the answers of this node's processes, passed on undecoded, and the ended tasks.
+
+Role: shell, under the reactor's lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from ftray.raylet.admin.task_store import TaskStore
+from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.leasing.actors import Actors
+from ftray.wire.task_reports import TaskQuery, count_rows
+
+REPLY_MS = 1_500.0
+COLLECT_MS = 100.0
+
+
+class TaskQueries:
+    def __init__(self, clients: Clients, actors: Actors, queries: WorkerQueries, store: TaskStore) -> None:
+        self._clients, self._actors, self._queries, self._store = clients, actors, queries, store
+
+    def on_tasks(self, query: Query) -> None:
+        """With the argument `job_id`, the counts of ended tasks are that job's. Raises ValueError."""
+        selected, job_id = TaskQuery.of(query.arguments), str(query.arguments.get("job_id", ""))
+        clients = dict(self._clients.by_id)
+
+        def reply(replies: list[Reply]) -> None:
+            rows, total = self._store.select(selected)
+            answered = {each.worker_id for each in replies if each.payload is not None}
+            processes = [
+                {
+                    "pid": each.pid,
+                    "kind": "driver"
+                    if each.driver
+                    else "actor"
+                    if self._actors.in_worker(each.worker_id)
+                    else "worker",
+                    "worker_id": each.worker_id.hex(),
+                    "job_id": clients[each.worker_id].job_id.hex(),
+                    "error": each.error,
+                    "answer": None if each.payload is None else msgspec.Raw(each.payload),
+                }
+                for each in replies
+                if each.worker_id in self._clients.by_id or each.payload is not None
+            ]
+            counts = count_rows(self._store.counts(job_id, without=answered))
+            answer = {"processes": processes, "rows": rows, "total": total, "counts": counts}
+            query.reply_encoded(msgspec.json.encode(answer))
+
+        self._queries.ask(clients.values(), "tasks", query.arguments, REPLY_MS, reply)
+
+    def collect(self, job_id: bytes, then: Callable[[bytes], None]) -> None:
+        """Gets the last reports of the workers that have submitted tasks for a job, before `then` kills them."""
+        owners = [x for x in self._clients.by_id.values() if x.job_id == job_id and x.class_names and not x.driver]
+        self._queries.ask(owners, "tasks", {}, COLLECT_MS, lambda replies: then(job_id))

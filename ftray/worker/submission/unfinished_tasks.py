@@ -1,0 +1,152 @@
+"""Lists the tasks and actor calls that this process has submitted and that have not ended, and what each waits for.
+
+Role: shell, under the runtime's lock. It scans the submitters' queues, so it is only for diagnostics and for exit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import NamedTuple
+
+from ftray import system
+from ftray.ids import short_object
+from ftray.ownership.objects import PENDING
+from ftray.ownership.tasks import TaskRecord
+from ftray.wire.task_reports import (
+    ACTOR_TASK,
+    FAILED,
+    NORMAL_TASK,
+    PENDING_ARGS_AVAIL,
+    PENDING_NODE_ASSIGNMENT,
+    RUNNING,
+    SUBMITTED_TO_WORKER,
+    Counts,
+    Owner,
+    ProcessTasks,
+    Selection,
+    Site,
+    TaskQuery,
+    TaskRow,
+    add_count,
+    count_rows,
+    task_row,
+)
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.task_log import TaskLog, lease_site, waiting_site
+from ftray.worker.submission.task_submitter import TaskSubmitter
+
+SERIAL_SENT_MAX, CONCURRENT_SENT_MAX = 8, 1_000
+"""How many of the oldest unanswered tasks of one worker may be running."""
+_function, _task_id = attrgetter("function"), attrgetter("task_id")
+
+
+class Group(NamedTuple):
+    """Tasks with the same state and site."""
+
+    tasks: Sequence[TaskRecord]
+    state: str
+    site: Site
+    reason: str | Callable[[TaskRecord], str]
+    may_run: bool = False
+    """Their worker may have started them, so `state` is a guess."""
+
+    def reason_of(self, task: TaskRecord) -> str:
+        return self.reason if isinstance(self.reason, str) else self.reason(task)
+
+    def row(self, owner: Owner, task: TaskRecord) -> TaskRow:
+        function = task.function
+        row = task_row(
+            owner, self.site, task.task_id, function.name, function.own_name, self.state, task.attempt, task.parent_id,
+            task.created_s,
+        )  # fmt: skip
+        row.reason = self.reason_of(task)
+        return row
+
+    def add_to(self, counts: Counts, state: str) -> None:
+        task_type = ACTOR_TASK if self.site.actor_id else NORMAL_TASK
+        for function, count in Counter([task.function for task in self.tasks if not task.rerun]).items():
+            add_count(counts, function.own_name, task_type, state, count)
+
+
+class UnfinishedTasks:
+    def __init__(self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, log: TaskLog) -> None:
+        self._runtime = runtime
+        self._submitter = submitter
+        self._actors = actors
+        self._log = log
+
+    def groups(self) -> Iterator[Group]:
+        """Every unfinished task once, and once more for each of its concurrent attempts."""
+        submitter, actors = self._submitter, self._actors
+        for lease in submitter.dispatcher.leases.values():
+            if tasks := list(lease.inflight.values()):
+                site, worker = lease_site(lease), submitter.describe_worker(lease)
+                yield Group(tasks[:1], RUNNING, site, f"running on {worker}", True)
+                yield from _sent(tasks[1:], SERIAL_SENT_MAX, site, f"queued at {worker}")
+        by_site: dict[object, list[TaskRecord]] = {}
+        for task in submitter.unfinished.values():
+            by_site.setdefault(task.actor or task.cls, []).append(task)
+        for tasks in by_site.values():
+            yield Group(tasks, PENDING_ARGS_AVAIL, waiting_site(tasks[0]), self._missing_arguments)
+        for task, reason in submitter.parked.values():
+            yield Group([task], PENDING_NODE_ASSIGNMENT, waiting_site(task), reason)
+        for cls in submitter.dispatcher.by_id.values():
+            if tasks := [task for task in cls.queue if not task.cancelled and task.original is None]:
+                why = submitter.infeasible_classes.get(cls.class_id)
+                needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
+                reason = f"queued for a lease of {needs}" + (f" ({why})" if why else "")
+                yield Group(tasks, PENDING_NODE_ASSIGNMENT, waiting_site(tasks[0]), reason)
+        for calls in actors.calls.values():
+            if tasks := list(calls.inflight.values()):
+                sent_max = CONCURRENT_SENT_MAX if calls.out_of_order or calls.lanes else SERIAL_SENT_MAX
+                yield from _sent(tasks, sent_max, waiting_site(tasks[0]), "running or queued in the actor")
+            if tasks := actors.unanswered.get(calls.actor_id, []):
+                yield Group(tasks, SUBMITTED_TO_WORKER, waiting_site(tasks[0]), "the connection to its actor broke")
+            if tasks := [task for task in calls.queued() if not task.deps_left]:  # the others are in `unfinished`
+                reason = f"waits for the actor ({actors.describe_state(calls)})"
+                yield Group(tasks, PENDING_NODE_ASSIGNMENT, waiting_site(tasks[0]), reason)
+
+    def _missing_arguments(self, task: TaskRecord) -> str:
+        entries = self._runtime.entries
+        missing = [x for _, x in task.deps if (entry := entries.get(x)) is not None and entry.state is PENDING]
+        more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
+        plural = "" if len(missing) == 1 else "s"
+        return f"waits for {len(missing)} argument{plural}: {', '.join(map(short_object, missing[:3]))}{more}"
+
+    def answer(self, query: TaskQuery, started_ms: dict[str, int]) -> ProcessTasks:
+        """Reports the ended tasks first, so that the raylet has all others when it gets this answer."""
+        self._log.report()
+        owner, counts, selection = self._log.owner(), self._log.counts.copy(), Selection(query)
+        sent: list[TaskRow] = []
+        for group in self.groups():
+            if group.may_run:
+                sent += [group.row(owner, task) for task in group.tasks]
+            else:
+                tasks = group.tasks
+                selection.add(tasks, map(_task_id, tasks), map(_function, tasks), partial(group.row, owner))
+                group.add_to(counts, group.state)
+        return ProcessTasks(selection.rows, selection.total, sent, count_rows(counts), started_ms)
+
+    def report_exit(self) -> None:
+        """Sends the last report, in which the unfinished tasks have failed: they end with their owner."""
+        log, now_ms = self._log, int(system.wall_time() * 1e3)
+        owner, room = log.owner(), self._runtime.config.task_events_max
+        for group in self.groups():
+            group.add_to(log.counts, FAILED)
+            for task in islice(group.tasks, max(room, 1)):
+                row = group.row(owner, task)
+                row.state, row.reason, row.end_time_ms, row.error_type = FAILED, "", now_ms, "OWNER_DIED"
+                row.error_message = f"its owner, {owner.type.lower()} {owner.pid}, exited before it ended"
+                log.add_failed(row, counted=True)
+                room -= 1
+        log.report()
+
+
+def _sent(tasks: list[TaskRecord], sent_max: int, site: Site, reason: str) -> Iterator[Group]:
+    yield Group(tasks[:sent_max], SUBMITTED_TO_WORKER, site, reason, True)
+    yield Group(tasks[sent_max:], SUBMITTED_TO_WORKER, site, reason)
