@@ -4,7 +4,8 @@ Role: pure. `RuntimeEnv` validates fields on construction. `api/packaging.py` tu
 The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
 
 Rules:
-- A child's fields override its parent's; only `env_vars` are merged, variable by variable.
+- A child's fields override its parent's; only `env_vars` are merged, variable by variable. `pip` and `uv` count
+  as one field.
 - `config` affects only the setup: environments that differ only in it are the same.
 - `excludes` applies to packaging and is dropped afterwards.
 """
@@ -20,12 +21,12 @@ from typing import Any
 
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.ids import content_hash
+from ftray.requirements import HIDDEN, SECRET_NAME, TOOLS, VARIABLE, hide_credentials, normal_form, variables_in
 
-FIELDS = ("env_vars", "working_dir", "py_modules", "excludes", "worker_process_setup_hook", "config")
+FIELDS = ("env_vars", "working_dir", "py_modules", "pip", "uv", "excludes", "worker_process_setup_hook", "config")
 LATER = frozenset(
     (
-        "pip", "uv", "conda", "py_executable", "container", "image_uri", "java_jars", "nsight", "rocprof_sys",
-        "mpi", "plugins",
+        "conda", "py_executable", "container", "image_uri", "java_jars", "nsight", "rocprof_sys", "mpi", "plugins",
     )
 )  # fmt: skip
 """Ray's fields that this version does not support, listed for a clear error."""
@@ -44,12 +45,13 @@ SETUP_TIMEOUT_S = 600
 
 PACKAGE_URI = re.compile(r"gcs://ftray_pkg_([0-9a-f]{32})\.(zip|whl)")
 HOOK_URI = re.compile(r"gcs://ftray_hook_([0-9a-f]{32})")
-_VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
+INSTALLED_FOLDER = re.compile(r"/environments/python-[0-9a-f]{32}-[0-9a-f]{8}(?:/|$)")
+"""Matches the paths in a node's installations of `pip` and `uv` fields."""
 
 
 class RuntimeEnvConfig(dict[str, Any]):
     """Setup options: `setup_timeout_seconds` (600; -1 is unlimited) and `eager_install` (True), which starts
-    downloading a job's environment at `init` rather than with the first task.
+    installing a job's environment at `init` rather than with the first task.
 
     Raises TypeError or ValueError.
     """
@@ -73,6 +75,9 @@ class RuntimeEnv(dict[str, Any]):
     - `env_vars`: environment variables, a dict of strings; `${NAME}` in a value expands to the node's value.
     - `working_dir`: a folder or a .zip file; tasks start in a copy of it, and can import from it.
     - `py_modules`: packages to import: folders, .py, .zip and .whl files, or imported modules.
+    - `pip` or `uv`: packages to install: a list of requirements, the path of a requirements file, or a dict with
+      `packages`, `pip_check`, `pip_version` and `pip_install_options` (`uv_check`, `uv_version`,
+      `uv_pip_install_options`).
     - `excludes`: `.gitignore` patterns for files to leave out of folders.
     - `worker_process_setup_hook`: a function without arguments, or its name as "module.function", which each worker
       calls before any other user code.
@@ -88,16 +93,23 @@ class RuntimeEnv(dict[str, Any]):
         env_vars: Mapping[str, str] | None = None,
         working_dir: Any = None,
         py_modules: Sequence[Any] | None = None,
+        pip: Any = None,
+        uv: Any = None,
         excludes: Sequence[str] | None = None,
         worker_process_setup_hook: Any = None,
         config: Mapping[str, Any] | None = None,
         **others: Any,
     ) -> None:
-        _refuse(others)
+        others.pop("_ray_commit", None)  # Ray's job client adds it to `pip`
+        _refuse({name: value for name, value in others.items() if value is not None or name not in LATER})
+        if pip is not None and uv is not None:
+            raise ValueError("runtime_env cannot have both 'pip' and 'uv': name all packages in one of them")
         given = {
             "env_vars": None if env_vars is None else _variables(env_vars),
             "working_dir": None if working_dir is None else _path("working_dir", working_dir),
             "py_modules": None if py_modules is None else _modules(py_modules),
+            "pip": None if pip is None else normal_form("pip", pip),
+            "uv": None if uv is None else normal_form("uv", uv),
             "excludes": None if excludes is None else _patterns(excludes),
             "worker_process_setup_hook": _hook(worker_process_setup_hook),
             "config": None if config is None else _config(config),
@@ -108,7 +120,7 @@ class RuntimeEnv(dict[str, Any]):
     def of(cls, value: Mapping[str, Any]) -> RuntimeEnv:
         """A validated copy of a user's mapping. Raises like the constructor."""
         if not isinstance(value, Mapping):
-            raise TypeError(f"runtime_env must be a dict or a RuntimeEnv, not {value!r}")
+            raise TypeError(f"runtime_env must be a dict or a RuntimeEnv, not {hide_credentials(repr(value))}")
         for name in value:
             if not isinstance(name, str):
                 raise TypeError(f"runtime_env keys must be strings, not {name!r}")
@@ -118,6 +130,11 @@ class RuntimeEnv(dict[str, Any]):
     def has_settings(self) -> bool:
         """Whether it needs any setup in a worker."""
         return any(self.get(name) for name in FIELDS if name not in ("config", "excludes"))
+
+    @property
+    def installer(self) -> str:
+        """The field that names packages to install: "pip", "uv", or "" if there is none."""
+        return next((tool for tool in TOOLS if tool in self), "")
 
     @property
     def setup_timeout_s(self) -> float:
@@ -131,6 +148,42 @@ class RuntimeEnv(dict[str, Any]):
         named = [*self.get("py_modules", ()), self.get("working_dir", "")]
         return [each for each in named if isinstance(each, str) and PACKAGE_URI.fullmatch(each)]
 
+    # Ray's accessors.
+
+    def to_dict(self) -> dict[str, Any]:
+        return dict(self)
+
+    def serialize(self) -> str:
+        return json.dumps(self, sort_keys=True)
+
+    @classmethod
+    def deserialize(cls, serialized_runtime_env: str) -> RuntimeEnv:
+        return cls.of(json.loads(serialized_runtime_env))
+
+    def env_vars(self) -> dict[str, str]:
+        return dict(self.get("env_vars", {}))
+
+    def has_working_dir(self) -> bool:
+        return "working_dir" in self
+
+    def working_dir(self) -> str:
+        return str(self.get("working_dir", ""))
+
+    def py_modules(self) -> list[Any]:
+        return list(self.get("py_modules", ()))
+
+    def has_pip(self) -> bool:
+        return "pip" in self
+
+    def has_uv(self) -> bool:
+        return "uv" in self
+
+    def pip_config(self) -> dict[str, Any]:
+        return normal_form("pip", self.get("pip", ())) or {}
+
+    def uv_config(self) -> dict[str, Any]:
+        return normal_form("uv", self.get("uv", ())) or {}
+
     def __reduce__(self) -> tuple[Any, ...]:
         return RuntimeEnv.of, (dict(self),)
 
@@ -140,7 +193,8 @@ class RuntimeEnv(dict[str, Any]):
 
 def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
     """Merges a child's `runtime_env` over its parent's."""
-    merged = {**parent, **child}
+    replaced = TOOLS if any(tool in child for tool in TOOLS) else ()
+    merged = {**{name: value for name, value in parent.items() if name not in replaced}, **child}
     if "env_vars" in parent and "env_vars" in child:
         merged["env_vars"] = {**parent["env_vars"], **child["env_vars"]}
     return RuntimeEnv.of(merged)
@@ -161,6 +215,14 @@ def decode(text: str) -> RuntimeEnv:
     return RuntimeEnv.of(json.loads(text)) if text else RuntimeEnv()
 
 
+def has_installer(text: str) -> bool:
+    """Whether an encoded environment is valid and has `pip` or `uv` packages."""
+    try:
+        return bool(text and decode(text).installer)
+    except (ValueError, TypeError, RuntimeEnvSetupError):
+        return False
+
+
 def key_of(environment: RuntimeEnv) -> str:
     """The key of a packaged environment: a hash of its fields except `config`."""
     fields = {name: value for name, value in environment.items() if name != "config"}
@@ -170,9 +232,27 @@ def key_of(environment: RuntimeEnv) -> str:
 def expand(variables: Mapping[str, str], base: Mapping[str, str]) -> dict[str, str]:
     """Replaces each `${NAME}` in the values with its value in `base`, or '' if unset."""
     return {
-        name: _VARIABLE.sub(lambda match: base.get(match[1], ""), value) if "${" in value else value
+        name: VARIABLE.sub(lambda match: base.get(match[1], ""), value) if "${" in value else value
         for name, value in variables.items()
     }
+
+
+def redacted(environment: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy to show to people, without the credentials of package indexes. It accepts invalid environments."""
+    named = variables_in(json.dumps(environment.get(tool), default=str) for tool in TOOLS)
+
+    def hidden(name: Any, value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return {key: hidden(key, each) for key, each in value.items()}
+        if isinstance(value, list | tuple):
+            return [hidden("", each) for each in value]
+        if not isinstance(value, str):
+            return value
+        if name in named or (str(name).startswith(("PIP_", "UV_")) and SECRET_NAME.search(name)):
+            return HIDDEN
+        return hide_credentials(value)
+
+    return {name: hidden(name, value) for name, value in environment.items()}
 
 
 # --- validation -------------------------------------------------------------------------------------------------------

@@ -45,6 +45,7 @@ from ftray.raylet.runtime_envs.packages import (
     chunk_key,
     package_uri,
 )
+from ftray.raylet.runtime_envs.requirement_files import read_on_submitter
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
 from ftray.worker.core import Core
@@ -81,6 +82,8 @@ _packed: dict[tuple[bytes, str, str, tuple[str, ...], bool], tuple[tuple[Member,
 """(process, kind, path, excludes, with .gitignore) -> the members found and the package built from them."""
 _used: set[tuple[bytes, bytes]] = set()
 """(process, digest) of the packages that this job has registered as in use."""
+_folders: dict[str, str] = {}
+"""The URI of each `working_dir` that was packed here -> its folder."""
 
 
 # --- the environment of a task, an actor, a job -----------------------------------------------------------------------
@@ -104,9 +107,13 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
     SerializationError for a hook that cannot be pickled, GcsUnavailableError.
     """
     env = RuntimeEnv.of(own)
+    if env.installer:
+        env = read_requirements(env, decode(core.runtime.environment))
     excludes = tuple(env.pop("excludes", ()))
     if "working_dir" in env:
+        folder = _local_folder(env["working_dir"])
         env["working_dir"] = _folder_or_archive(core, "working_dir", env["working_dir"], excludes)
+        _folders[env["working_dir"]] = folder
     if "py_modules" in env:
         env["py_modules"] = [_module(core, each, excludes) for each in env["py_modules"]]
     for uri in RuntimeEnv.of(own).uris:  # uploaded by another call or job
@@ -120,8 +127,30 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
     return env
 
 
+def read_requirements(own: Mapping[str, Any], inherited: Mapping[str, Any] | None = None) -> RuntimeEnv:
+    """Returns the environment with its requirements files read. Needs no cluster. Raises ValueError."""
+    env = RuntimeEnv.of(own)
+    if tool := env.installer:
+        whole = merge(inherited or {}, env)
+        folder = _local_folder(whole["working_dir"]) if "working_dir" in whole else ""
+        if field := read_on_submitter(tool, env.pop(tool), folder, whole.get("env_vars", {})):
+            env[tool] = field
+    return env
+
+
+def _local_folder(working_dir: str) -> str:
+    """The folder on this machine that has the files of a `working_dir`; empty if there is none."""
+    match = PACKAGE_URI.fullmatch(working_dir)
+    if match is None:
+        folder = os.path.abspath(os.path.expanduser(working_dir))
+    else:  # a worker runs in the node's copy
+        folder = _folders.get(working_dir) or os.path.abspath(os.path.join("..", match[1]))
+    return folder if os.path.isdir(folder) else ""
+
+
 def check_paths(env: RuntimeEnv) -> None:
     """Runs the checks that need no cluster. Raises ValueError."""
+    read_requirements(env)
     if "working_dir" in env and not PACKAGE_URI.fullmatch(env["working_dir"]):
         _existing("working_dir", env["working_dir"], (".zip",))
     for each in env.get("py_modules", ()):

@@ -10,6 +10,7 @@ not get it).
 from __future__ import annotations
 
 import mmap
+import os
 
 from ftray import system
 
@@ -23,8 +24,13 @@ _NODE = 0
 class TerminationFlags:
     """One byte for the node and one for each pid. The fork server writes, workers read."""
 
-    def __init__(self) -> None:
-        self._flags = mmap.mmap(-1, _PID_LIMIT)
+    def __init__(self, fd: int = -1) -> None:
+        if fd < 0 and system.owns_interpreter:
+            fd = os.memfd_create("ftray-termination")
+            os.ftruncate(fd, _PID_LIMIT)
+        self.fd = fd
+        """For a worker that executes another interpreter, and so loses the mapping."""
+        self._flags = mmap.mmap(fd, _PID_LIMIT)
 
     def set_node_terminating(self) -> None:
         self._flags[_NODE] = True
@@ -57,3 +63,8 @@ def termination_flags() -> TerminationFlags:
     if _state.flags is None:
         _state.flags = TerminationFlags()
     return _state.flags
+
+
+def attach_termination_flags(fd: int) -> None:
+    """Maps the fork server's flags again, after `exec`."""
+    _state.flags = TerminationFlags(fd)

@@ -391,7 +391,7 @@ def test_the_environment_of_a_job(tmp_path: Path) -> None:
 
         for env, error in [
             ({{"working_dir": "/nowhere"}}, ValueError), ({{"env_vars": {{"A": 1}}}}, TypeError),
-            ({{"pip": ["x"]}}, RuntimeEnvSetupError), ({{"working_dr": "."}}, TypeError),
+            ({{"conda": "x"}}, RuntimeEnvSetupError), ({{"working_dr": "."}}, TypeError),
             ({{"py_modules": [{str(tmp_path / "gone")!r}]}}, ValueError),
             ({{"working_dir": {str(tmp_path / "bad")!r}}}, RuntimeEnvSetupError),
         ]:

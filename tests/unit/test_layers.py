@@ -33,6 +33,7 @@ LOGIC = (
     "ftray.store",
     "ftray.gcs.state",
     "ftray.history",
+    "ftray.requirements",
     "ftray.runtime_env",
     "ftray.wire.frames",
     "ftray.wire.group_messages",
@@ -55,8 +56,8 @@ SHELLS_IN_LOGIC_PACKAGES = ("ftray.store.arena", "ftray.store.same_machine", "ft
 LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions")
 SYSTEM = "ftray.system"
 CORE = (
-    *LEAVES, SYSTEM, "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling", "ftray.store",
-    "ftray.gcs", "ftray.history",
+    *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
+    "ftray.store", "ftray.gcs", "ftray.history",
 )  # fmt: skip
 BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker", "ftray.admin")
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
@@ -78,7 +79,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.ids": (),
     "ftray.config": (),
     "ftray.exceptions": (),
-    "ftray.runtime_env": ("ftray.ids", "ftray.exceptions"),
+    "ftray.requirements": (),
+    "ftray.runtime_env": ("ftray.ids", "ftray.exceptions", "ftray.requirements"),
     SYSTEM: (),
     "ftray.wire": (*LEAVES, SYSTEM),
     "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement"),

@@ -148,7 +148,7 @@ def test_demand_waits_for_its_packages_and_fails_without(node: NodeProcess, driv
 
 
 @pytest.mark.parametrize(
-    "environment", ["{", "[]", '{"pip":["x"]}', '{"working_dir":"/etc"}', '{"py_modules":["/etc"]}', '{"env_vars":1}']
+    "environment", ["{", "[]", '{"conda":"x"}', '{"working_dir":"/etc"}', '{"py_modules":["/etc"]}', '{"env_vars":1}']
 )
 def test_what_no_driver_says_is_refused_and_harms_nothing(driver: Driver, environment: str) -> None:
     driver.say(demand(1, 1, environment))

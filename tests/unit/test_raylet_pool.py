@@ -302,3 +302,22 @@ def test_workers_that_stay_for_unknown_holders_are_capped() -> None:
         made.keep(name, 1, spare=False)
         asked.append(made.keep(name, 1, spare=True))
     assert asked == [None] * SPARE_KEEPERS_MAX + [b"0", b"1"]
+
+
+def test_another_interpreter_gets_its_own_workers_and_is_blamed_for_their_deaths() -> None:
+    pool = WorkerPool(0, 1, 1000.0)
+    pool.started(b"fresh", 0.0)
+    pool.registered(b"fresh", 0.0)
+    for token in (1, 2):
+        pool.request(token, b"job", environment="env", python="python")
+    assert pool.match() == [] and pool.forks(0.0) == 0
+    for request, worker_id in zip(pool.launches(), (b"good", b"bad"), strict=True):
+        pool.launched(worker_id, request, 0.0)
+    assert pool.launches() == []
+    pool.registered(b"good", 0.0)
+    assert [(token, worker.worker_id) for token, worker in pool.match()] == [(1, b"good")]
+    for given_up in ([], [], [2]):
+        assert pool.launch_failed(b"bad") == given_up
+        assert not pool.gone(b"bad", 0.0) and pool.failures == 0
+        (request,) = pool.launches()
+        pool.launched(b"bad", request, 0.0)

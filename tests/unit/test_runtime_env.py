@@ -107,7 +107,7 @@ def test_what_is_right_is_kept_and_copied() -> None:
     variables["A"] = "2"
     assert env["env_vars"] == {"A": "1"} and env["working_dir"] == "/x" and env["py_modules"] == ["/y", os]
     assert env.setup_timeout_s == float("inf")
-    assert set(env) == set(FIELDS)
+    assert set(env) == set(FIELDS) - {"pip", "uv"}
     assert RuntimeEnv(working_dir=None, env_vars={}) == {"env_vars": {}}
     assert RuntimeEnv(worker_process_setup_hook=functools.partial(needs, 1)).has_settings
     assert RuntimeEnv(worker_process_setup_hook=print).has_settings  # written in C
@@ -161,7 +161,7 @@ def test_packed_environments_travel_whole_and_nest(one: RuntimeEnv, two: Runtime
     assert merge(merge(one, two), three) == merge(one, merge(two, three))
 
 
-@pytest.mark.parametrize("text", ["[1]", "{", '{"pip":["x"]}', '{"env_vars":{"A":1}}', '"x"'])
+@pytest.mark.parametrize("text", ["[1]", "{", '{"conda":"x"}', '{"env_vars":{"A":1}}', '"x"'])
 def test_what_was_never_packed_is_refused(text: str) -> None:
     with pytest.raises((ValueError, TypeError, RuntimeEnvSetupError)):
         decode(text)

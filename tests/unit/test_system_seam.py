@@ -38,6 +38,9 @@ NOT_SIMULATED = {
     "measuring the machine": ("session/machine.py", "raylet/leasing/memory_usage.py"),
     "runtime environments": (
         "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
+        "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
+        "raylet/runtime_envs/pip_settings.py", "raylet/runtime_envs/requirement_files.py",
+        "raylet/workers/other_python.py",
     ),
     "debugging tools": (
         "api/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
@@ -51,6 +54,7 @@ ALLOWED = {
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
+    "wire/termination.py": {"os.memfd_create", "os.ftruncate"},  # if it owns the interpreter
     "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class

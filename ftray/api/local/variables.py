@@ -5,6 +5,8 @@ Role: shell. No other part of a runtime environment can be applied to a running 
 
 from __future__ import annotations
 
+import functools
+import logging
 import os
 import threading
 
@@ -14,11 +16,23 @@ _lock = threading.RLock()
 """All threads share the environment, so only one call at a time may override it."""
 
 
+@functools.lru_cache(maxsize=256)
+def _variables_of(environment: str) -> dict[str, str]:
+    """Cached, so that each environment is warned about once."""
+    env = decode(environment)
+    if env.installer:
+        logging.getLogger("ftray").warning(
+            "local mode does not install the %r packages of runtime_env: calls use this program's packages",
+            env.installer,
+        )
+    return env.env_vars()
+
+
 class Variables:
     """`with Variables(environment):` sets the variables and restores them afterwards."""
 
     def __init__(self, environment: str) -> None:
-        self._variables: dict[str, str] = decode(environment).get("env_vars") or {}
+        self._variables = _variables_of(environment)
 
     def __enter__(self) -> None:
         _lock.acquire()

@@ -142,7 +142,7 @@ class Actors:
             else:
                 self._allocate(actor)
 
-        self._environments.prepare(actor.environment, prepared)
+        self._environments.prepare(actor.environment, environment, prepared)
 
     def _allocate(self, actor: HostedActor) -> None:
         scheduler = self._leases.scheduler
@@ -205,7 +205,16 @@ class Actors:
         actor.stage = Stage.WAITING
         actor.gpus = gpus
         key = pool_key(actor.environment, gpus)
-        self._leases.pool.request(token, actor.job_id, dedicated=True, environment=key)
+        python = actor.environment.python if actor.environment is not None else ""
+        self._leases.pool.request(token, actor.job_id, dedicated=True, environment=key, python=python)
+
+    def on_worker_not_started(self, token: Hashable, error: str) -> None:
+        """The interpreter of the actor's environment cannot run a worker."""
+        actor = self._of_token(token)
+        self._leases.pool.cancel(token)
+        if actor is not None:
+            self._environment_failed(actor, error)
+            self._forget(actor)
 
     def revoke_lease(self, lease_id: int, reason: str) -> None:
         """Kills the actor whose lease was revoked. It restarts if its options allow."""

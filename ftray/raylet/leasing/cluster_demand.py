@@ -25,6 +25,7 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.objects.store_service import StoreService
+from ftray.runtime_env import has_installer
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, Key, LeaseTarget
 from ftray.scheduling.resources import ResourceSet
@@ -80,8 +81,16 @@ class ClusterDemand:
                 return
             self._demands.declare(key, request, message.prefer, message.spread, message.where)
             self._declared[key] = message
+            if not message.want and not message.last and message.where is None and has_installer(message.environment):
+                self._install_eagerly(key)
         self._demands.want(key, message.want, message.last, message.failed_on, message.excluded)
         self._divide(message.arguments)
+
+    def _install_eagerly(self, key: tuple[bytes, int]) -> None:
+        """Has each node with CPUs install a job's packages. A demand for no lease would otherwise reach no node."""
+        for node_id, (total, _) in self.view.amounts().items():
+            if total.get("CPU") and (node_id == self._info.node_id or self.view.stays(node_id)):
+                self._send(LeaseTarget(key, node_id, 0))
 
     def on_return(self, client: Client, message: ReturnLeases) -> None:
         if not self._peers.started:

@@ -75,6 +75,11 @@ class Dispatcher:
             pool.started(worker_id, now_ms)
             if not self._processes.fork(worker_id):
                 return
+        for request in pool.launches():
+            worker_id = self._reactor.draw(WORKER_ID_BYTES)
+            pool.launched(worker_id, request, now_ms)
+            if not self._processes.fork(worker_id, python=request.python):
+                return
 
     def _report_infeasible(self) -> None:
         for found in self._leases.scheduler.infeasible():

@@ -318,7 +318,7 @@ class Leases:
     def kill_idle_of(self, job_id: bytes) -> None:
         """Ends a finished job's idle workers. Busy ones end with their tasks' owners."""
         for worker in list(self.pool.workers.values()):
-            busy = worker.state in (State.STARTING, State.BUSY) and not self._setups.is_abandoned(worker)
+            busy = worker.state is State.BUSY and not self._setups.is_abandoned(worker)
             if worker.job_id == job_id and not busy:
                 self.pool.retire(worker.worker_id)
                 self._processes.kill(worker.worker_id, "its job is over")
@@ -335,7 +335,14 @@ class Leases:
         lease.num_cpus, lease.gpus = grant.resources.get("CPU", 0.0), grant.gpus
         lease.environment = self._setups.of_class(owner, grant.class_id)
         key = pool_key(lease.environment, grant.gpus)
-        self.pool.request(grant.lease_id, grant.job_id, environment=key, excluded=self._excluded(grant.client))
+        python = lease.environment.python if lease.environment is not None else ""
+        self.pool.request(grant.lease_id, grant.job_id, False, key, self._excluded(grant.client), python)
+
+    def on_worker_not_started(self, lease_id: int, error: str) -> None:
+        """The interpreter of the lease's environment cannot run a worker."""
+        lease = self.by_id.get(lease_id)
+        if lease is not None:  # otherwise it has ended with another lease of its class
+            self._fail_setup(lease, error)
 
     def on_worker_found(self, lease_id: int, worker: Worker, client: Client) -> None:
         lease = self.by_id[lease_id]
@@ -364,11 +371,14 @@ class Leases:
         """A leased worker has applied its environment, or failed to."""
         owner = self._clients.owner(lease.client_id)
         if error:
-            self.withdraw(lease.client_id, lease.class_id)
-            if owner is not None:
-                self._setups.fail(owner, lease.class_id, error)
+            self._fail_setup(lease, error)
         elif owner is not None and self.by_id.get(lease.lease_id) is lease:
             self._grant(lease, client, owner)
+
+    def _fail_setup(self, lease: TaskLease, error: str) -> None:
+        self.withdraw(lease.client_id, lease.class_id)
+        if (owner := self._clients.owner(lease.client_id)) is not None:
+            self._setups.fail(owner, lease.class_id, error)
 
     def _detach(self, lease: TaskLease, client: Client) -> None:
         """Frees a lease's resources while its worker continues, as an owner or applying its environment."""

@@ -7,7 +7,7 @@ from ftray.raylet.runtime_envs.environments import Environment
 
 def pool_key(environment: Environment | None, gpus: tuple[int, ...]) -> str:
     """The pool key for a lease: its environment and GPUs. Libraries read these only once per process."""
-    key = environment.key if environment is not None else ""
+    key = environment.key + environment.python if environment is not None else ""
     return f"{key} with GPUs {gpus}" if gpus else key
 
 

@@ -45,10 +45,10 @@ Resume = Callable[[Client, LeaseDemand], None]
 class ClassEnvironment:
     """The environment of one scheduling class of one client."""
 
-    __slots__ = ("environment", "held", "preparing")
+    __slots__ = ("environment", "held", "preparing", "text")
 
-    def __init__(self, environment: Environment) -> None:
-        self.environment = environment
+    def __init__(self, environment: Environment, text: str) -> None:
+        self.environment, self.text = environment, text
         self.held: LeaseDemand | None = None
         """The demand that waits for the packages."""
         self.preparing = False
@@ -97,7 +97,9 @@ class WorkerSetups:
             except ValueError as error:
                 self.fail(client, demand.class_id, str(error))
                 return False
-            known = self.classes.setdefault(client, {})[demand.class_id] = ClassEnvironment(environment)
+            known = self.classes.setdefault(client, {})[demand.class_id] = ClassEnvironment(
+                environment, demand.environment
+            )
         before = known.held
         if before is not None and demand.resources is None:
             demand.resources = before.resources
@@ -107,7 +109,7 @@ class WorkerSetups:
         known.held = demand
         if not known.preparing and (demand.want or before is None):
             known.preparing = True
-            self._environments.prepare(known.environment, partial(self._on_prepared, client, known, resume))
+            self._environments.prepare(known.environment, known.text, partial(self._on_prepared, client, known, resume))
         return False
 
     def _on_prepared(self, client: Client, known: ClassEnvironment, resume: Resume, error: str) -> None:

@@ -16,7 +16,7 @@ from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death, describe_exit
-from ftray.raylet.workers.pool import FAILURES_MAX
+from ftray.raylet.workers.pool import FAILURES_MAX, LAUNCH_FAILURES_MAX
 from ftray.raylet.workers.processes import Process, Processes
 from ftray.wire.reactor import Reactor
 
@@ -81,15 +81,26 @@ class WorkerSupervisor:
         log.info("worker pid %d %s", process.pid, describe_death(record))
         if client is not None:
             self._reactor.drop(client.link, "its process has ended")
-        elif self._leases.on_worker_gone(process.worker_id, None):
-            self._report_failures(f"ended before they had registered ({describe_exit(record)})", process.stderr_tail())
+        else:
+            outcome = f"ended before they had registered ({describe_exit(record)})"
+            self._on_not_started(process.worker_id, outcome, process.stderr_tail())
         self.on_reaped.emit(process.worker_id)
 
     def on_fork_failed(self, worker_id: bytes, error: str) -> None:
         log.error("cannot start a worker: %s", error)
-        if self._leases.on_worker_gone(worker_id, None):
-            self._report_failures(f"could not be started ({error})", [])
+        self._on_not_started(worker_id, f"could not be started ({error})", [])
         self.on_reaped.emit(worker_id)
+
+    def _on_not_started(self, worker_id: bytes, outcome: str, stderr: list[str]) -> None:
+        for token in self._leases.pool.launch_failed(worker_id):
+            summary = f"{LAUNCH_FAILURES_MAX} workers in a row {outcome}; its packages may conflict with ftray's"
+            error = "\n    ".join([summary, *stderr])
+            if isinstance(token, int):
+                self._leases.on_worker_not_started(token, error)
+            else:
+                self._actors.on_worker_not_started(token, error)
+        if self._leases.on_worker_gone(worker_id, None):
+            self._report_failures(outcome, stderr)
 
     def _report_failures(self, outcome: str, stderr: list[str]) -> None:
         text = f"workers do not start: {FAILURES_MAX} in a row {outcome}"

@@ -1,1 +1,1 @@
-"""Downloads, unpacks and caches runtime environments."""
+"""Downloads, installs and caches runtime environments."""

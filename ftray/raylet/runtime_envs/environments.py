@@ -1,13 +1,13 @@
-"""Downloads, unpacks and caches a node's runtime environments.
+"""Downloads, installs and caches a node's runtime environments.
 
 Role: shell, under the reactor's lock. An `Environment` is a driver's packed specification (`ftray/runtime_env.py`). It
-is ready when all its packages are unpacked in `<session>/environments`. Workers get its locally resolved form
-(`resolved`).
+is ready when all its *parts* are in `<session>/environments`: its unpacked packages, and the installation of its `pip`
+or `uv` field. Workers get its locally resolved form (`resolved`).
 
 Rules:
-- Each package is installed by one task, which unpacks it in a thread.
+- Each part is built by one task, however many wait for it. An installer is stopped when nobody waits for it.
 - Environments are reference-counted (`hold`, `drop`) by clients' scheduling classes, actors, and workers that have
-  applied them. Unused packages are evicted, least recently used first, when the total exceeds `environment_bytes_max`.
+  applied them. Unused parts are evicted, least recently used first, when the total exceeds `environment_bytes_max`.
 - A failure goes to the current waiters and is not cached: a later request retries.
 """
 
@@ -19,6 +19,7 @@ import logging
 import os
 from collections import OrderedDict
 from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 import msgspec
 import trio
@@ -27,35 +28,58 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.packages import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
 from ftray.raylet.base.services import Services
+from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, installation_key, run_installer
 from ftray.raylet.runtime_envs.packages import Manifest, PackageError, chunk_key, unpack
-from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, key_of
+from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, key_of, redacted
 from ftray.session.folders import remove_tree
 from ftray.wire.reactor import Reactor, Timer
 
 log = logging.getLogger("ftray.raylet")
 
+INSTALLERS_MAX = 8
+"""More installations wait for their turn."""
+
 Done = Callable[[str], None]
 """Gets "" on success, or else the error."""
 
 
-class Package:
-    """One package on this node."""
+class Part:
+    """A cached folder."""
 
-    __slots__ = ("bytes", "digest", "folder", "ready", "suffix", "uri", "users", "waiters")
+    __slots__ = ("bytes", "folder", "name", "ready", "users", "waiters")
+
+    def __init__(self, name: str, folder: str) -> None:
+        self.name, self.folder = name, folder
+        self.ready = False
+        self.bytes = 0
+        """Its size; for a package, the packed size as an estimate."""
+        self.users = 0
+        """The number of held environments that use it."""
+        self.waiters: list[Done] = []
+
+
+class Installation(Part):
+    """A virtual environment with the packages of a `pip` or `uv` field. `folder` is that of the latest attempt."""
+
+    __slots__ = ("attempt", "needs_working_dir")
+
+    def __init__(self, name: str, needs_working_dir: bool) -> None:
+        super().__init__(name, "")
+        self.needs_working_dir = needs_working_dir
+        self.attempt: trio.CancelScope | None = None
+
+
+class Package(Part):
+    """An uploaded folder or archive, named by its URI."""
+
+    __slots__ = ("digest", "suffix")
 
     def __init__(self, uri: str, root: str) -> None:
         match = PACKAGE_URI.fullmatch(uri)
         assert match is not None
-        self.uri = uri
+        super().__init__(uri, os.path.join(root, match[1]))
         self.digest = bytes.fromhex(match[1])
         self.suffix = match[2]
-        self.folder = os.path.join(root, match[1])
-        self.ready = False
-        self.bytes = 0
-        """Its packed size, as an estimate."""
-        self.users = 0
-        """The number of held environments that use it."""
-        self.waiters: list[Done] = []
 
     def import_paths(self) -> list[str]:
         """The package's import paths, including the parts of a wheel that an installer would move."""
@@ -68,45 +92,75 @@ class Package:
         return found
 
 
+P = TypeVar("P", bound=Part)
+
+
 class Environment:
     """One runtime environment, shared by all equal specifications."""
 
-    __slots__ = ("deaths", "env", "holders", "key", "packages", "resolved", "text", "texts", "timeout_ms")
+    __slots__ = (
+        "creation_ms", "deaths", "env", "error", "holders", "installation", "key", "packages", "parts", "preparing",
+        "python", "resolved", "text", "timeout_ms", "timeouts_ms",
+    )  # fmt: skip
 
-    def __init__(self, key: str, text: str, env: RuntimeEnv, packages: list[Package]) -> None:
-        self.key = key
-        self.text = text
-        self.texts: list[str] = []
-        """The equivalent texts that have named it."""
-        self.env = env
-        self.packages = packages
-        self.timeout_ms = env.setup_timeout_s * 1000.0
-        self.resolved = "" if packages else _resolve(text, env, [])
+    def __init__(self, key: str, env: RuntimeEnv, packages: list[Package], installation: Installation | None) -> None:
+        self.key, self.env, self.text = key, env, encode(env)
+        self.timeouts_ms: dict[str, float] = {}
+        """The equivalent texts that have named it, each with its setup timeout."""
+        self.timeout_ms = 0.0
+        """The longest of these, for a worker's setup."""
+        self.packages = {package.name: package for package in packages}
+        self.installation = installation
+        self.parts: list[Part] = [*packages, installation] if installation else [*packages]
+        self.resolved = ""
         """The form sent to workers; empty until ready."""
+        self.python = ""
+        """The interpreter of its installation, once ready."""
         self.holders = 0
         self.deaths = 0
         """Consecutive workers that died while applying it."""
+        self.preparing = 0
+        self.error = ""
+        self.creation_ms = 0.0
+        if not self.parts:
+            self.resolve()
 
+    @property
+    def working_dir(self) -> str:
+        return self.packages[self.env["working_dir"]].folder if "working_dir" in self.env else ""
 
-def _resolve(text: str, env: RuntimeEnv, packages: list[Package]) -> str:
-    by_uri = {package.uri: package for package in packages}
-    paths = [path for uri in env.get("py_modules", ()) for path in by_uri[uri].import_paths()]
-    folder = by_uri[env["working_dir"]].folder if "working_dir" in env else ""
-    return json.dumps({"environment": text, "paths": paths, "working_dir": folder})
+    def resolve(self) -> None:
+        paths = [path for uri in self.env.get("py_modules", ()) for path in self.packages[uri].import_paths()]
+        self.resolved = json.dumps({"environment": self.text, "paths": paths, "working_dir": self.working_dir})
+        if self.installation is not None:
+            self.python = os.path.join(self.installation.folder, "bin", "python")
+
+    def row(self) -> dict[str, Any]:
+        state = "READY" if self.resolved else "CREATING" if self.preparing or not self.error else "FAILED"
+        return {
+            "runtime_env": redacted(self.env), "success": bool(self.resolved), "state": state, "ref_cnt": self.holders,
+            "creation_time_ms": None if state == "CREATING" else self.creation_ms,
+            "error": self.error if state == "FAILED" else None, "size_bytes": sum(part.bytes for part in self.parts),
+        }  # fmt: skip
 
 
 class Environments:
-    """The node's cache of runtime environments and their packages."""
+    """The node's cache of runtime environments and their parts."""
 
     def __init__(self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str) -> None:
         self._reactor, self._services, self._gcs = reactor, services, gcs
         self.by_key: dict[str, Environment] = {}
-        self.packages: OrderedDict[str, Package] = OrderedDict()
-        """Least recently used first."""
         self.root = os.path.join(session_dir, "environments")
+        self._parts: OrderedDict[str, Part] = OrderedDict()
+        """Least recently used first."""
         self._by_text: dict[str, Environment] = {}
         self._bytes = 0
-        """The total size of ready packages."""
+        """The total size of ready parts."""
+        self._installers = trio.CapacityLimiter(INSTALLERS_MAX)
+
+    def rows(self) -> list[dict[str, Any]]:
+        """The environments in use, without credentials, for listings."""
+        return [environment.row() for environment in self.by_key.values()]
 
     # --- reference counts ---------------------------------------------------------------------------------------------
 
@@ -117,8 +171,8 @@ class Environments:
             environment = self._make(text)
         environment.holders += 1
         if environment.holders == 1:
-            for package in environment.packages:
-                package.users += 1
+            for part in environment.parts:
+                part.users += 1
         return environment
 
     def retain(self, environment: Environment) -> None:
@@ -131,12 +185,17 @@ class Environments:
         if environment.holders:
             return
         del self.by_key[environment.key]
-        for text in environment.texts:
+        for text in environment.timeouts_ms:
             del self._by_text[text]
-        for package in environment.packages:
-            package.users -= 1
-            if not package.users and not package.ready and not package.waiters:
-                del self.packages[package.uri]
+        for part in environment.parts:
+            self._parts.move_to_end(part.name)
+            part.users -= 1
+            if part.users or part.ready:
+                continue
+            if isinstance(part, Installation):
+                self._on_built(part, "nothing needs it any more", 0)
+            elif not part.waiters:
+                del self._parts[part.name]
         self._evict()
 
     def _make(self, text: str) -> Environment:
@@ -151,32 +210,31 @@ class Environments:
             for field, value in (("working_dir", env.get("working_dir")), *modules):
                 if value is not None and (not isinstance(value, str) or PACKAGE_URI.fullmatch(value) is None):
                     raise ValueError(f"{field} {value!r} of the runtime environment is not packed")
-            packages = [self._package(uri) for uri in dict.fromkeys(env.uris)]
-            environment = self.by_key[key] = Environment(key, encode(env), env, packages)
+            installation = self._cached(Installation(*installation_key(env))) if env.installer else None
+            packages = [self._cached(Package(uri, self.root)) for uri in dict.fromkeys(env.uris)]
+            environment = self.by_key[key] = Environment(key, env, packages, installation)
         self._by_text[text] = environment
-        environment.texts.append(text)
+        environment.timeouts_ms[text] = env.setup_timeout_s * 1000.0
+        environment.timeout_ms = max(environment.timeouts_ms.values())
         return environment
 
-    def _package(self, uri: str) -> Package:
-        package = self.packages.get(uri)
-        if package is None:
-            package = self.packages[uri] = Package(uri, self.root)
-        self.packages.move_to_end(uri)
-        return package
+    def _cached(self, part: P) -> P:
+        """The known part of this name, or else this one."""
+        return cast(P, self._parts.setdefault(part.name, part))
 
     def _evict(self) -> None:
-        """Evicts unused packages while the total exceeds the limit."""
+        """Evicts unused parts while the total exceeds the limit."""
         limit = self._reactor.config.environment_bytes_max
         if self._bytes <= limit:
             return
-        for package in [each for each in self.packages.values() if each.ready and not each.users]:
-            del self.packages[package.uri]
-            self._bytes -= package.bytes
-            old = f"{package.folder}.old-{os.urandom(4).hex()}"  # it may be needed again during removal
+        for part in [each for each in self._parts.values() if each.ready and not each.users]:
+            del self._parts[part.name]
+            self._bytes -= part.bytes
+            old = f"{part.folder}.old-{os.urandom(4).hex()}"  # it may be needed again during removal
             try:
-                os.rename(package.folder, old)
+                os.rename(part.folder, old)
             except OSError as error:
-                log.error("cannot remove %s: %s", package.folder, error)
+                log.error("cannot remove %s: %s", part.folder, error)
                 continue
             self._services.start(self._services.in_thread_when_possible, remove_tree, old)
             if self._bytes <= limit:
@@ -184,13 +242,16 @@ class Environments:
 
     # --- preparation --------------------------------------------------------------------------------------------------
 
-    def prepare(self, environment: Environment, done: Done) -> None:
-        """Fetches the packages and calls `done`, at once if they are ready."""
+    def prepare(self, environment: Environment, text: str, done: Done) -> None:
+        """Builds the missing parts and calls `done`, at once if all are ready. `text` is the one that was held."""
         if environment.resolved:
             done("")
             return
-        waiting = {package.uri for package in environment.packages}
+        waiting = set(environment.packages)
+        installation = environment.installation
+        began_ms, timeout_ms = self._reactor.now_ms(), environment.timeouts_ms[text]
         finished = False
+        environment.preparing += 1
 
         def finish(error: str) -> None:
             nonlocal finished
@@ -199,21 +260,89 @@ class Environments:
             finished = True
             if timer is not None:
                 timer.cancel()
-            if not error and not environment.resolved:
-                environment.resolved = _resolve(environment.text, environment.env, environment.packages)
+            environment.preparing -= 1
+            if not environment.resolved:
+                environment.error, environment.creation_ms = error, self._reactor.now_ms() - began_ms
+                if not error:
+                    environment.resolve()
             done(error)
 
-        def one_done(uri: str, error: str) -> None:
+        def on_package(uri: str, error: str) -> None:
             waiting.discard(uri)
-            if error or not waiting:
-                finish(error)
+            if error or (not waiting and (installation is None or not environment.holders)):
+                finish(error or ("" if environment.holders else "nothing needs it any more"))
+            elif not waiting and not finished:
+                self._install(environment, finish)
+
+        def on_timeout() -> None:
+            if installation is not None and finish in installation.waiters:
+                installation.waiters.remove(finish)
+                if not installation.waiters:
+                    self._stop_installer(installation)
+            what = "here" if waiting else "installed"
+            finish(f"its packages were not {what} within {timeout_ms / 1000:g} s (setup_timeout_seconds)")
 
         timer: Timer | None = None
-        if environment.timeout_ms != float("inf"):
-            text = f"its packages were not here within {environment.timeout_ms / 1000:g} s (setup_timeout_seconds)"
-            timer = self._reactor.call_later(environment.timeout_ms, lambda: finish(text))
-        for package in environment.packages:
-            self._fetch(package, functools.partial(one_done, package.uri))
+        if timeout_ms != float("inf"):
+            timer = self._reactor.call_later(timeout_ms, on_timeout)
+        if not waiting:
+            self._install(environment, finish)
+        for package in environment.packages.values():
+            self._fetch(package, functools.partial(on_package, package.name))
+
+    def _on_built(self, part: Part, error: str, size_bytes: int) -> None:
+        waiters, part.waiters = part.waiters, []
+        if isinstance(part, Installation):
+            self._stop_installer(part)
+        if not error:
+            part.ready, part.bytes = True, size_bytes
+            self._bytes += size_bytes
+        for done in waiters:
+            done(error)
+        if not part.users and not part.ready and self._parts.get(part.name) is part:
+            del self._parts[part.name]
+        self._evict()
+
+    # --- installations ------------------------------------------------------------------------------------------------
+
+    def _install(self, environment: Environment, done: Done) -> None:
+        installation, env = environment.installation, environment.env
+        assert installation is not None
+        if installation.ready:
+            done("")
+            return
+        installation.waiters.append(done)
+        if installation.attempt is None:
+            installation.folder = os.path.join(self.root, f"python-{installation.name}-{os.urandom(4).hex()}")
+            working_dir = environment.working_dir if installation.needs_working_dir else ""
+            request = InstallRequest(
+                env.installer, env[env.installer], env.env_vars(), installation.folder, working_dir
+            )
+            installation.attempt = trio.CancelScope()
+            self._services.start(self._run_installer, installation, installation.attempt, request)
+
+    def _stop_installer(self, installation: Installation) -> None:
+        if installation.attempt is not None:
+            installation.attempt.cancel()
+            installation.attempt = None
+
+    async def _run_installer(
+        self, installation: Installation, attempt: trio.CancelScope, request: InstallRequest
+    ) -> None:
+        result = InstallResult("it was stopped")
+        with attempt:
+            async with self._installers:
+                log.info("installing %s packages into %s", request.tool, request.folder)
+                result = await run_installer(request)
+        current = installation.attempt is attempt
+        if current:
+            error = result.error and f"its {request.tool!r} packages could not be installed: {result.error}"
+            with self._services.locked():
+                self._on_built(installation, error, result.size_bytes)
+        if result.error or not current:
+            await self._services.in_thread_when_possible(remove_tree, request.folder)
+
+    # --- packages -----------------------------------------------------------------------------------------------------
 
     def _fetch(self, package: Package, done: Done) -> None:
         if package.ready:
@@ -221,23 +350,9 @@ class Environments:
             return
         package.waiters.append(done)
         if len(package.waiters) == 1:
-            self._services.start(self._install, package)
+            self._services.start(self._download_and_unpack, package)
 
-    def _on_installed(self, package: Package, error: str, size_bytes: int) -> None:
-        waiters, package.waiters = package.waiters, []
-        if error:
-            error = f"package {package.uri}: {error}"
-            log.error("%s", error)
-        else:
-            package.ready, package.bytes = True, size_bytes
-            self._bytes += size_bytes
-        for done in waiters:
-            done(error)
-        if not package.users and not package.ready:
-            self.packages.pop(package.uri, None)
-        self._evict()
-
-    async def _install(self, package: Package) -> None:
+    async def _download_and_unpack(self, package: Package) -> None:
         error, size_bytes = "", 0
         try:
             chunks = await self._download(package.digest)
@@ -248,8 +363,11 @@ class Environments:
         except Exception as problem:
             error = f"{type(problem).__name__}: {problem}"
         await trio.lowlevel.checkpoint_if_cancelled()
+        if error:
+            error = f"package {package.name}: {error}"
+            log.error("%s", error)
         with self._services.locked():
-            self._on_installed(package, error, size_bytes)
+            self._on_built(package, error, size_bytes)
 
     async def _download(self, digest: bytes) -> list[bytes]:
         """Reads a package's chunks from the GCS. Raises PackageError."""

@@ -39,6 +39,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from ftray import system
+from ftray.raylet.workers import other_python
 from ftray.wire.termination import termination_flags
 from ftray.wire.threads import explained
 
@@ -59,6 +60,8 @@ class Fork(msgspec.Struct, array_like=True, tag=1):
 
     worker_id: bytes
     start: bytes
+    python: str = ""
+    """The interpreter that the worker executes after the fork, if any."""
 
 
 class Kill(msgspec.Struct, array_like=True, tag=2):
@@ -243,6 +246,10 @@ class ForkServer:
             system.dup2(null, 0)
             system.dup2(fds[0], 1)
             system.dup2(fds[1], 2)
+            if request.python:
+                flags_fd, kept_fds = self._termination.fd, self._kept_fds
+                system.close_all_but((flags_fd, *kept_fds))
+                other_python.execute(request.python, self._entry, self._start_type, request.start, flags_fd, kept_fds)
             system.close_all_but(self._kept_fds)
             if system.owns_interpreter:
                 gc.enable()

@@ -18,6 +18,8 @@ Rules:
 - A KEEPING worker takes no more work, and exits by itself when its objects are released.
 - The pool keeps one warm worker per CPU, and always `extra` fresh ones (without a job), so a killed worker is replaced
   at once. Further requests fork as many as they need.
+- A request for another interpreter (a `pip` or `uv` environment) cannot use a fresh worker. One is *launched* for it,
+  bound to its job and environment from the start. If such workers die, the environment is blamed, not the node.
 - Surplus workers idle for over `idle_kill_ms` are *asked* to exit; an owner may stay. If idle workers pile up (each
   environment has its own), the oldest are asked sooner.
 - If consecutive workers die before registering, the pool forks one at a time with exponential backoff. After
@@ -36,6 +38,8 @@ from typing import NamedTuple
 
 FAILURES_MAX = 5
 """This many consecutive deaths before registration are an error."""
+LAUNCH_FAILURES_MAX = 3
+"""After this many such deaths of launched workers, their requests fail."""
 BACKOFF_FIRST_MS = 50.0
 BACKOFF_MAX_MS = 5_000.0
 STARTING_MAX = 32
@@ -85,6 +89,8 @@ class Request(NamedTuple):
     dedicated: bool
     environment: str
     excluded: Collection[bytes]
+    python: str
+    """The environment's interpreter; empty for the node's."""
 
 
 class WorkerPool:
@@ -94,7 +100,7 @@ class WorkerPool:
     __slots__ = (
         "_extra", "_fresh", "_idle", "_idle_kill_ms", "_idle_number", "_keep", "_owners", "_owners_idle", "_owners_max",
         "_requests", "_retry_at_ms", "_spare_keepers", "_starting", "_starting_max", "_task_busy", "_task_requests",
-        "failures", "workers",
+        "failures", "workers", "_launch_requests", "_launching", "_launch_failures",
     )  # fmt: skip
 
     def __init__(self, cpus: float, extra: int, idle_kill_ms: float) -> None:
@@ -105,6 +111,11 @@ class WorkerPool:
         self._extra, self._idle_kill_ms = extra, idle_kill_ms
         self._starting_max = min(STARTING_MAX, max(4, 2 * int(cpus)))
         self._requests: dict[Hashable, Request] = {}
+        self._launch_requests: dict[Hashable, Request] = {}
+        """The requests that name an interpreter."""
+        self._launching: dict[bytes, tuple[bytes, str]] = {}
+        """The job and environment of each launched worker that is starting. `_starting` does not count these."""
+        self._launch_failures: dict[tuple[bytes, str], int] = {}
         self._fresh: dict[bytes, Worker] = {}
         """Idle workers without a job; `_idle` has the others, by job and environment. Both are used last in, first out.
         """
@@ -129,21 +140,41 @@ class WorkerPool:
         self.workers[worker_id] = Worker(worker_id, now_ms)
         self._starting += 1
 
+    def launched(self, worker_id: bytes, request: Request, now_ms: float) -> None:
+        """A worker with the request's interpreter was requested."""
+        worker = self.workers[worker_id] = Worker(worker_id, now_ms)
+        worker.job_id, worker.environment = self._launching[worker_id] = request.job_id, request.environment
+
+    def launch_failed(self, worker_id: bytes) -> list[Hashable]:
+        """Call before `gone` for a worker that never registered. Returns the tokens of the requests to give up."""
+        key = self._launching.get(worker_id)
+        if key is None:
+            return []
+        tokens = [each.token for each in self._launch_requests.values() if (each.job_id, each.environment) == key]
+        failures = self._launch_failures.pop(key, 0) + 1
+        if tokens and failures < LAUNCH_FAILURES_MAX:
+            self._launch_failures[key] = failures
+            return []
+        return tokens
+
     def registered(self, worker_id: bytes, now_ms: float) -> bool:
         """The worker is ready to serve. False if it is not one that was starting."""
         worker = self.workers.get(worker_id)
         if worker is None or worker.state is not State.STARTING:
             return False
-        self._starting -= 1
-        self.failures = 0
-        self._retry_at_ms = 0.0
+        if worker.job_id:
+            self._launch_failures.pop(self._launching.pop(worker_id), None)
+        else:
+            self._starting -= 1
+            self.failures = 0
+            self._retry_at_ms = 0.0
         self._make_idle(worker, now_ms)
         return True
 
     def gone(self, worker_id: bytes, now_ms: float) -> bool:
         """The process is dead or could not be forked. True if repeated start failures should now be reported."""
         worker = self.workers.pop(worker_id, None)
-        if worker is None:
+        if worker is None or self._launching.pop(worker_id, None) is not None:
             return False
         if worker.state is State.STARTING:
             self._starting -= 1
@@ -159,11 +190,12 @@ class WorkerPool:
     # --- serving -----------------------------------------------------------------------------------------------------
 
     def acquire(
-        self, job_id: bytes, dedicated: bool = False, environment: str = "", excluded: Collection[bytes] = ()
-    ) -> Worker | None:
+        self, job_id: bytes, dedicated: bool = False, environment: str = "", excluded: Collection[bytes] = (),
+        python: str = "",
+    ) -> Worker | None:  # fmt: skip
         """Takes an idle worker for the job and marks it busy; None if there is none."""
         key = (job_id, environment)
-        worker = _last(self._idle.get(key), excluded) or _last(self._fresh, excluded)
+        worker = _last(self._idle.get(key), excluded) or (None if python else _last(self._fresh, excluded))
         if worker is None and self._owners_idle and not dedicated and self._may_use_owners():
             worker = _last(self._owners_idle.get(key), excluded)
         if worker is None:
@@ -174,11 +206,13 @@ class WorkerPool:
 
     def request(
         self, token: Hashable, job_id: bytes, dedicated: bool = False, environment: str = "",
-        excluded: Collection[bytes] = (),
+        excluded: Collection[bytes] = (), python: str = "",
     ) -> None:  # fmt: skip
         """Queues a request for a worker not in `excluded`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
-            self._requests[token] = Request(token, job_id, dedicated, environment, excluded)
+            request = self._requests[token] = Request(token, job_id, dedicated, environment, excluded, python)
+            if python:
+                self._launch_requests[token] = request
             self._task_requests += not dedicated
 
     def cancel(self, token: Hashable) -> bool:
@@ -186,6 +220,8 @@ class WorkerPool:
         request = self._requests.pop(token, None)
         if request is None:
             return False
+        if request.python:
+            del self._launch_requests[token]
         self._task_requests -= not request.dedicated
         return True
 
@@ -194,7 +230,9 @@ class WorkerPool:
         found: list[tuple[Hashable, Worker]] = []
         if self._requests and (self._fresh or self._idle or self._owners_idle):
             for request in list(self._requests.values()):
-                worker = self.acquire(request.job_id, request.dedicated, request.environment, request.excluded)
+                worker = self.acquire(
+                    request.job_id, request.dedicated, request.environment, request.excluded, request.python
+                )
                 if worker is not None:
                     self.cancel(request.token)
                     found.append((request.token, worker))
@@ -271,10 +309,23 @@ class WorkerPool:
         """How many to fork now."""
         if now_ms < self._retry_at_ms:
             return 0
-        waiting = len(self._requests)
+        waiting = len(self._requests) - len(self._launch_requests)
         working = self._idle_count() + self._task_busy + self._task_requests
         wanted = waiting + max(self._extra - len(self._fresh), self._keep - working, 0)
         return max(0, min(wanted, self._starting_max if not self.failures else 1) - self._starting)
+
+    def launches(self) -> list[Request]:
+        """The requests for which to launch a worker now."""
+        if not self._launch_requests:
+            return []
+        starting = list(self._launching.values())
+        found = []
+        for request in self._launch_requests.values():
+            if (request.job_id, request.environment) in starting:
+                starting.remove((request.job_id, request.environment))
+            else:
+                found.append(request)
+        return found[: max(0, self._starting_max - len(self._launching))]
 
     def expire(self, now_ms: float) -> list[bytes]:
         """Marks surplus idle workers LEAVING and returns them. Call again within `idle_kill_ms`."""

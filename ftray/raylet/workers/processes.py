@@ -81,7 +81,7 @@ class Processes:
             reactor, services, spec, forked, self._on_report, self._on_lost, self.on_restarted.emit
         )
 
-    def fork(self, worker_id: bytes, successor: bool = False) -> bool:
+    def fork(self, worker_id: bytes, successor: bool = False, python: str = "") -> bool:
         """Requests a worker from the fork server, which must be running. False if that has failed at once."""
         fds: list[int] = []
         error = ""
@@ -106,7 +106,7 @@ class Processes:
         shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
         start = {name: getattr(self._info, name) for name in shared}
         start.update(worker_id=worker_id, config=self._reactor.config, is_successor=successor)
-        self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start)), (out_w, err_w))
+        self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python), (out_w, err_w))
         return True
 
     def kill(self, worker_id: bytes, reason: str, cause: KillCause = KillCause.ROUTINE) -> bool:

@@ -31,7 +31,7 @@ from ftray.wire.paths import received
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.gpus import set_visible_gpus
 from ftray.worker.execution.printing import OutputCapture
-from ftray.worker.rpc.import_paths import enter
+from ftray.worker.rpc.import_paths import enter, installed_paths
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
@@ -70,7 +70,10 @@ class JobSetup:
             set_visible_gpus(message)
         if message.trace and message.job_id:
             self._start_tracing()
+        installed = installed_paths()
         enter(message.sys_path)
+        if installed:  # the driver's path may lead to the node's versions
+            enter(installed)
         if message.cwd:
             try:
                 system.chdir(received(message.cwd))
@@ -92,6 +95,8 @@ class JobSetup:
             runtime.environment = packed["environment"]
             step = "env_vars"
             _set_variables(env.get("env_vars", {}))
+            if env.installer:
+                _activate_interpreter()
             step = "py_modules and working_dir"
             _set_paths(packed["paths"], packed["working_dir"])
             step = "worker_process_setup_hook"
@@ -129,6 +134,12 @@ def _set_variables(variables: dict[str, str]) -> None:
         _prepend([path for path in expanded["PYTHONPATH"].split(os.pathsep) if path])
     if "TZ" in expanded:
         time.tzset()
+
+
+def _activate_interpreter() -> None:
+    """Makes commands find this worker's virtual environment."""
+    os.environ["VIRTUAL_ENV"] = sys.prefix
+    os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
 
 
 def _set_paths(paths: list[str], working_dir: str) -> None:

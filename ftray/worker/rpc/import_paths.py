@@ -26,6 +26,7 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
+from ftray.runtime_env import INSTALLED_FOLDER
 from ftray.wire.handshake import PYTHON_MINOR, python_mismatch
 from ftray.wire.paths import encode_path, received
 from ftray.worker.rpc.peers import Peers
@@ -63,10 +64,17 @@ _state = system.process_local(_State)
 
 
 def present() -> tuple[str, ...]:
-    """This process's import path, in sendable form."""
+    """This process's import path, in sendable form. Installed packages reach workers only through `runtime_env`."""
     entries = system.import_path()
     paths = [os.fspath(path) if path else _cwd() for path in entries if isinstance(path, str | os.PathLike)]
-    return tuple(encode_path(path) for path in paths if path)
+    return tuple(encode_path(path) for path in paths if path and not INSTALLED_FOLDER.search(path))
+
+
+def installed_paths() -> list[str]:
+    """The start of this process's path up to the packages of its `pip` or `uv` environment; empty without one."""
+    paths = system.import_path()
+    ends = [index + 1 for index, path in enumerate(paths) if path.startswith(sys.prefix)]
+    return [encode_path(path) for path in paths[: ends[-1]]] if ends and INSTALLED_FOLDER.search(sys.prefix) else []
 
 
 def _cwd() -> str:
