@@ -14,6 +14,8 @@ from collections.abc import Mapping
 import msgspec
 
 PROTOCOL_VERSION = 2
+CLUSTER_NAMESPACE = "ftray.cluster"
+"""The key-value namespace with the cluster's id and settings."""
 
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.config import Config
+from ftray.config import CLUSTER_NAMESPACE, Config, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -229,6 +229,18 @@ class ClusterConnection:
         result = self.command(KvDelete(namespace, key, prefix))
         if not result.ok:
             raise FtrayError(f"the GCS refused to delete a value: {result.message}")
+
+    def config(self) -> Config:
+        """The cluster's settings."""
+        record = self.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), cached=True)
+        stored = msgspec.msgpack.decode(record.value)[1] if record is not None else {}
+        return config_from({}, settings_of_cluster(stored))
+
+    @property
+    def head_endpoints(self) -> tuple[str, ...]:
+        """The heads' endpoints, with their aliases."""
+        with self._reactor.lock:
+            return (*self._gcs.endpoints, *self._gcs.heads)
 
     def _read(self, start: Callable[[Callable[[Any], None], Callable[[Code, str], None]], int]) -> Any:
         outcomes: list[Any] = []

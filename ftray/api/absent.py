@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 _RESOURCES = "say what tasks and actors need (`num_cpus`, `resources={...}`) and let ftray place them"
 _STATE = "use `ftray list KIND --json` and `ftray.nodes()`"
+_CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
 _CALLS = "pass the references that `.remote()` returns on as arguments of other calls"
 _LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray Core alone"
 
@@ -22,9 +23,8 @@ ABSENT = {
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
     "ftray.util.rpdb": "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it",
     "ftray.util.iter": "use a generator task, which yields its references one by one",
-    "ftray.util.client": "`ftray.init(address=...)` joins a cluster that has a node on this machine",
-    "ftray.client": "`ftray.init(address=...)` joins a cluster that has a node on this machine",
-    "ftray.job_submission": "run your program on a machine of the cluster, with FTRAY_ADDRESS=auto",
+    "ftray.util.client": _CLIENT,
+    "ftray.client": _CLIENT,
     "ftray.dag": _CALLS,
     "ftray.workflow": f"{_CALLS}, and keep results that must last in files",
     "ftray.experimental": "what is settled of it is in `ftray` and `ftray.util`",

@@ -64,6 +64,14 @@ def join(
     session_dir: str = info["session_dir"]
     endpoint = f"unix:{session_dir}/sockets/d-{worker_id.hex()[:12]}.sock"
     token, cluster_id = bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"])
+    submitted = None
+    if "FTRAY_JOB" in os.environ:
+        from ftray.api.submitted import JobLink
+
+        submitted = JobLink.load(cluster_id)
+    paths, cwd = _import_paths_and_cwd()
+    if submitted is not None and submitted.has_working_dir:
+        cwd = ""  # Each node has its own copy of that folder.
     core = assemble(Runtime(Config(), token, cluster_id, worker_id, endpoint, is_driver=True), session_dir)
     core.runtime.raylet_endpoint = info["raylet_endpoint"]
     NAMES.share(session_dir)
@@ -79,7 +87,7 @@ def join(
             info["raylet_endpoint"],
             RegisterClient(
                 worker_id, system.getpid(), endpoint, True, b"", shown(" ".join(sys.argv))[:500], namespace,
-                log_to_driver, *_import_paths_and_cwd(), trace is not None,
+                log_to_driver, paths, cwd, trace is not None,
             ),
         )  # fmt: skip
         with core.runtime.lock:
@@ -124,6 +132,8 @@ def join(
             fork_guard.install()
         interrupts.install(core.runtime.run_in_loop)
         core.runtime.start_loop()
+        if submitted is not None:
+            runtime_env = submitted.attach(core, runtime_env)
         if not own_node:
             runtime_env = _with_thread_counts(runtime_env)
         if runtime_env:

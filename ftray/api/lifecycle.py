@@ -237,8 +237,8 @@ def _begin(
         os.register_at_fork(after_in_child=_in_child)
     if os.environ.get("FTRAY_FORCED_ADDRESS"):
         address, new_node = os.environ["FTRAY_FORCED_ADDRESS"], {}
-    if address is None:
-        address = os.environ.get("FTRAY_ADDRESS") or None
+    if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
+        address = os.environ.get("FTRAY_ADDRESS") or address
     own_cluster = address in (None, "local")
     if own_cluster:
         _node = NodeProcess(own_session=False)

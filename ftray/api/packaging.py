@@ -26,7 +26,7 @@ import time
 import zipfile
 from collections.abc import Mapping
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -78,6 +78,26 @@ class Member(NamedTuple):
     inode: int
 
 
+class PackageStore(Protocol):
+    """Where packages go: a driver's GCS, or the cluster of a job client."""
+
+    bytes_max: int
+    session: bytes
+    """Names the session for which an uploaded package stays. Empty if packages may expire."""
+
+    def upload(self, field: str, full: str, data: bytes, suffix: str) -> str:
+        """Returns the package's URI."""
+        ...
+
+
+class _GcsStore:
+    def __init__(self, core: Core) -> None:
+        self._core, self.bytes_max, self.session = core, core.runtime.config.package_bytes_max, core.runtime.worker_id
+
+    def upload(self, field: str, full: str, data: bytes, suffix: str) -> str:
+        return _upload(self._core, field, full, data, suffix)
+
+
 _packed: dict[tuple[bytes, str, str, tuple[str, ...], bool], tuple[tuple[Member, ...], str]] = {}
 """(process, kind, path, excludes, with .gitignore) -> the members found and the package built from them."""
 _used: set[tuple[bytes, bytes]] = set()
@@ -109,13 +129,7 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
     env = RuntimeEnv.of(own)
     if env.installer:
         env = read_requirements(env, decode(core.runtime.environment))
-    excludes = tuple(env.pop("excludes", ()))
-    if "working_dir" in env:
-        folder = _local_folder(env["working_dir"])
-        env["working_dir"] = _folder_or_archive(core, "working_dir", env["working_dir"], excludes)
-        _folders[env["working_dir"]] = folder
-    if "py_modules" in env:
-        env["py_modules"] = [_module(core, each, excludes) for each in env["py_modules"]]
+    env = pack_files(_GcsStore(core), env)
     for uri in RuntimeEnv.of(own).uris:  # uploaded by another call or job
         _use(core, bytes.fromhex(uri.partition("pkg_")[2].partition(".")[0]))
     hook = env.get("worker_process_setup_hook")
@@ -124,6 +138,19 @@ def pack_environment(core: Core, own: Mapping[str, Any]) -> RuntimeEnv:
         name = getattr(hook, "__qualname__", type(hook).__qualname__)
         core.functions.export(FunctionInfo(function_id, f"the setup hook {name}"), data)
         env["worker_process_setup_hook"] = f"gcs://ftray_hook_{function_id.hex()}"
+    return env
+
+
+def pack_files(store: PackageStore, own: Mapping[str, Any]) -> RuntimeEnv:
+    """Returns the environment with its local paths replaced by packages in `store`."""
+    env = RuntimeEnv.of(own)
+    excludes = tuple(env.pop("excludes", ()))
+    if "working_dir" in env:
+        folder = _local_folder(env["working_dir"])
+        env["working_dir"] = _folder_or_archive(store, "working_dir", env["working_dir"], excludes)
+        _folders[env["working_dir"]] = folder
+    if "py_modules" in env:
+        env["py_modules"] = [_module(store, each, excludes) for each in env["py_modules"]]
     return env
 
 
@@ -185,16 +212,16 @@ def _existing(field: str, path: str, suffixes: tuple[str, ...]) -> str:
     return full
 
 
-def _folder_or_archive(core: Core, field: str, path: str, excludes: tuple[str, ...]) -> str:
+def _folder_or_archive(store: PackageStore, field: str, path: str, excludes: tuple[str, ...]) -> str:
     if PACKAGE_URI.fullmatch(path):
         return path
     full = _existing(field, path, (".zip",))
     if os.path.isdir(full):
-        return _pack_folder(core, field, full, "", excludes)
-    return _upload_archive(core, field, full)
+        return _pack_folder(store, field, full, "", excludes)
+    return _upload_archive(store, field, full)
 
 
-def _module(core: Core, module: Any, excludes: tuple[str, ...]) -> str:
+def _module(store: PackageStore, module: Any, excludes: tuple[str, ...]) -> str:
     field = "py_modules"
     if isinstance(module, ModuleType):
         full = _path_of_module(module)
@@ -203,10 +230,10 @@ def _module(core: Core, module: Any, excludes: tuple[str, ...]) -> str:
     else:
         full = _existing(field, module, (".py", ".zip", ".whl"))
     if os.path.isdir(full):
-        return _pack_folder(core, field, full, os.path.basename(full) + "/", excludes)
+        return _pack_folder(store, field, full, os.path.basename(full) + "/", excludes)
     if full.endswith((".zip", ".whl")):
-        return _upload_archive(core, field, full)
-    return _pack_file(core, field, full)
+        return _upload_archive(store, field, full)
+    return _pack_file(store, field, full)
 
 
 def _path_of_module(module: ModuleType) -> str:
@@ -341,11 +368,11 @@ def _is_dir(entry: os.DirEntry[str]) -> bool:
 # --- packing ----------------------------------------------------------------------------------------------------------
 
 
-def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple[str, ...]) -> str:
+def _pack_folder(store: PackageStore, field: str, full: str, prefix: str, excludes: tuple[str, ...]) -> str:
     gitignore = os.environ.get(NO_GITIGNORE, "") in ("", "0")
-    key = (core.runtime.worker_id, prefix, full, excludes, gitignore)
+    key = (store.session, prefix, full, excludes, gitignore)
     began_ns = time.time_ns()
-    walk = _Walk(field, full, core.runtime.config.package_bytes_max, excludes, gitignore)
+    walk = _Walk(field, full, store.bytes_max, excludes, gitignore)
     if walk.unreadable:
         raise _unreadable(field, full, walk.unreadable)
     members = tuple(walk.members)
@@ -355,21 +382,21 @@ def _pack_folder(core: Core, field: str, full: str, prefix: str, excludes: tuple
     if walk.odd:
         more = f" and {len(walk.odd) - _NAMED_MAX} more" if len(walk.odd) > _NAMED_MAX else ""
         log.warning("%s: excluded from %s: %s%s", field, full, ", ".join(walk.odd[:_NAMED_MAX]), more)
-    uri = _upload(core, field, full, _zip(field, full, prefix, members, core.runtime.config.package_bytes_max), "zip")
+    uri = store.upload(field, full, _zip(field, full, prefix, members, store.bytes_max), "zip")
     newest_ns = max((member.mtime_ns for member in members), default=0)
-    if newest_ns + _SETTLED_S * 1e9 < began_ns:
-        for other in [other for other in _packed if other[0] != core.runtime.worker_id]:
+    if store.session and newest_ns + _SETTLED_S * 1e9 < began_ns:
+        for other in [other for other in _packed if other[0] != store.session]:
             del _packed[other]  # from an earlier session
-        _used.difference_update([other for other in _used if other[0] != core.runtime.worker_id])
+        _used.difference_update([other for other in _used if other[0] != store.session])
         _packed[key] = (members, uri)
     return uri
 
 
-def _pack_file(core: Core, field: str, full: str) -> str:
+def _pack_file(store: PackageStore, field: str, full: str) -> str:
     status = os.stat(full)
     member = Member(os.path.basename(full), full, False, False, status.st_size, 0, 0)
-    bytes_max = core.runtime.config.package_bytes_max
-    return _upload(core, field, full, _zip(field, full, "", (member,), bytes_max), "zip")
+    bytes_max = store.bytes_max
+    return store.upload(field, full, _zip(field, full, "", (member,), bytes_max), "zip")
 
 
 def _zip(field: str, full: str, prefix: str, members: tuple[Member, ...], bytes_max: int) -> bytes:
@@ -424,9 +451,9 @@ def _unreadable(field: str, full: str, names: list[str]) -> RuntimeEnvSetupError
 # --- uploading --------------------------------------------------------------------------------------------------------
 
 
-def _upload_archive(core: Core, field: str, full: str) -> str:
+def _upload_archive(store: PackageStore, field: str, full: str) -> str:
     """Uploads a .zip or .whl file unchanged."""
-    bytes_max = core.runtime.config.package_bytes_max
+    bytes_max = store.bytes_max
     try:
         with open(full, "rb") as file:
             data = file.read(bytes_max + 1)
@@ -441,7 +468,7 @@ def _upload_archive(core: Core, field: str, full: str) -> str:
         raise ValueError(f"{field}: {full} is no zip file: {error}") from None
     except PackageError as error:
         raise RuntimeEnvSetupError(f"{field}: {full} can't be used: {error}") from None
-    return _upload(core, field, full, data, full.rpartition(".")[2])
+    return store.upload(field, full, data, full.rpartition(".")[2])
 
 
 def _upload(core: Core, field: str, full: str, data: bytes, suffix: str) -> str:

@@ -21,8 +21,8 @@ import msgspec
 from ftray.chaos.control import Client, NoAnswerError
 from ftray.chaos.suite import Suite
 from ftray.cluster_utils import Cluster, NodeProcess
+from ftray.config import CLUSTER_NAMESPACE
 from ftray.exceptions import FtrayError
-from ftray.raylet.joining import CLUSTER_NAMESPACE
 from ftray.session import scratch
 from ftray.session.addresses import sessions_at
 from ftray.session.folders import default_root

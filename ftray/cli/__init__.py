@@ -34,6 +34,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
     "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),
     "heads": ("ftray.cli.heads", "Show, add, remove or replace the heads of a cluster with several."),
+    "job": ("ftray.cli.job", "Submit a program to a cluster, and follow, stop or delete it."),
     "list": ("ftray.cli.listing", "List tasks, actors, jobs, workers, nodes or objects."),
     "get": ("ftray.cli.get", "Show all details of one task, actor, job, node or object."),
     "summary": ("ftray.cli.summary", "Count tasks, actors or objects by name and state."),
@@ -70,7 +71,8 @@ class _Commands(click.Group):
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
         """Like click's `main`, but with `--json` a usage error is a JSON object too."""
         words = sys.argv[1:] if args is None else list(args)
-        if "--json" not in words or not extra.get("standalone_mode", True):
+        options = words[: words.index("--")] if "--" in words else words  # The rest is a job's entrypoint.
+        if "--json" not in options or not extra.get("standalone_mode", True):
             return super().main(words, *rest, **extra)
         extra["standalone_mode"] = False
         try:

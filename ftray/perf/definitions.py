@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, drains, gcs, machines, nodes
+from ftray.perf import broadcasts, drains, gcs, jobs, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -109,6 +109,10 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark(
         "bytes-per-ref", "memory per waiting task", "bytes", m.bytes_per_ref, False, 1_024, rounds=2,
         session={"num_cpus": 2, "resources": {"gate": 1}}, fresh=True,
+    ),
+    Benchmark(
+        "job-first-output", "job's submission to its first output", "ms", jobs.first_output, False, 1_000, ray(3),
+        session=None,
     ),
     of_nodes("nodes-tasks", "tasks over four nodes", "/s", nodes.tasks, True, None, ray(10)),
     of_nodes(

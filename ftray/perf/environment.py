@@ -22,6 +22,8 @@ from ftray.session import scratch
 from ftray.session.machine import usable_cpus
 
 RAY_VERSION = "2.60.0"
+PACKAGES = (f"ray[default]=={RAY_VERSION}", "numpy")
+"""With Ray's dashboard, which serves its jobs and its state, and numpy for the array benchmarks."""
 PYTHON_VARIABLE = "FTRAY_RAY_PYTHON"
 """Names an interpreter that has Ray; then nothing is installed."""
 
@@ -55,11 +57,18 @@ def cache_folder() -> Path:
 
 def _installed(folder: Path, echo: Callable[[str], None]) -> str:
     python, complete = folder / "bin" / "python", folder / "complete"
-    if complete.exists() and python.exists():
+    if complete.exists() and python.exists() and complete.read_text(encoding="utf-8").split() == list(PACKAGES):
         return str(python)
-    echo(f"installing ray {RAY_VERSION} into {folder} (once; about 80 MB are downloaded)")
-    install = [str(python), "-m", "pip", "--disable-pip-version-check", "install", "--quiet", f"ray=={RAY_VERSION}"]
-    install.append("numpy")  # for the array benchmarks
+    echo(f"installing ray {RAY_VERSION} into {folder} (once; about 120 MB are downloaded)")
+    install = [
+        str(python),
+        "-m",
+        "pip",
+        "--disable-pip-version-check",
+        "install",
+        "--quiet",
+    ]
+    install += PACKAGES
     for command in ([sys.executable, "-m", "venv", "--clear", str(folder)], install):
         try:
             done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -72,7 +81,7 @@ def _installed(folder: Path, echo: Callable[[str], None]) -> str:
                 f"Install Ray yourself, and name the interpreter that has it in {PYTHON_VARIABLE}."
             )
     version_of(str(python), "ray")
-    complete.touch()
+    complete.write_text(" ".join(PACKAGES), encoding="utf-8")
     return str(python)
 
 

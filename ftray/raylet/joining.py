@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.config import config_from, settings_of_cluster
+from ftray.config import CLUSTER_NAMESPACE, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -47,7 +47,6 @@ KNOWN_MS = 500.0
 """How long a newly joined node waits for its peers to know it, before it reports ready."""
 REACHED_MS = 5_000.0
 """How long it then waits for a first connection in each direction before it warns."""
-CLUSTER_NAMESPACE = "ftray.cluster"
 
 Accept = Callable[[Link], Handler | None]
 

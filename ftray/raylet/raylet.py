@@ -14,6 +14,7 @@ from typing import Any
 
 from ftray.gcs.client import GcsClient
 from ftray.ids import lease_base
+from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.process_queries import ProcessQueries
@@ -269,6 +270,7 @@ class Raylet:
                 "stack": processes.on_stack,
                 "timeline": processes.on_timeline,
                 "stop": partial(on_stop, control.stop),
+                **JobLogQueries(reactor, services, self.info.session_dir).handlers(),
             }
         )
 

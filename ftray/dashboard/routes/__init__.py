@@ -4,5 +4,6 @@ from __future__ import annotations
 
 ROUTE_MODULES = (
     "health",
+    "jobs",
     "login",
 )

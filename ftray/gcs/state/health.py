@@ -33,6 +33,7 @@ from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.effects import Effect, Probe, Submit, Suspect
 from ftray.gcs.state.lifecycle import restarts_left
 from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.submissions import is_restartable
 from ftray.gcs.state.tables import ActorState, Change, NodeRecord, NodeState, Result, Table
 
 PROBE_PERIOD_MS = 1_000
@@ -246,7 +247,7 @@ class NodeHealth:
 
     def _is_protected(self, node: NodeRecord) -> bool:
         store = self._state.store
-        return bool(store.jobs_driven_from(node.node_id)) or any(
+        return any(not is_restartable(store, job) for job in store.jobs_driven_from(node.node_id)) or any(
             actor.state is ActorState.ALIVE and not restarts_left(actor) for actor in store.actors_on(node.node_id)
         )
 

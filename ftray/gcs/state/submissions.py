@@ -1,6 +1,25 @@
-"""How submitted jobs appear in the GCS tables."""
+"""How submitted jobs appear in the GCS tables.
+
+Role: pure. The state machine knows nothing of submissions. Each has a detached supervisor actor, and a placeholder in
+the job table to which that actor and its packages belong. `admin/job_records.py` has their key-value records.
+"""
 
 from __future__ import annotations
 
+from ftray.gcs.state.lifecycle import restarts_left
+from ftray.gcs.state.store import Store
+from ftray.gcs.state.tables import ActorState, JobRecord, kv_key
+
 NAMESPACE = "_ftray_jobs"
-"""The namespace of each submission's supervisor actor, and of the job record that holds its packages."""
+"""The namespace of supervisors and placeholders. Lists of jobs leave placeholders out."""
+SUPERVISOR = "JobSupervisor"
+"""The class name of supervisors."""
+SUPERVISED = "job-supervised-v1"
+"""The key-value namespace that maps a running driver's job id to its supervisor's actor id."""
+
+
+def is_restartable(store: Store, job: JobRecord) -> bool:
+    """Whether the driver belongs to a submission that starts again if its node dies."""
+    entry = store.kv.get(kv_key(SUPERVISED, job.job_id))
+    supervisor = store.actors.get(entry.value) if entry is not None else None
+    return supervisor is not None and supervisor.state is ActorState.ALIVE and restarts_left(supervisor)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence, Set
 from functools import partial
 
+from ftray.gcs.state.submissions import SUPERVISOR
 from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
@@ -55,9 +56,7 @@ class WorkerEviction:
     def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         hosted = self._actors.hosted.values()
         actors: dict[Hashable, bool] = {
-            actor.token: actor.restartable or not actor.owner or not actor.worker_id
-            for actor in hosted
-            if actor.job_id not in ending_jobs or not actor.owner
+            actor.token: _is_movable(actor) for actor in hosted if actor.job_id not in ending_jobs or not actor.owner
         }
         owners = {
             worker.worker_id for worker in self._leases.pool.workers.values()
@@ -168,10 +167,19 @@ class WorkerEviction:
                 self._interrupt(client, self._why)
 
 
+def _is_movable(actor: HostedActor) -> bool:
+    """A submitted job would start from its beginning, so it gets until the deadline to finish."""
+    if not actor.owner:
+        return not actor.worker_id or actor.class_name != SUPERVISOR
+    return actor.restartable or not actor.worker_id
+
+
 def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
     """For display; empty if the actor can move, or ends with its driver."""
     movable = here.actors.get(actor.token)
     if movable is None or (movable and actor.token not in here.unschedulable):
         return ""
+    if not actor.owner and actor.class_name == SUPERVISOR:
+        return "a submitted job that has not finished"
     why = "no other node could host" if movable else "may not be restarted"
     return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"

@@ -1,0 +1,107 @@
+"""Reads the output of a submitted job, from any machine.
+
+Role: shell, stateless. A cursor names an attempt and a byte offset in its output. These are the same in every copy, so
+a reader can continue at another head, and from another node's copy, without gaps or duplicates. The sources are, in
+order: the driver's node, the nodes with copies, and the tail in the GCS.
+"""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import re
+from typing import NamedTuple
+
+import msgspec
+
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.job_records import TAILS, Attempt, Job, LogTail
+from ftray.admin.jobs import JobTable
+from ftray.wire.text import visible
+
+TAIL = "tail"
+"""The cursor for the last `TAIL_BYTES` of the latest attempt."""
+TAIL_BYTES = 64 << 10
+NODE_TIMEOUT_S = 2.0
+_CURSOR = re.compile(r"([0-9]{1,10})-([0-9]{1,18})")
+
+
+class JobLogChunk(NamedTuple):
+    text: str
+    cursor: str
+    done: bool
+    """The job has finished, and all its output has been read."""
+    more: bool
+    """The next read makes progress at once."""
+
+
+class _Piece(NamedTuple):
+    offset: int
+    data: bytes
+    size_bytes: int
+    """The length of the whole output, as far as this copy knows."""
+
+
+class JobLogs:
+    def __init__(self, connection: ClusterConnection) -> None:
+        self._connection = connection
+        self._table = JobTable(connection)
+
+    def read(self, job_id: str, cursor: str = "", follow: bool = False) -> JobLogChunk:
+        """The output after `cursor`; empty means the start. Raises as `JobTable.get`, and ValueError for a bad cursor.
+
+        With `follow`, output on live nodes that do not respond is awaited rather than skipped.
+        """
+        match = _CURSOR.fullmatch(cursor)
+        if match is None and cursor not in ("", TAIL):
+            raise ValueError(f"'{visible(cursor, 60)}' is not a cursor: pass the one from the previous reply")
+        job = self._table.get(job_id)
+        incarnation, offset = (int(match[1]), int(match[2])) if match else (0, 0)
+        if cursor == TAIL and job.attempts:
+            incarnation, offset = job.attempts[-1].incarnation, -TAIL_BYTES
+        ahead = [each for each in job.attempts if each.incarnation >= incarnation]
+        if not ahead:
+            return JobLogChunk("", f"{incarnation}-{offset}", job.outcome is not None, False)
+        attempt, ended = ahead[0], len(ahead) > 1 or job.outcome is not None
+        offset = offset if attempt.incarnation == incarnation else 0
+        piece = self._fetch(job, attempt, offset, ended, follow)
+        if piece is None:
+            return JobLogChunk("", cursor, False, False)
+        if not piece.data:
+            if len(ahead) > 1:
+                return JobLogChunk("", f"{ahead[1].incarnation}-0", False, True)
+            return JobLogChunk("", f"{attempt.incarnation}-{max(offset, 0)}", ended, False)
+        end = piece.offset + len(piece.data)
+        text, used = codecs.utf_8_decode(piece.data, "replace", end < piece.size_bytes and len(piece.data) < 4)
+        if ended and not used:  # The output ends inside a character.
+            text, used = piece.data.decode("utf-8", "replace"), len(piece.data)
+        if 0 <= offset < piece.offset:
+            text = f"[ftray: {piece.offset - offset:,} bytes of output are no longer available]\n{text}"
+        return JobLogChunk(text, f"{attempt.incarnation}-{piece.offset + used}", False, ended or end < piece.size_bytes)
+
+    def _fetch(self, job: Job, attempt: Attempt, offset: int, ended: bool, follow: bool) -> _Piece | None:
+        """The earliest data at or after the offset. None: try again."""
+        arguments = {"name": job.log_name(attempt.incarnation), "offset": offset}
+        pieces: list[_Piece] = []
+        asked = False
+        for node_ids in ((attempt.node_id,), attempt.log_copies):
+            queries = [(node.endpoint, "job_log_read", arguments) for node in self._table.live(node_ids)]
+            asked = asked or bool(queries)
+            replies = [reply.json() for reply in self._connection.query(queries, NODE_TIMEOUT_S) if not reply.error]
+            pieces += [_Piece(each["offset"], base64.b64decode(each["data"]), each["size_bytes"]) for each in replies]
+            if any(piece.data or not ended for piece in pieces):
+                break
+        if follow and asked and not pieces:
+            return None
+        if ended and not any(piece.data for piece in pieces):
+            pieces += self._tail(job, attempt, offset)
+        found = [piece for piece in pieces if piece.data]
+        return min(found, key=lambda piece: (piece.offset, -len(piece.data)), default=_Piece(offset, b"", 0))
+
+    def _tail(self, job: Job, attempt: Attempt, offset: int) -> list[_Piece]:
+        value = self._connection.kv_get(TAILS, job.submission.supervisor)
+        tail = msgspec.msgpack.decode(value, type=LogTail) if value else None
+        if tail is None or tail.incarnation != attempt.incarnation:
+            return []
+        start = max(offset, tail.offset)
+        return [_Piece(start, tail.data[start - tail.offset :], tail.offset + len(tail.data))]

@@ -1,0 +1,206 @@
+"""Reads, stops and deletes submitted jobs.
+
+Role: shell, stateless; any number of processes may use it at once. No process watches the supervisors: a reader that
+finds one dead records the job's outcome.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from ftray.admin import job_records as records
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.job_records import RECORDS, TAILS, Job, Outcome, Submission, key_of
+from ftray.exceptions import FtrayError
+from ftray.gcs.state.commands import KillActor
+from ftray.gcs.state.submissions import NAMESPACE
+from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, JobState, NodeRecord, NodeState, Table
+from ftray.wire.text import is_text, visible
+
+FINISHED_MAX = 1_000
+FINISHED_BYTES_MAX = 16 << 20
+"""Limits on the records of finished jobs. The oldest are deleted."""
+DELETE_LOGS_TIMEOUT_S = 1.0
+
+
+class JobNotFoundError(FtrayError, LookupError):
+    """No job has this id."""
+
+
+def not_found(job_id: str) -> JobNotFoundError:
+    return JobNotFoundError(f"job {visible(job_id, 300)} does not exist: it was never submitted, or has been deleted")
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+class JobTable:
+    """Methods take a submission id or a driver's job id. They raise JobNotFoundError, ValueError if the job's type or
+    status does not allow the operation, and the errors of the connection."""
+
+    def __init__(self, connection: ClusterConnection) -> None:
+        self._connection = connection
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def submissions(self) -> list[dict[str, Any]]:
+        """Ray's `JobDetails` of each submission, oldest first."""
+        return [records.details_of(*self._settled(job)) for job in self._scan()]
+
+    def details(self) -> list[dict[str, Any]]:
+        """The same, followed by the drivers that were not submitted."""
+        rows = self.submissions()
+        submitted = {job_id for row in rows for job_id in row["job_ids"]}
+        drivers: dict[bytes, JobRecord] = self._connection.read_all(Table.JOBS)
+        nodes = self._connection.read_all(Table.NODES)
+        others = (each for key, each in drivers.items() if each.namespace != NAMESPACE and key.hex() not in submitted)
+        return rows + [_driver_details(each, nodes.get(each.node_id)) for each in others]
+
+    def find(self, job_id: str) -> dict[str, Any] | None:
+        if (job := self._lookup(job_id)) is not None:
+            return records.details_of(*self._settled(job))
+        driver = self._driver(job_id)
+        return _driver_details(driver, self._connection.read(Table.NODES, driver.node_id)) if driver else None
+
+    def get(self, job_id: str) -> Job:
+        """The records of a submission."""
+        job = self._lookup(job_id)
+        if job is not None:
+            return self._settled(job)[0]
+        if self._driver(job_id) is None:
+            raise not_found(job_id)
+        raise ValueError(f"job {job_id} was not submitted but started with ftray.init(): use its own terminal")
+
+    def stored(self, submission_id: str) -> Job | None:
+        """The records as they are, even if the supervisor is dead."""
+        if "\0" in submission_id or not is_text(submission_id):
+            return None
+        return next(iter(self._scan(records.prefix_of(submission_id))), None)
+
+    def _scan(self, prefix: bytes = b"") -> list[Job]:
+        return records.jobs_in(self._connection.kv_scan(RECORDS, prefix))[0]
+
+    def _lookup(self, job_id: str) -> Job | None:
+        job = self.stored(job_id)
+        if job is None and (key := _job_key(job_id)):
+            return next((job for job in self._scan() if any(each.job_id == key for each in job.drivers)), None)
+        return job
+
+    def _driver(self, job_id: str) -> JobRecord | None:
+        key = _job_key(job_id)
+        record: JobRecord | None = self._connection.read(Table.JOBS, key) if key else None
+        return record if record is not None and record.namespace != NAMESPACE else None
+
+    def _settled(self, job: Job) -> tuple[Job, ActorRecord | None]:
+        """Gives a job whose supervisor is dead its outcome. Also returns an unfinished job's supervisor."""
+        if job.outcome is not None:
+            return job, None
+        supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
+        if supervisor is not None and supervisor.state is not ActorState.DEAD:
+            return job, supervisor
+        latest = self._again(job)  # The supervisor may have written more since the first read.
+        if latest is not None and latest.outcome is None:
+            self.finish(job.submission, records.outcome_without(latest, supervisor, now_ms()))
+            latest = self._again(job)
+        if latest is None:  # Deleted meanwhile.
+            job.outcome = records.outcome_without(job, supervisor, now_ms())
+        return latest or job, None
+
+    def _again(self, job: Job) -> Job | None:
+        latest = self.stored(job.submission.submission_id)
+        return latest if latest is not None and latest.submission.supervisor == job.submission.supervisor else None
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def claim(self, submission: Submission) -> Job | None:
+        """Stores the submission unless its id is taken. Returns the job that has the id."""
+        key, value = key_of(submission, records.SUBMISSION), msgspec.msgpack.encode(submission)
+        if self._connection.kv_put(RECORDS, key, value, overwrite=False):
+            return Job(submission)
+        return self.stored(submission.submission_id)
+
+    def finish(self, submission: Submission, outcome: Outcome) -> None:
+        """Records the outcome, unless the job has one."""
+        value = msgspec.msgpack.encode(outcome)
+        self._connection.kv_put(RECORDS, key_of(submission, records.OUTCOME), value, overwrite=False)
+
+    def stop(self, job_id: str) -> bool:
+        """Requests a stop without waiting for it. False if the job has already finished."""
+        job = self.get(job_id)
+        if job.outcome is not None:
+            return False
+        self._connection.kv_put(RECORDS, key_of(job.submission, records.STOP), b"")
+        supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
+        if supervisor is not None and supervisor.state is not ActorState.ALIVE:  # It cannot see the request.
+            self._connection.command(KillActor(supervisor.actor_id, True, "its job was stopped"))
+        return True
+
+    def delete(self, job_id: str) -> None:
+        """Deletes a finished job and its logs."""
+        job = self.get(job_id)
+        if job.outcome is None:
+            raise ValueError(f"job {visible(job_id)} has not finished, so it cannot be deleted: stop it first")
+        self._delete([job])
+
+    def prune(self, count_max: int = FINISHED_MAX) -> None:
+        """Deletes the oldest finished jobs beyond the limits, and records written after their job's deletion."""
+        jobs, strays = records.jobs_in(self._connection.kv_scan(RECORDS))
+        self._delete(records.oldest_beyond([self._settled(job)[0] for job in jobs], count_max, FINISHED_BYTES_MAX))
+        for key in strays:
+            self._connection.kv_delete(RECORDS, key)
+
+    def _delete(self, jobs: Sequence[Job]) -> None:
+        connection = self._connection
+        logs: dict[bytes, list[str]] = {}
+        for job in jobs:
+            if self._again(job) is None:
+                continue
+            supervisor: ActorRecord | None = connection.read(Table.ACTORS, job.submission.supervisor)
+            if supervisor is not None and supervisor.state is not ActorState.DEAD:  # A restart would run it again.
+                connection.command(KillActor(supervisor.actor_id, True, "its job was deleted"))
+            connection.kv_delete(TAILS, job.submission.supervisor)
+            connection.kv_delete(RECORDS, records.prefix_of(job.submission.submission_id), prefix=True)
+            for attempt in job.attempts:
+                for node_id in (attempt.node_id, *attempt.log_copies):
+                    logs.setdefault(node_id, []).append(job.log_name(attempt.incarnation))
+        # A node that misses this deletes the files when it reaches its own limit.
+        queries = [(node.endpoint, "job_log_delete", {"names": logs[node.node_id]}) for node in self.live([*logs])]
+        connection.query(queries, DELETE_LOGS_TIMEOUT_S)
+
+    def live(self, node_ids: Sequence[bytes]) -> list[NodeRecord]:
+        """Those of the nodes that are alive."""
+        nodes = (self._connection.read(Table.NODES, node_id, cached=True) for node_id in node_ids)
+        return [node for node in nodes if node is not None and node.state is NodeState.ALIVE]
+
+
+def _job_key(job_id: str) -> bytes:
+    try:
+        return bytes.fromhex(job_id) if len(job_id) == 8 else b""
+    except ValueError:
+        return b""
+
+
+def _driver_details(job: JobRecord, node: NodeRecord | None) -> dict[str, Any]:
+    ended = records.SUCCEEDED if job.cause is None else records.FAILED
+    absent = ("submission_id", "error_type", "start_time", "end_time", "driver_agent_http_address")
+    return {
+        **dict.fromkeys(absent),
+        "type": "DRIVER",
+        "job_id": job.job_id.hex(),
+        "driver_info": records.driver_info(job.job_id, records.host_of(node.endpoint) if node else "", job.driver_pid),
+        "status": records.RUNNING if job.state is JobState.RUNNING else ended,
+        "entrypoint": job.entrypoint,
+        "message": job.cause and job.cause.reason,
+        "metadata": {},
+        "runtime_env": {},
+        "driver_node_id": job.node_id.hex(),
+        "driver_exit_code": job.cause and job.cause.exit_code,
+        "restarts": 0,
+        "max_restarts": 0,
+        "job_ids": [job.job_id.hex()],
+    }

@@ -1,0 +1,296 @@
+"""`ftray job`: submit programs to a cluster, and follow, stop and delete them.
+
+Role: shell, on `JobSubmissionClient`. A job's output goes to stdout; with `--json` it is a field of the one object.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ftray.admin.logs import plain
+from ftray.cli import EXIT_CODES
+from ftray.cli.options import Amount, ByteSize, JsonObject, json_option, session_root_option
+from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, finish
+from ftray.cli.tables import Rows, console
+from ftray.exceptions import ClusterNotFoundError
+from ftray.wire.text import visible
+
+if TYPE_CHECKING:
+    from ftray.job_submission import JobDetails, JobSubmissionClient
+
+POLL_S = 0.1
+INTERRUPTED = 130
+ENV_FILE_BYTES_MAX = 1 << 20
+Answer = dict[str, Any]
+
+
+@click.group("job", epilog=EXIT_CODES)
+def command() -> None:
+    """Submit a program to a cluster, and follow, stop or delete it.
+
+    Each command takes --address and --json. `submit` exits with the exit code of the job.
+
+    \b
+    Examples:
+      ftray job submit --working-dir . -- python train.py
+      ftray job submit --address http://head:8265 --no-wait -- python train.py    # with FTRAY_TOKEN set
+      ftray job logs --follow ID
+    """
+
+
+def _job_command(name: str, show: Callable[[Answer], None], **settings: Any) -> Callable[[Any], click.Command]:
+    """Makes a subcommand of `body(connect, as_json, **options)`, with the options that all of them have."""
+
+    def make(body: Callable[..., Answer]) -> click.Command:
+        @command.command(name, **settings)
+        @click.option(
+            "--address", metavar="ADDRESS",
+            help="http://HOST:8265 (several with commas), or a head's HOST:PORT.  [default: FTRAY_ADDRESS, or the "
+            "newest session]",
+        )  # fmt: skip
+        @click.option("--headers", type=JsonObject(numbers=False), help="Further HTTP headers, as a JSON object.")
+        @click.option("--verify", default="true", help="For https: false, or the path of certificates.")
+        @session_root_option
+        @json_option
+        @functools.wraps(body)
+        def run(address: str | None, headers: Any, verify: str, session_root: str | None, **options: Any) -> None:
+            from ftray.job_submission import JobRequestError, JobSubmissionClient
+
+            checked = {"true": True, "false": False}.get(verify.lower())
+            connect = functools.partial(
+                JobSubmissionClient, address, headers=headers, verify=verify if checked is None else checked,
+                session_root=session_root,
+            )  # fmt: skip
+
+            def answer() -> Answer:
+                try:
+                    return body(connect, **options)
+                except JobRequestError as error:
+                    raise Failure(plain(error.reason), status_code=error.status_code) from None
+                except ClusterNotFoundError as error:
+                    raise Failure(str(error), exit_code=NOT_FOUND) from None
+                except (ValueError, TypeError, FileNotFoundError) as error:
+                    raise Failure(plain(str(error)), exit_code=USAGE) from None
+
+            finish(options["as_json"], answer, show)
+
+        return run
+
+    return make
+
+
+# --- output -----------------------------------------------------------------------------------------------------------
+
+
+def _name(job: Answer) -> str:
+    return visible(job["submission_id"] or job["job_id"])
+
+
+def _show_status(job: Answer) -> None:
+    restarts = f" after {job['restarts']} restart{'s' * (job['restarts'] > 1)}" if job["restarts"] else ""
+    verb = {"SUCCEEDED": "succeeded", "FAILED": "failed", "STOPPED": "was stopped"}.get(job["status"])
+    click.echo(
+        f"Job '{_name(job)}' {f'{verb}{restarts}. Status:' if verb else f'has{restarts} the status'} {job['status']}"
+    )
+    if job["message"] and job["status"] in ("PENDING", "RUNNING", "FAILED"):
+        click.echo(plain(job["message"]))
+
+
+def _show_submitted(job: Answer) -> None:
+    if "logs" in job:
+        _show_status(job)
+
+
+def _show_list(answer: Answer) -> None:
+    if not answer["jobs"]:
+        click.echo("No jobs.")
+        return
+    table = Rows("submission id", "job id", "status", "started", "took", "entrypoint")
+    for job in answer["jobs"]:
+        start_ms, end_ms = job["start_time"], job["end_time"]
+        started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(start_ms / 1000)) if start_ms else ""
+        took = f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else ""
+        table.add(
+            job["submission_id"] or "-",
+            job["job_id"] or "-",
+            job["status"],
+            started,
+            took,
+            visible(job["entrypoint"], 80),
+        )
+    console().print(table)
+
+
+def _output(texts: Iterable[str], as_json: bool) -> str:
+    """Prints the output as it arrives; with `--json`, returns it instead."""
+    if as_json:
+        return "".join(texts)
+    last = "\n"
+    for last in texts:
+        # Progress bars redraw their line with a carriage return.
+        text = ("\r" if sys.stdout.isatty() else "\n").join(map(plain, last.replace("\r\n", "\n").split("\r")))
+        sys.stdout.write(text.encode(sys.stdout.encoding, "backslashreplace").decode(sys.stdout.encoding))
+        sys.stdout.flush()
+    if last and not last.endswith("\n"):
+        click.echo()
+    return ""
+
+
+def _follow(client: JobSubmissionClient, job_id: str, as_json: bool) -> str:
+    try:
+        return _output(client.follow_job_logs(job_id), as_json)
+    except KeyboardInterrupt:
+        remedy = f"it keeps running; to stop it: ftray job stop {visible(shlex.quote(job_id))}"
+        raise Failure("no longer following the job", remedy, INTERRUPTED, submission_id=job_id) from None
+
+
+def exit_code_of(job: JobDetails) -> int:
+    """As a shell reports it. A job that did not succeed never gives 0."""
+    code = job.driver_exit_code or FAILED
+    return 0 if job.status == "SUCCEEDED" else code if code > 0 else 128 - code
+
+
+# --- submit -----------------------------------------------------------------------------------------------------------
+
+
+def shell_command(words: tuple[str, ...]) -> str:
+    """One word is a whole command line, such as `a && b`; several words are quoted as they were given."""
+    return words[0] if len(words) == 1 and not os.path.isfile(words[0]) else shlex.join(words)
+
+
+def read_environment(path: str | None, text: str | None) -> dict[str, Any]:
+    """The runtime environment in a YAML or JSON file, or in JSON text. Raises ValueError."""
+    from ftray.wire.user_files import Document, text_of
+
+    if path is not None and text is not None:
+        raise ValueError("give either --runtime-env or --runtime-env-json, not both")
+    value: Any = None
+    try:
+        if text is not None:
+            value = Document(os.fsencode(text)).value
+        elif path is not None:
+            with open(path, "rb") as file:
+                data = file.read(ENV_FILE_BYTES_MAX + 1)
+            if len(data) > ENV_FILE_BYTES_MAX:
+                raise ValueError(f"it has more than {ENV_FILE_BYTES_MAX:,} bytes")
+            value = Document(data).value if path.lower().endswith(".json") else _yaml(text_of(data))
+        if value is not None and not isinstance(value, dict):
+            raise ValueError("it must be a mapping of fields such as env_vars and pip")
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}") from None
+    except ValueError as error:
+        raise ValueError(f"{path or '--runtime-env-json'}: {error}") from None
+    return value or {}
+
+
+def _yaml(text: str) -> Any:
+    import yaml
+
+    try:
+        value = yaml.safe_load(text)
+        if isinstance(value, dict) and isinstance(value.get("env_vars"), dict):
+            # Variables are text as written: `DEBUG: true` and `VERSION: 1.10` must not change.
+            written = yaml.load(text, yaml.BaseLoader).get("env_vars", {})
+            value["env_vars"] = value["env_vars"] if "<<" in written or not written else written
+        return value
+    except (yaml.YAMLError, RecursionError) as error:
+        raise ValueError(f"it is not valid YAML: {error}") from None
+
+
+@_job_command("submit", _show_submitted)
+@click.option(
+    "--submission-id", "--job-id", "submission_id", help="The job's id. Repeating a submission starts one job."
+)
+@click.option("--working-dir", metavar="PATH", help="A folder or .zip file to upload; the job runs in a copy.")
+@click.option("--runtime-env", "env_file", metavar="FILE", help="A YAML or JSON file with the runtime environment.")
+@click.option("--runtime-env-json", "env_json", metavar="JSON", help="The runtime environment as a JSON object.")
+@click.option("--metadata-json", "metadata", type=JsonObject(numbers=False), help="Strings to keep with the job.")
+@click.option("--entrypoint-num-cpus", type=Amount(), help="CPUs to reserve for the command itself.")
+@click.option("--entrypoint-num-gpus", type=Amount(), help="GPUs to reserve for the command itself.")
+@click.option("--entrypoint-memory", type=ByteSize(), help="Memory to reserve for the command itself.")
+@click.option("--entrypoint-resources", type=JsonObject(numbers=True), help="Custom resources to reserve for it.")
+@click.option("--entrypoint-label-selector", type=JsonObject(numbers=False), help="Labels that its node must have.")
+@click.option(
+    "--max-restarts", type=click.IntRange(min=-1), default=0, metavar="N",
+    help="How often to start the command again if its machine dies; -1: no limit.  [default: 0]",
+)  # fmt: skip
+@click.option("--no-wait", is_flag=True, help="Return once the job is submitted.")
+@click.argument("entrypoint", nargs=-1, required=True, type=click.UNPROCESSED)
+def submit(
+    connect: Callable[[], JobSubmissionClient], as_json: bool, entrypoint: tuple[str, ...], working_dir: str | None,
+    env_file: str | None, env_json: str | None, no_wait: bool, **arguments: Any,
+) -> Answer:  # fmt: skip
+    """Run ENTRYPOINT on the cluster, show its output, and exit with its exit code.
+
+    Put `--` before ENTRYPOINT. The job keeps running if this command is interrupted.
+    """
+    env = read_environment(env_file, env_json)
+    if working_dir is not None:
+        env["working_dir"] = working_dir
+    client = connect()
+    job_id = client.submit_job(entrypoint=shell_command(entrypoint), runtime_env=env, **arguments)
+    if not as_json:
+        click.echo(f"Job '{visible(job_id)}' submitted successfully")
+    if no_wait:
+        return client.get_job_info(job_id).model_dump()
+    logs = _follow(client, job_id, as_json)
+    job = client.get_job_info(job_id)
+    answer = {**job.model_dump(), "logs": logs}
+    if code := exit_code_of(job):
+        what = "was stopped" if job.status == "STOPPED" else f"failed: {plain(job.message or '')}"
+        failure = Failure(f"Job '{visible(job_id)}' {what.partition(' Its last output:')[0]}", exit_code=code)
+        failure.details = answer
+        raise failure
+    return answer
+
+
+# --- the other commands -----------------------------------------------------------------------------------------------
+
+
+@_job_command("status", _show_status)
+@click.argument("job_id")
+def status(connect: Callable[[], JobSubmissionClient], as_json: bool, job_id: str) -> Answer:
+    """Show a job's status."""
+    return connect().get_job_info(job_id).model_dump()
+
+
+@_job_command("logs", lambda answer: None)
+@click.option("-f", "--follow", is_flag=True, help="Keep showing the output until the job has finished.")
+@click.argument("job_id")
+def logs(connect: Callable[[], JobSubmissionClient], as_json: bool, job_id: str, follow: bool) -> Answer:
+    """Show a job's output."""
+    client = connect()
+    return {"logs": _follow(client, job_id, as_json) if follow else _output([client.get_job_logs(job_id)], as_json)}
+
+
+@_job_command("stop", _show_status)
+@click.option("--no-wait", is_flag=True, help="Return without waiting for the job's processes to exit.")
+@click.argument("job_id")
+def stop(connect: Callable[[], JobSubmissionClient], as_json: bool, job_id: str, no_wait: bool) -> Answer:
+    """Stop a job: SIGTERM to all its processes, and SIGKILL 3 s later."""
+    client = connect()
+    stopped = client.stop_job(job_id)
+    while not (job := client.get_job_info(job_id)).status.is_terminal() and not no_wait:
+        time.sleep(POLL_S)
+    return {**job.model_dump(), "stopped": stopped}
+
+
+@_job_command("list", _show_list)
+def list_jobs(connect: Callable[[], JobSubmissionClient], as_json: bool) -> Answer:
+    """List the submitted jobs and the other drivers."""
+    return {"jobs": [job.model_dump() for job in connect().list_jobs()]}
+
+
+@_job_command("delete", lambda answer: click.echo(f"Job '{_name(answer)}' deleted successfully"))
+@click.argument("job_id")
+def delete(connect: Callable[[], JobSubmissionClient], as_json: bool, job_id: str) -> Answer:
+    """Delete a finished job and its logs."""
+    return {"deleted": connect().delete_job(job_id), "submission_id": job_id}

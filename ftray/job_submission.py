@@ -1,0 +1,12 @@
+"""Submits programs to a cluster as jobs, as `ray.job_submission` does. See docs/jobs.md."""
+
+from __future__ import annotations
+
+from ftray.jobs.client import JobSubmissionClient
+from ftray.jobs.details import DriverInfo, JobDetails, JobErrorType, JobInfo, JobStatus, JobType
+from ftray.jobs.transport import JobRequestError
+
+__all__ = [
+    "DriverInfo", "JobDetails", "JobErrorType", "JobInfo", "JobRequestError", "JobStatus", "JobSubmissionClient",
+    "JobType",
+]  # fmt: skip

@@ -1,0 +1,1 @@
+"""Job submission: starting and supervising entrypoints, and the client of the Jobs REST API."""

@@ -1,0 +1,127 @@
+"""Resolves a job client's address to the URLs of dashboards, and to the token for each.
+
+Role: shell. Rule: a token that was read from a local session goes only to the dashboards that this session's cluster
+has published. Other servers get `FTRAY_TOKEN`, which the user has set for that purpose, or no token.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from ftray.exceptions import ClusterNotFoundError, FtrayError
+from ftray.session.folders import default_root, find_sessions
+from ftray.session.own_address import is_loopback
+
+DASHBOARD_PORT = 8265
+LOCAL_TIMEOUT_S = 2.0
+
+
+class Server(NamedTuple):
+    url: str
+    token: str
+
+
+def find_servers(address: str | None, session_root: str | None = None, has_token: bool = False) -> list[Server]:
+    """Raises ValueError for a malformed address, ClusterNotFoundError, and the errors of `ClusterConnection`."""
+    root = session_root or os.environ.get("FTRAY_SESSION_ROOT") or default_root()
+    address = (address or os.environ.get("FTRAY_API_SERVER_ADDRESS") or _own_session() or "").strip()
+    address = address or os.environ.get("FTRAY_ADDRESS", "").strip()
+    parts = [part.strip() for part in address.split(",")]
+    if not any(_is_http(part) for part in parts):
+        return _of_cluster(address, root)
+    urls = [_url(part) for part in parts]
+    token = os.environ.get("FTRAY_TOKEN", "").strip()
+    if not token.isascii() or not token.isprintable():
+        raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file")
+    known = {} if token or has_token else _local_tokens(urls, root)
+    return [Server(url, known.get(canonical(url), token)) for url in urls]
+
+
+def canonical(url: str) -> str:
+    return url.replace("://localhost:", "://127.0.0.1:", 1)
+
+
+def is_on_loopback(url: str) -> bool:
+    return is_loopback(urlsplit(canonical(url)).hostname or "")
+
+
+def further_servers(known: list[Server], asked: Server, published: Iterable[str]) -> list[Server]:
+    """The other heads that a server has named. Its loopback URLs count only if we reach it without a tunnel."""
+    urls, have = list(published), {canonical(each.url) for each in known}
+    direct = canonical(asked.url) in urls
+    if asked.url.startswith("https:"):  # Behind a proxy: the token must not travel in the clear.
+        return []
+    return [Server(url, asked.token) for url in urls if url not in have and (direct or not is_on_loopback(url))]
+
+
+def _own_session() -> str:
+    lifecycle = sys.modules.get("ftray.api.lifecycle")
+    session = lifecycle.current_session() if lifecycle is not None else None
+    return str(session.session_dir) if session is not None else ""
+
+
+def _is_http(part: str) -> bool:
+    if "://" in part:
+        return not part.startswith("ftray://")
+    return part.rstrip("/").endswith(f":{DASHBOARD_PORT}")
+
+
+def _url(part: str) -> str:
+    url = (part if "://" in part else f"http://{part}").rstrip("/")
+    try:
+        split = urlsplit(url)
+        if split.scheme in ("http", "https") and split.hostname and split.port != 0 and url.isprintable():
+            return url
+    except ValueError:
+        pass
+    raise ValueError(
+        f"{part!r} is not a dashboard's address: write http://HOST:{DASHBOARD_PORT}, or a head's HOST:PORT"
+    )
+
+
+def _of_cluster(address: str, root: str) -> list[Server]:
+    from ftray.admin.connection import ClusterConnection, locate
+    from ftray.admin.dashboards import find_dashboards
+
+    cluster = locate(address, root)
+    if cluster.session is not None and (url := cluster.session.get("dashboard_url")):
+        return [Server(_url(url), cluster.token.hex())]  # It names the other heads.
+    with ClusterConnection(cluster) as connection:
+        dashboards = find_dashboards(connection, cached=True)
+    if servers := [Server(each.url, cluster.token.hex()) for each in dashboards if each.reachable]:
+        return servers
+    if dashboards:
+        raise ClusterNotFoundError(
+            "the dashboards of this cluster, which accept jobs, listen only on their own machines: start the heads "
+            "with --dashboard-host, or forward the port with ssh and use http://127.0.0.1:PORT"
+        )
+    raise ClusterNotFoundError(
+        "this cluster has no dashboard, which would accept jobs: start its head with `ftray start --head`, or with "
+        "ftray.init(include_dashboard=True)"
+    )
+
+
+def _local_tokens(urls: list[str], root: str) -> dict[str, str]:
+    """Canonical URLs of the local sessions' dashboards -> token."""
+    sessions = find_sessions(root)
+    tokens = {canonical(_url(each["dashboard_url"])): each["token"] for each in sessions if each.get("dashboard_url")}
+    for session in {each["cluster_id"]: each for each in sessions}.values():
+        if not tokens.keys() >= set(map(canonical, urls)):
+            tokens = dict.fromkeys(_published(session), session["token"]) | tokens
+    return tokens
+
+
+def _published(session: Mapping[str, Any]) -> list[str]:
+    from ftray.admin.connection import ClusterAddress, ClusterConnection
+    from ftray.admin.dashboards import find_dashboards
+
+    cluster = ClusterAddress(tuple(session["gcs_endpoints"]), bytes.fromhex(session["token"]), session)
+    try:
+        with ClusterConnection(cluster, LOCAL_TIMEOUT_S) as connection:
+            return [canonical(each.url) for each in find_dashboards(connection, cached=True) if each.reachable]
+    except FtrayError:
+        return []

@@ -1,0 +1,236 @@
+"""The supervisor of a submitted job: a detached actor that runs the entrypoint and records the outcome.
+
+Role: shell, in a worker. The actor machinery provides placement, resources, the runtime environment, fencing and
+restarts. The supervisor has no methods: it works in a thread, and learns of a stop request by watching the GCS.
+
+Rules:
+- It stores the submission itself if the head died before doing so, and exits if another submission has the id.
+- It records an attempt before it starts the entrypoint. So `max_restarts` also limits the moves of a drain, which cost
+  an actor no restart.
+- A driver fails when its node does. So a failure counts only if the node still responds and this incarnation is the
+  current one.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn, TypeVar
+
+import msgspec
+
+from ftray.admin import job_records as records
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.job_records import RECORDS, TAILS, Attempt, Job, LogTail, Outcome, Submission, key_of
+from ftray.admin.jobs import JobTable, now_ms
+from ftray.api.submitted import JOB_VARIABLE, JobLink
+from ftray.exceptions import GcsUnavailableError
+from ftray.gcs.state.tables import ActorRecord, ActorState, Change, NodeRecord, Table, kv_key
+from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
+from ftray.jobs.output import COPIES, OutputWriter, choose_copies
+from ftray.runtime_env import decode
+
+if TYPE_CHECKING:
+    from ftray.worker.core import Core
+
+T = TypeVar("T")
+
+NODE_CHECK_S = 30.0
+KILLED_WAIT_S = 0.5
+"""A machine that shuts down kills its processes one by one. A killed entrypoint's supervisor waits for its own turn."""
+NODE_DEATH_WAIT_S = 5.0
+COPY_RETRY_S = 30.0
+"""How often missing copies of the output are looked for, and how long a node that failed is not chosen."""
+COPIES_LISTED_MAX = 16
+MESSAGE_LINES, MESSAGE_CHARS_MAX = 10, 2_000
+
+
+class JobSupervisor:
+    """The actor's class. Its name and argument are stored in the GCS, so they must stay as they are."""
+
+    def __init__(self, submission: bytes) -> None:
+        from ftray.worker.core import get_core
+
+        supervision = _Supervision(get_core(), msgspec.msgpack.decode(submission, type=Submission))
+        threading.Thread(target=supervision.main, name="ftray-job", daemon=True).start()
+
+
+def patiently(call: Callable[[], T]) -> T:
+    """Repeats an idempotent request until the GCS has a leader."""
+    while True:
+        try:
+            return call()
+        except GcsUnavailableError:
+            continue
+
+
+def outcome_of(exit_code: int, stopped: bool, tail: bytes) -> Outcome:
+    if stopped:
+        return Outcome(records.STOPPED, records.STOPPED_MESSAGE, now_ms(), exit_code=exit_code)
+    if exit_code == 0:
+        return Outcome(records.SUCCEEDED, "The job finished successfully.", now_ms(), exit_code=0)
+    how = f"failed with exit code {exit_code}"
+    if exit_code < 0:
+        how = f"was killed by signal {-exit_code} ({signal.strsignal(-exit_code)})"
+    lines = "\n".join(tail.decode("utf-8", "replace").splitlines()[-MESSAGE_LINES:])[-MESSAGE_CHARS_MAX:]
+    message = f"The entrypoint {how}." + (f" Its last output:\n{lines}" if lines else "")
+    return Outcome(records.FAILED, message, now_ms(), "JOB_ENTRYPOINT_COMMAND_ERROR", exit_code)
+
+
+class _Supervision:
+    """One incarnation of a supervisor."""
+
+    def __init__(self, core: Core, submission: Submission) -> None:
+        assert core.execution is not None
+        self._runtime, self._execution, self._submission = core.runtime, core.execution, submission
+        self._incarnation = core.execution.state.incarnation
+        self._gcs = core.gcs.client
+        self._connection = ClusterConnection(ClusterAddress(tuple(self._gcs.endpoints), core.runtime.reactor.token))
+        self._table = JobTable(self._connection)
+        self._changed = threading.Event()
+        self._actor: ActorRecord | None = None
+        self._stop_requested = False
+        self._lost_copies: dict[bytes, float] = {}
+        """Nodes that failed to store output -> when, by `time.monotonic`."""
+
+    def main(self) -> None:
+        try:
+            self._supervise()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        self._execution.state.exit_reason = "its job has finished"
+        self._execution.shutdown.force_exit()
+
+    def _supervise(self) -> None:
+        submission = self._submission
+        with self._runtime.lock:
+            keys = (submission.supervisor, kv_key(RECORDS, key_of(submission, records.STOP)))
+            self._gcs.watch((Table.ACTORS, Table.KV), keys, self._on_change)
+            self._runtime.flush()
+        while self._actor is None or self._actor.state is not ActorState.ALIVE:
+            self._wait(None)
+        job = patiently(lambda: self._table.stored(submission.submission_id) or self._table.claim(submission))
+        if job is None or job.submission.supervisor != submission.supervisor or job.outcome is not None:
+            return
+        if job.stop_requested or not job.may_start:
+            outcome = records.outcome_without(job, self._actor, now_ms())
+        else:
+            outcome = self._attempt(job)
+        patiently(partial(self._table.finish, submission, outcome))
+
+    def _on_change(self, change: Change) -> None:
+        """From the worker's loop."""
+        if isinstance(change.record, ActorRecord):
+            self._actor = change.record
+        elif change.record is not None:
+            self._stop_requested = True
+        self._changed.set()
+
+    def _wait(self, timeout_s: float | None) -> None:
+        self._changed.wait(timeout_s)
+        self._changed.clear()
+        if self._actor is not None and self._actor.incarnation > self._incarnation:
+            os._exit(1)  # The job runs elsewhere, or has ended. The guard kills the entrypoint.
+
+    # --- the entrypoint -----------------------------------------------------------------------------------------------
+
+    def _attempt(self, job: Job) -> Outcome:
+        copies: list[NodeRecord] = []
+        name = job.log_name(self._incarnation)
+        writer = OutputWriter(self._connection, name, self._runtime.raylet_endpoint, copies, self._on_copy_lost)
+        attempt = patiently(partial(self._record_attempt, None, copies))
+        if job.attempts:
+            note = f"\n[ftray: restart {len(job.attempts)} of the job, because {records.loss_of(self._actor)}]\n"
+            writer.write(note.encode())
+        try:
+            entrypoint = Entrypoint(self._submission.request.entrypoint, self._variables())
+        except OSError as error:
+            text = f"The entrypoint could not be started: {error}"
+            return Outcome(records.FAILED, text, now_ms(), "JOB_ENTRYPOINT_COMMAND_START_ERROR")
+        ended = threading.Event()
+
+        def forward_output() -> None:
+            try:
+                writer.write_all(entrypoint.read)
+            finally:
+                ended.set()
+                self._changed.set()
+
+        threading.Thread(target=forward_output, name="ftray-job-output", daemon=True).start()
+        stopped = False
+        while not ended.is_set():
+            if self._stop_requested and not stopped and entrypoint.exit_code is None:
+                stopped = True
+                entrypoint.stop()
+            self._wait(COPY_RETRY_S if len(copies) < COPIES else None)
+            if len(copies) < COPIES and not (self._stop_requested or ended.is_set()):
+                try:
+                    attempt = self._record_attempt(attempt, copies)
+                except GcsUnavailableError:
+                    continue
+        exit_code = entrypoint.exit_code
+        assert exit_code is not None, "its output could not be read"
+        if exit_code and not stopped:
+            self._exit_if_node_failed(name, killed=exit_code < 0 or exit_code > 128)
+        self._exit_if_replaced()
+        if writer.tail:
+            tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)
+            patiently(partial(self._connection.kv_put, TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail)))
+        return outcome_of(exit_code, stopped, writer.tail)
+
+    def _variables(self) -> dict[str, str]:
+        runtime, submission = self._runtime, self._submission
+        own = decode(runtime.environment).get("env_vars", {})
+        variables = variables_for(os.environ, node_variables(), own, bool(submission.request.entrypoint_num_gpus))
+        session_dir = os.path.dirname(os.path.dirname(runtime.raylet_endpoint.removeprefix("unix:")))
+        link = JobLink(
+            runtime.reactor.cluster_id, submission.supervisor, self._incarnation,
+            key_of(submission, records.DRIVER), runtime.environment,
+        )  # fmt: skip
+        variables[JOB_VARIABLE] = link.save()
+        variables["FTRAY_ADDRESS"] = session_dir
+        variables["FTRAY_JOB_SUBMISSION_ID"] = submission.submission_id
+        return variables
+
+    def _on_copy_lost(self, node: NodeRecord) -> None:
+        self._lost_copies[node.node_id] = time.monotonic()
+        self._changed.set()
+
+    def _record_attempt(self, known: Attempt | None, copies: list[NodeRecord]) -> Attempt:
+        """Records this attempt, if it is new or gets further copies of its output. Those are added to `copies`."""
+        nodes: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES)
+        own, recent, kept = nodes[self._runtime.node_id], time.monotonic() - COPY_RETRY_S, list(copies)
+        able = [node for node in nodes.values() if self._lost_copies.get(node.node_id, recent) <= recent]
+        added = choose_copies(able, own, self._gcs.endpoints, kept, self._submission.supervisor)[len(kept) :]
+        attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, records.host_of(own.endpoint), ())
+        listed = dict.fromkeys((*attempt.log_copies, *(node.node_id for node in added)))
+        attempt = msgspec.structs.replace(attempt, log_copies=tuple(listed)[-COPIES_LISTED_MAX:])
+        if attempt != known:
+            key = key_of(self._submission, records.ATTEMPT, self._incarnation.to_bytes(8, "big"))
+            self._connection.kv_put(RECORDS, key, msgspec.msgpack.encode(attempt))
+        copies += added
+        return attempt
+
+    def _exit_if_node_failed(self, log_name: str, killed: bool) -> None:
+        if killed:
+            time.sleep(KILLED_WAIT_S)
+        query = (self._runtime.raylet_endpoint, "job_log_read", {"name": log_name, "offset": -1})
+        if self._connection.query([query], NODE_CHECK_S)[0].error:
+            _abandon()
+
+    def _exit_if_replaced(self) -> None:
+        actor = patiently(partial(self._connection.read, Table.ACTORS, self._submission.supervisor))
+        if actor is None or actor.incarnation != self._incarnation:
+            _abandon()
+
+
+def _abandon() -> NoReturn:
+    """Exits without an outcome. The node's death, which is the better explanation, gets time to come first."""
+    time.sleep(NODE_DEATH_WAIT_S)
+    os._exit(1)

@@ -1,0 +1,132 @@
+"""Sends a job client's HTTP requests to whichever head responds.
+
+Role: shell. Every request of the Jobs API may be repeated, so one that got no reply goes to the next head.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import httpx
+
+from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError
+from ftray.jobs.servers import Server, further_servers, is_on_loopback
+from ftray.wire.text import visible
+
+CONNECT_TIMEOUT_S = 3.0
+REPLY_TIMEOUT_S = 15.0
+"""Longer than a head waits for the GCS."""
+PATIENCE_S = 60.0
+"""How long requests are repeated once a head has responded: dashboards restart, and heads elect a leader."""
+RETRY_S = 0.2
+_UNAVAILABLE = (503, 504)
+
+
+class JobRequestError(FtrayError, RuntimeError):
+    """The server refused a request."""
+
+    status_code = 0
+    reason = ""
+    """The server's explanation."""
+
+
+def refused(status_code: int, reason: str) -> JobRequestError:
+    error = JobRequestError(f"Request failed with status code {status_code}: {reason}")
+    error.status_code, error.reason = status_code, reason
+    return error
+
+
+class Transport:
+    """Thread-safe. The constructor contacts a server, and raises as `request` does."""
+
+    def __init__(
+        self, servers: list[Server], headers: Mapping[str, str], cookies: dict[str, str], verify: str | bool
+    ) -> None:
+        self._servers = servers
+        self._authorized = any(name.lower() == "authorization" for name in headers)
+        self._http = httpx.Client(
+            headers=dict(headers), cookies=cookies, verify=_tls(verify, servers),
+            trust_env=not any(is_on_loopback(each.url) for each in servers),  # A proxy would see the token.
+            limits=httpx.Limits(max_keepalive_connections=0),  # Users of Ray's client never close it.
+        )  # fmt: skip
+        self._patience_s = 0.0
+        version = self.json("GET", "/api/version", params={"dashboards": "1"})
+        if not isinstance(version, dict) or "version" not in version:
+            raise ClusterNotFoundError(f"the server at {self.url} is not a dashboard: check the address")
+        self.version = str(version["version"])
+        self._servers = self._servers + further_servers(servers, self._servers[0], version.get("dashboards", ()))
+        self._patience_s = PATIENCE_S
+
+    @property
+    def url(self) -> str:
+        """That of the server that responded last."""
+        return self._servers[0].url
+
+    def json(self, method: str, path: str, **options: Any) -> Any:
+        response = self.request(method, path, **options)
+        try:
+            return response.json()
+        except ValueError:
+            raise ClusterNotFoundError(f"the server at {self.url} is not a dashboard: its reply is not JSON") from None
+
+    def request(
+        self, method: str, path: str, wait_s: float = 0.0, allowed: int = 200, **options: Any
+    ) -> httpx.Response:
+        """Raises AuthenticationError, ClusterNotFoundError if no head responds, and JobRequestError for a status other
+        than 200 and `allowed`."""
+        timeout = httpx.Timeout(REPLY_TIMEOUT_S + wait_s, connect=CONNECT_TIMEOUT_S)
+        deadline = None
+        while True:
+            failures, servers, refusal = [], self._servers, None
+            for index, server in enumerate(servers):
+                headers = {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
+                try:
+                    response = self._http.request(
+                        method, server.url + path, headers=headers, timeout=timeout, **options
+                    )
+                except (httpx.TransportError, httpx.InvalidURL) as error:
+                    failures.append(f"{server.url} ({str(error) or type(error).__name__})")
+                    continue
+                if response.status_code in _UNAVAILABLE:
+                    failures.append(f"{server.url} ({_reason(response)})")
+                elif response.status_code == 401:
+                    refusal = self._refusal(server)
+                else:
+                    self._servers = servers[index:] + servers[:index]
+                    if response.status_code not in (200, allowed):
+                        raise refused(response.status_code, _reason(response))
+                    return response
+            if refusal is not None and (not failures or not self._patience_s):
+                raise refusal
+            deadline = deadline or time.monotonic() + self._patience_s
+            if time.monotonic() >= deadline:
+                raise ClusterNotFoundError(
+                    f"no dashboard responds at {', '.join(failures)}: check the address, and that the heads are running"
+                )
+            time.sleep(RETRY_S)
+
+    def _refusal(self, server: Server) -> AuthenticationError:
+        what = "refused the token" if server.token or self._authorized else "needs the cluster's token"
+        return AuthenticationError(
+            f"the dashboard at {server.url} {what} (status 401): set FTRAY_TOKEN to the content of the file `token` in "
+            "a head's session folder"
+        )
+
+
+def _reason(response: httpx.Response) -> str:
+    try:
+        return str(response.json()["error"])
+    except (ValueError, KeyError, TypeError):
+        return visible(response.text, 500)
+
+
+def _tls(verify: str | bool, servers: list[Server]) -> ssl.SSLContext | bool:
+    if isinstance(verify, str):
+        return ssl.create_default_context(**{"capath" if os.path.isdir(verify) else "cafile": verify})  # type: ignore[arg-type]
+    if any(each.url.startswith("https:") for each in servers):
+        return verify
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Loading certificates takes longer than a submission.

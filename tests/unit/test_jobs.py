@@ -1,0 +1,165 @@
+"""The logic of submitted jobs: requests, records, copies of logs, and the client's choices."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ftray.admin import job_records as r
+from ftray.cli.job import read_environment, shell_command
+from ftray.gcs.state.tables import NodeRecord, NodeState
+from ftray.jobs import uploads
+from ftray.jobs.entrypoint import variables_for
+from ftray.jobs.output import choose_copies
+from ftray.jobs.requests import environment_of, parse_request
+from ftray.jobs.servers import Server, find_servers, further_servers
+from ftray.raylet.admin.job_logs import JobLogFiles
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"entrypoint": " "}, "not empty"),
+        ({"entrypoint": "a\0"}, "NUL"),
+        ({"entrypoint": "x" * 100_001}, "over the limit"),
+        ({"entrypoint": "\ud800"}, "not a job request"),
+        ({"metadata": {"a": 1}}, "not a job request"),
+        ({"metadata": {"a": "x" * 70_000}}, "over the limit"),
+        ({"runtime_env": {"a": 10**30}}, "not a job request"),
+        ({"submission_id": "x" * 257}, "over the limit"),
+        ({"submission_id": "../x"}, "part of a URL"),
+        ({"job_id": "x/logs"}, "part of a URL"),
+        ({"entrypoint_num_cpus": -1}, "resources are not valid"),
+        ({"max_restarts": -2}, "max_restarts must be"),
+        ({"runtime_env": {"env_var": {}}}, "did you mean 'env_vars'"),
+        ({"runtime_env": {"conda": "x"}}, "runtime_env is not valid"),
+        ({"runtime_env": {"py_modules": [1]}}, "runtime_env is not valid"),
+    ],
+)
+def test_a_bad_request_is_explained(fields: dict[str, Any], reason: str) -> None:
+    with pytest.raises(ValueError, match=reason):
+        environment_of(parse_request(json.dumps({"entrypoint": "true", **fields}).encode()), str)
+
+
+def test_records_of_an_earlier_job_with_the_same_id_do_not_count() -> None:
+    old, new, other = (
+        r.Submission(name, bytes([number]) * 16, number, r.JobRequest(entrypoint="true"))
+        for number, name in enumerate(("a", "a", "ab"))
+    )
+    outcome = r.Outcome(r.FAILED, "", 0)
+    records = {r.key_of(each, r.SUBMISSION): each for each in (other, new)}
+    records |= {r.key_of(each, r.OUTCOME): outcome for each in (old, other)}
+    jobs, strays = r.jobs_in({key: msgspec.msgpack.encode(value) for key, value in records.items()})
+    assert [(job.submission, job.outcome) for job in jobs] == [(new, None), (other, outcome)]
+    assert strays == [r.key_of(old, r.OUTCOME)]
+
+
+def test_only_the_oldest_finished_jobs_are_deleted() -> None:
+    submission = r.Submission("a", b"", 0, r.JobRequest(entrypoint="true"))
+    jobs = [r.Job(submission, outcome=r.Outcome(r.FAILED, "", end), size_bytes=10) for end in (3, 1, 2)]
+    running = r.Job(submission, size_bytes=1_000)
+    assert r.oldest_beyond([running, *jobs], 3, 30) == []
+    assert r.oldest_beyond([running, *jobs], 2, 30) == [jobs[1]]
+    assert r.oldest_beyond([running, *jobs], 3, 19) == [jobs[2], jobs[1]]
+
+
+def test_uploads_expire_sooner_beyond_the_limits() -> None:
+    ages = {b"new": (0, uploads.PINNED_BYTES_MAX), b"young": (59_000, 1), b"older": (61_000, 1)}
+    assert uploads.expired({key: uploads.Pin(-age, size) for key, (age, size) in ages.items()}, 0) == [b"older"]
+    assert uploads.expired({b"a": uploads.Pin(0, 1), b"b": uploads.Pin(-1, 1)}, uploads.PIN_MS) == [b"b"]
+
+
+OUTPUT = bytes(range(200))
+
+
+@given(st.lists(st.tuples(st.integers(0, 150), st.integers(1, 50)), max_size=8), st.integers(0, 210))
+def test_a_copy_returns_the_right_bytes_despite_repeats_and_gaps(writes: list[tuple[int, int]], wanted: int) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        files, stored = JobLogFiles(folder), set[int]()
+        for offset, size in writes:
+            files.write("log", offset, OUTPUT[offset : offset + size], 20, 100)
+            stored.update(range(max(offset, max(stored, default=-1) + 1), offset + size))
+        offset, data, size = files.read("log", wanted)
+        assert (data, size) == (OUTPUT[offset : offset + len(data)], max(stored, default=-1) + 1)
+        assert (offset if data else None) == min((each for each in stored if each >= wanted), default=None)
+
+
+def test_logs_are_bounded(tmp_path: Path) -> None:
+    files = JobLogFiles(str(tmp_path), logs_max=2, total_bytes_max=50)
+    for offset in range(0, 100, 10):
+        files.write("long", offset, bytes(10), 10, 3)
+    assert files.read("long", 0)[0] == 70
+    files.write("b", 0, b"b", 10, 3)
+    files.write("c", 0, b"c", 10, 3)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["b.0.log", "c.0.log"]
+    files.write("d", 0, bytes(50), 10, 3)
+    assert [path.name for path in tmp_path.iterdir()] == ["d.0.log"]
+
+
+def node(name: str, host: str, **fields: Any) -> NodeRecord:
+    return NodeRecord(name.encode(), name, {}, fields.pop("labels", {}), 1, host, 1, **fields)
+
+
+@given(st.binary(max_size=4))
+def test_copies_go_to_other_machines_and_one_head(seed: bytes) -> None:
+    own = node("own", "a")
+    unfit = [
+        own, node("dead", "d", state=NodeState.DEAD), node("drained", "e", draining="why"),
+        node("laptop", "f", labels={"ftray.io/driver-node": "true"}),
+    ]  # fmt: skip
+    assert choose_copies(unfit, own, (), (), seed) == []
+    nodes = [*unfit, node("beside", "a"), node("head", "b"), node("by the head", "b"), node("far", "c")]
+    assert [each.endpoint for each in choose_copies(nodes, own, ("head",), (), seed)] == ["head", "far"]
+
+
+def test_an_entrypoint_does_not_inherit_a_workers_limits() -> None:
+    worker = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "3", "CUDA_VISIBLE_DEVICES": "1"}
+    found = variables_for(worker, {"CUDA_VISIBLE_DEVICES": "0,1"}, {"MKL_NUM_THREADS": "3"}, gpus=False)
+    assert [found.get(name) for name in worker] == [None, "3", "0,1"]
+    assert variables_for(worker, {}, {}, gpus=True)["CUDA_VISIBLE_DEVICES"] == "1"
+
+
+def test_the_client_follows_loopback_urls_only_without_a_tunnel() -> None:
+    published = ["http://127.0.0.1:1", "http://127.0.0.1:2", "http://10.0.0.1:3"]
+    for url, further in (
+        ("http://localhost:1", published[1:]),
+        ("http://127.0.0.1:9", published[2:]),
+        ("https://x", []),
+    ):
+        asked = Server(url, "token")
+        assert [each.url for each in further_servers([asked], asked, published)] == further
+
+
+@pytest.mark.parametrize("address", ["ray://127.0.0.1:1", "http://", "http://127.0.0.1:port", "http://127.0.0.1:1,"])
+def test_a_bad_address_is_explained(address: str) -> None:
+    with pytest.raises(ValueError, match="is not a dashboard's address"):
+        find_servers(address)
+
+
+def test_entrypoints_keep_their_words() -> None:
+    assert shell_command(("a && b",)) == "a && b"
+    assert shell_command(("echo", "a && b", "$HOME")) == "echo 'a && b' '$HOME'"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("a.yaml", "env_vars:\r\n  A: 1.10\r\n  B: é\r\n"), ("a.json", '{\r\n\t"env_vars": {"A": "1.10", "B": "é"}}')],
+)
+def test_environment_files_work_as_people_save_them(tmp_path: Path, name: str, text: str, encoding: str) -> None:
+    (tmp_path / name).write_bytes(text.encode(encoding))
+    assert read_environment(str(tmp_path / name), None) == {"env_vars": {"A": "1.10", "B": "é"}}
+
+
+@pytest.mark.parametrize("text", ["- a list", "a: [", "a: !!python/name:os.getpid", "[" * 5_000])
+def test_a_bad_environment_file_is_named(tmp_path: Path, text: str) -> None:
+    (tmp_path / "a.yaml").write_text(text)
+    with pytest.raises(ValueError, match=r"a\.yaml: it "):
+        read_environment(str(tmp_path / "a.yaml"), None)
