@@ -220,6 +220,7 @@ def test_a_private_index_keeps_its_credentials(index: Index, cluster: Any, way: 
 
     error = failure(**env("wrong-phrase"))
     assert name in error and "wrong-phrase" not in error
+    assert way == "pip itself" or "check the credentials" in error
     index.release.clear()
     before = len(index.requests)
     ref = submit(f"version({name!r})", **env(PASSWORD))

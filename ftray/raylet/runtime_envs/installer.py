@@ -44,7 +44,7 @@ from ftray.session.folders import remove_tree
 
 MESSAGE_CHARS_MAX = 8_000
 OUTPUT_BYTES_READ = 1 << 20
-_VERDICTS = ("No solution found", "Failed to build", "Hash mismatch")
+_VERDICTS = ("No solution found", "Failed to build", "build backend returned an error", "Hash mismatch")
 """Messages of uv about failures that pip would repeat."""
 
 
@@ -159,7 +159,14 @@ class Installer:
         lines = [each.line() for each in options.unknown if each not in self._command_options]
         files = self._files([*options.lines, *lines])
         command = self._uv_command(uv, "install", *files, *options.arguments, *arguments)
-        self._run("uv", command, self._uv_environ(options.variables))
+        try:
+            self._run("uv", command, self._uv_environ(options.variables))
+        except InstallError as error:
+            index = options.variables.get("UV_DEFAULT_INDEX")
+            if index and "not found in the package registry" in " ".join(str(error).split()):
+                # If another source has answered, uv does not mention a refusal.
+                raise InstallError(f"{error}\nThe index is {index}. If it is private, check the credentials.") from None
+            raise
 
     def _pip_install(self) -> None:
         environ = {**self._tool_environ(), "PIP_USER": "0"}
