@@ -37,8 +37,8 @@ THREAD_VARIABLES = (
 )  # fmt: skip
 """Numerical libraries read these once, on import."""
 
-SETUP = "the setup of its runtime environment"
-"""The `DeathCauseRecord.what` of an actor whose environment setup failed."""
+SETUP = "the set-up of its runtime environment"
+"""The `DeathCauseRecord.what` of an actor whose environment setup failed. Other releases compare its spelling."""
 
 SETUP_TIMEOUT_S = 600
 """The default of `config["setup_timeout_seconds"]`."""

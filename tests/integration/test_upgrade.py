@@ -267,3 +267,26 @@ def test_heads_are_upgraded_one_by_one_while_drivers_of_both_releases_run(
     for driver in drivers:
         driver.communicate()
         assert driver.returncode == 0
+
+
+@pytest.mark.slow
+def test_the_previous_release_refuses_work_whose_packages_it_cannot_install(
+    previous: Path, cluster: MixedCluster
+) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
+    code = """if True:
+        import sys, ftray
+        ftray.init(address=sys.argv[1])
+        options = {"resources": {"old": 1}, "runtime_env": {"pip": ["--no-index", "absent"]}}
+        actor = ftray.remote(type("Actor", (), {"run": lambda self: 1})).options(**options).remote()
+        for ref in (ftray.remote(lambda: 1).options(**options).remote(), actor.run.remote()):
+            try:
+                print(ftray.get(ref, timeout=30), flush=True)
+            except ftray.exceptions.RuntimeEnvSetupError as error:
+                print(error, flush=True)
+    """
+    driver = cluster.python(ROOT, "head", "-c", code, cluster.heads[0])
+    for _ in range(2):
+        assert "field 'pip' is not available in this version" in read_line(driver)
+    assert driver.wait(20) == 0
