@@ -61,7 +61,7 @@ def locate(address: str | None = None, session_root: str | None = None) -> Clust
     address or token, and ClusterNotFoundError.
     """
     address = (address or os.environ.get("FTRAY_ADDRESS", "")).strip().removeprefix("ftray://")
-    root = session_root or default_root()
+    root = session_root or os.environ.get("FTRAY_SESSION_ROOT") or default_root()
     newest = address in ("", "local")  # In FTRAY_ADDRESS, "local" means a new node for each program.
     if sessions := find_sessions(root) if newest else sessions_at(address, root):
         return ClusterAddress(tuple(sessions[0]["gcs_endpoints"]), bytes.fromhex(sessions[0]["token"]), sessions[0])

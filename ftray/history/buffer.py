@@ -10,10 +10,10 @@ from collections.abc import Hashable
 from msgspec.structs import replace
 
 from ftray.history.events import COUNTED, EXAMPLES_MAX, LOST, Event, FailedTask
-from ftray.history.storage import JOBS, TASKS, VERSION, Batch, stream_of
+from ftray.history.storage import PROCESSES, TASKS, VERSION, Batch, stream_of
 
 EVENTS_MAX = 200
-"""For each stream. Jobs get four times as many. So do outcomes, without which an incident would stay open."""
+"""For each stream. Nodes and jobs get four times as many. So do outcomes, without which an incident would stay open."""
 TASKS_MAX = 200
 TASK_CHARS_MAX = 128 << 10
 
@@ -34,7 +34,7 @@ class Buffer:
         stream = stream_of(event)
         events, counted = self._events.setdefault(stream, {}), COUNTED.get(event.kind)
         key = len(events) if counted is None else (event.kind, event.fault, event.worker_id, event.job_id)
-        favoured = stream == JOBS or (counted is not None and counted.effect != LOST)
+        favoured = stream != PROCESSES or (counted is not None and counted.effect != LOST)
         if key in events:
             events[key] = merged(events[key], event)
         elif len(events) < (4 * EVENTS_MAX if favoured else EVENTS_MAX):

@@ -27,7 +27,7 @@ from ftray.gcs.state.tables import (
 from ftray.history.events import NAME_CHARS_MAX, Event, Example, actor_fault, clip, id_in, node_fault, worker_fault
 from ftray.history.losses import Losses
 from ftray.ids import short
-from ftray.wire.placement import DRIVER_NODE_LABEL
+from ftray.wire.placement import is_driver_node
 
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
 
@@ -91,13 +91,13 @@ class ClusterEvents:
         events, rejoined = [], node.incarnation > old.incarnation
         if old.state is NodeState.ALIVE and (rejoined or node.state is NodeState.DEAD):
             reason = node.cause.reason if node.cause is not None else "it has started again"
-            if node.draining:
-                events.append(("node_drained", f"was drained: {node.draining}"))
-            elif DRIVER_NODE_LABEL in old.labels and not self._events:
+            if is_driver_node(old.labels) and not self._events:  # Nothing has died with it.
                 events.append(("node_left", "has left with its driver"))
+            elif node.draining:
+                events.append(("node_drained", f"was drained: {node.draining}"))
             else:
                 events.append(("head_lost" if old.endpoint in self._heads() else "node_dead", f"is dead: {reason}"))
-        elif node.draining and not old.draining:
+        elif node.draining and not old.draining and not is_driver_node(old.labels):
             events.append(("node_draining", f"is draining: {node.draining}"))
         if rejoined:
             events.append(("node_rejoined", f"has rejoined as incarnation {node.incarnation}"))

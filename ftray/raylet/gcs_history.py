@@ -63,7 +63,7 @@ class HeadHistory:
         self._retention = Retention()
         records = [each for each in state.store.kv.values() if each.namespace == NAMESPACE]
         for record in sorted(records, key=lambda each: each.key):
-            self._on_stored(record)
+            self._on_stored(record, is_own=False)
 
     def _heads(self) -> tuple[str, ...]:
         return self._server.heads.endpoints() if self._server.heads is not None else ()
@@ -80,7 +80,7 @@ class HeadHistory:
             elif change.key.startswith(_PREFIX):
                 self._derive(others)
                 if isinstance(change.record, KvRecord):
-                    self._on_stored(change.record)
+                    self._on_stored(change.record, is_own=self._replica.is_leader)
                     trims = True
                 else:
                     self._retention.on_key(change.key.removeprefix(_PREFIX), None)
@@ -96,13 +96,13 @@ class HeadHistory:
                 self._record(event, revision)
         changes.clear()
 
-    def _on_stored(self, record: KvRecord) -> None:
+    def _on_stored(self, record: KvRecord, is_own: bool) -> None:
         self._retention.on_key(record.key, len(record.value))
         stream = record.key[:1]
         if stream in self._unstored and (header := storage.decode_header(record.value)).revision:
             left = (each for each in self._unstored[stream] if each[0] > header.revision)
             self._unstored[stream] = deque(left, UNSTORED_MAX)
-            if stream == NODES and not self._replica.is_leader:
+            if stream == NODES and not is_own:  # A leader knows better than its last batch.
                 self._suspects = dict.fromkeys(header.suspects)
 
     # --- the server's events ------------------------------------------------------------------------------------------
@@ -120,7 +120,8 @@ class HeadHistory:
             node, now_s = max(reversed(nodes), key=lambda each: each.state is NodeState.ALIVE), system.wall_time()
             what = f"no longer leads: {endpoint.removeprefix('tcp:')} was elected"
             event = self._tables.node_event(lost_s or now_s, "leader_changed", node, what)
-            self._suspects[node.node_id] = None  # Its next heartbeat, or its death, ends the incident.
+            if node.state is NodeState.ALIVE:
+                self._suspects[node.node_id] = None  # Its next heartbeat, or its death, ends the incident.
             self._record(replace(event, until_s=now_s), OBSERVED)
 
     def on_suspect(self, node_id: bytes) -> None:
@@ -143,9 +144,9 @@ class HeadHistory:
 
     def _record(self, event: Event, revision: float) -> None:
         if event.kind in ENDS_OF_NODES:
-            was_suspect = self._suspects.pop(event.node_id, True) is None
-            if event.kind == "node_left" and not was_suspect:
+            if event.kind == "node_left" and event.node_id not in self._suspects:
                 return  # Each program on a machine without a node would add one.
+            self._suspects.pop(event.node_id, None)
         self._unstored[storage.stream_of(event)].append((revision, event))
         self._schedule()
 

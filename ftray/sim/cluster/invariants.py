@@ -107,6 +107,9 @@ def _held_by(core: Core) -> Iterator[str]:
         yield f"pins ({len(core.objects.pins)})"
     if core.submitter.unfinished:
         yield f"unfinished tasks ({len(core.submitter.unfinished)})"
+    history = core.task_manager.history
+    if losses := [*history.tasks.open.values(), *history.objects.open.values()]:
+        yield f"losses without an outcome ({len(losses)}, among them {losses[0]})"
     if core.recovery.lineage.tasks:
         yield f"lineage ({len(core.recovery.lineage.tasks)} tasks)"
 
