@@ -24,11 +24,22 @@ from ftray.gcs.state.tables import (
     NodeState,
     Table,
 )
-from ftray.history.events import NAME_CHARS_MAX, Event, Example, actor_fault, clip, id_in, node_fault, worker_fault
+from ftray.history.events import (
+    NAME_CHARS_MAX,
+    Error,
+    Event,
+    Example,
+    actor_fault,
+    clip,
+    id_in,
+    node_fault,
+    worker_fault,
+)
 from ftray.history.losses import Losses
 from ftray.ids import short
 from ftray.wire.placement import is_driver_node
 
+REASON_CHARS_MAX = 1_000
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
 
 
@@ -122,7 +133,7 @@ class ClusterEvents:
                 return False
             on_node = cause.what == "node"
             fault = self.fault_of(job.node_id) if on_node else worker_fault(job.driver_worker_id)
-            how = f"died with its node: {cause.reason}" if on_node else f"died: {describe_cause(cause)}"
+            how = f"died with its node: {cause.reason}" if on_node else f"died: {_describe_cause(cause)}"
             add("driver_died", f"the driver of {name}, pid {job.driver_pid}, {how}", fault)
             add("job_failed", f"{name} failed: its driver {how}")
             if not is_counted:
@@ -149,9 +160,10 @@ class ClusterEvents:
         if fault and actor.cause is not None:
             if actor.kind in _OWN_FAULTS:
                 verb = "died" if old.state is ActorState.ALIVE else "could not start"
-                message = clip(f"actor {_name_of(actor)} {verb}: {describe_cause(actor.cause)}")
+                message = clip(f"actor {_name_of(actor)} {verb}: {_describe_cause(actor.cause)}")
                 ids = old.node_id, old.worker_id, actor.job_id, actor_id
-                self._events.append(Event(now_s, "actor_died", message, fault, *ids))
+                error = Error.clipped("ActorDiedError", message, actor.cause.reason, REASON_CHARS_MAX)
+                self._events.append(Event(now_s, "actor_died", message, fault, *ids, error=error))
             losses.lose(actor_id, _name_of(actor), fault, now_s, old.node_id)
         if dead:
             losses.settle(actor_id, f"{subject}_failed" if fault else f"{subject}_released", now_s)
@@ -176,6 +188,7 @@ def _name_of(actor: ActorRecord) -> str:
     return f"{actor.class_name} {actor.name!r}" if actor.name else actor.class_name
 
 
-def describe_cause(cause: DeathCauseRecord) -> str:
-    parts = [f"signal {cause.signal}" if cause.signal else f"exit code {cause.exit_code}" if cause.exit_code else ""]
-    return ", ".join(filter(None, (*parts, cause.reason.strip()))) or "the cause is not known"
+def _describe_cause(cause: DeathCauseRecord) -> str:
+    """One line. The reason may be a traceback."""
+    status = f"signal {cause.signal}" if cause.signal else f"exit code {cause.exit_code}" if cause.exit_code else ""
+    return ", ".join(filter(None, (status, cause.reason.strip().rpartition("\n")[2]))) or "the cause is not known"

@@ -226,6 +226,20 @@ def test_crashes_are_incidents_and_routine_ends_are_not(cluster, tmp_path):
 
 
 @simulated()
+def test_an_actor_that_cannot_start_is_lost(cluster):
+    @ftray.remote
+    class Broken:
+        def __init__(self):
+            raise KeyError("model")
+
+    with pytest.raises(ActorDiedError):
+        ftray.get(Broken.remote().__ray_ready__.remote())
+    (incident,) = settled(cluster)
+    assert (incident["state"], incident["title"]) == ("lost", "actor Broken could not start: KeyError: 'model'")
+    assert "in __init__" in incident["events"][0]["error"]["traceback"]
+
+
+@simulated()
 def test_failing_tasks_cost_few_writes_and_the_oldest_are_dropped(cluster):
     storage.LIMITS[storage.TASKS] = storage.Limits(3, 1 << 20)  # The test has a process of its own.
     cluster.kill_node(cluster.add_node(0))
