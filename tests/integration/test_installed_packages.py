@@ -18,7 +18,9 @@ from integration.harness import Driver, is_running, run_driver, wait_for_none, w
 from package_index import PASSWORD, Index, build_wheel, sha256
 
 import ftray
+from ftray.cluster_utils import Cluster
 from ftray.exceptions import RuntimeEnvSetupError
+from ftray.job_submission import JobSubmissionClient
 
 slow = pytest.mark.slow
 
@@ -336,3 +338,22 @@ def test_local_mode_says_that_it_installs_nothing() -> None:
         assert ftray.get([ftray.remote(lambda: 1).remote() for _ in range(2)]) == [1, 1]
     """) as driver:
         assert driver.finish() == 0 and driver.err.count("local mode does not install") == 1, driver.dump()
+
+
+@slow
+def test_a_submitted_job_and_its_tasks_get_the_packages(index: Index, tmp_path: Path) -> None:
+    (tmp_path / "requirements.txt").write_text(f"-i {index.private_url()}\nalpha==1.0\n", "utf-16")
+    (tmp_path / "job.py").write_text(
+        "import alpha, ftray\nprint('task', ftray.get(ftray.remote(lambda: alpha.VERSION).remote()))\n"
+    )
+    with Cluster(heads=1, head_num_cpus=2, include_dashboard=True, fsync=False) as other:
+        client = JobSubmissionClient(other.dashboard_urls[0], headers={"Authorization": f"Bearer {other.token}"})
+        env = {"working_dir": str(tmp_path), "pip": str(tmp_path / "requirements.txt")}
+        job_id = client.submit_job(entrypoint="alpha && python job.py", runtime_env=env)
+        logs = "".join(client.follow_job_logs(job_id))
+        assert logs.splitlines()[-2:] == ["1.0", "task 1.0"], logs
+        job_id = client.submit_job(entrypoint="true", runtime_env={"uv": [f"-i {index.private_url()}", "absent"]})
+        logs += "".join(client.follow_job_logs(job_id))
+        failed = client.get_job_info(job_id)
+        assert failed.status == "FAILED" and "absent" in (failed.message or "")
+        assert PASSWORD not in logs + repr(client.list_jobs())
