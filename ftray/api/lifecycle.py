@@ -111,6 +111,7 @@ def init(
     runtime_env: Mapping[str, Any] | None = None,
     local_mode: bool = False,
     trace: bool | str = False,
+    progress: bool | None = None,
     include_dashboard: bool | None = None,
     dashboard_host: str | None = None,
     dashboard_port: int | None = None,
@@ -144,6 +145,9 @@ def init(
     `trace=True` records each step of this job on all nodes, as an event log and a Perfetto trace in the session's
     `trace_dir`. Pass a path instead of True to choose the directory.
 
+    `progress=True` shows a progress bar for each `get` and `wait` of this program that takes over a second. The default
+    is FTRAY_PROGRESS.
+
     Returns a `Session`, usable as a context manager. Raises AlreadyInitializedError (unless `ignore_reinit_error`),
     ClusterNotFoundError if there is nothing to join, GcsUnavailableError if too few heads are running,
     AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
@@ -153,10 +157,13 @@ def init(
         "log_to_driver": log_to_driver,
         "ignore_reinit_error": ignore_reinit_error,
         "local_mode": local_mode,
+        "progress": progress,
         "include_dashboard": include_dashboard,
     }
     check_trace(trace, local_mode)
     dashboard = dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
+    if progress is None:
+        progress = os.environ.get("FTRAY_PROGRESS", "").strip().lower() not in ("", "0", "false", "no", "off")
     if others:
         check_names(others, init)
     check_types(address, namespace, logging_level, _system_config, flags)
@@ -183,11 +190,19 @@ def init(
         try:
             if local_mode:
                 return _start_session(address, new_node, namespace or "", runtime_env, _system_config)
-            return _begin(
+            session = _begin(
                 address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard
             )
+            _show_progress(bool(progress))
+            return session
         finally:
             _starting = False
+
+
+def _show_progress(wanted: bool) -> None:
+    from ftray.api.objects import defaults
+
+    defaults.progress = wanted
 
 
 def auto_init() -> Core:
@@ -386,6 +401,7 @@ def shutdown() -> None:
         from ftray.api import job_outcome
         from ftray.api.joining import leave
 
+        _show_progress(False)
         try:
             core, cluster_ends = session._ftray_core, _node is not None and session.address_info["head"]
             failure = job_outcome.uncaught_exception() or job_outcome.exit_with_error()

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from ftray import system
 from ftray.api.actor import ActorHandle
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
@@ -22,6 +23,16 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
+class Defaults:
+    """What `init` has set for this program's calls."""
+
+    def __init__(self) -> None:
+        self.progress = False
+
+
+defaults = system.process_local(Defaults)
+
+
 def put(value: R) -> ObjectRef[R]:
     """Stores a value in the cluster and returns its reference. The stored value is immutable.
 
@@ -34,18 +45,27 @@ def put(value: R) -> ObjectRef[R]:
 
 
 @overload
-def get(refs: Untyped, *, timeout: float | None = None) -> Any: ...
+def get(refs: Untyped, *, timeout: float | None = None, progress: bool | None = None) -> Any: ...
 @overload
-def get(refs: ObjectRef[R], *, timeout: float | None = None) -> R: ...
+def get(refs: ObjectRef[R], *, timeout: float | None = None, progress: bool | None = None) -> R: ...
 @overload
-def get(refs: ObjectRefGenerator[R], *, timeout: float | None = None) -> ObjectRefGenerator[R]: ...
+def get(
+    refs: ObjectRefGenerator[R], *, timeout: float | None = None, progress: bool | None = None
+) -> ObjectRefGenerator[R]: ...
 @overload
-def get(refs: Sequence[Exactly[object]], *, timeout: float | None = None) -> list[Any]: ...
+def get(
+    refs: Sequence[Exactly[object]], *, timeout: float | None = None, progress: bool | None = None
+) -> list[Any]: ...
 @overload
-def get(refs: Sequence[Exactly[R]], *, timeout: float | None = None) -> list[R]: ...
+def get(refs: Sequence[Exactly[R]], *, timeout: float | None = None, progress: bool | None = None) -> list[R]: ...
 @overload
-def get(refs: Sequence[ObjectRef[Any] | ObjectRefGenerator[Any]], *, timeout: float | None = None) -> list[Any]: ...
-def get(refs: Any, *, timeout: float | None = None) -> Any:
+def get(
+    refs: Sequence[ObjectRef[Any] | ObjectRefGenerator[Any]],
+    *,
+    timeout: float | None = None,
+    progress: bool | None = None,
+) -> list[Any]: ...
+def get(refs: Any, *, timeout: float | None = None, progress: bool | None = None) -> Any:
     """Returns the value of a reference, or the values of a list of references. Blocks until they are available.
 
     A generator is returned unchanged, so `for ref in ftray.get(f.remote())` works for any kind of generator task.
@@ -53,8 +73,15 @@ def get(refs: Any, *, timeout: float | None = None) -> Any:
     `timeout` is in seconds; 0 does not block. A task's exception is re-raised as an instance of both its own type and
     TaskError. Raises GetTimeoutError (which describes the pending work), WorkerCrashedError, ActorDiedError,
     ObjectLostError and its subclasses, ForeignRefError, and TypeError for a non-reference.
+
+    `progress=True` shows a progress bar if the call takes over a second; None follows `init(progress=...)`.
     """
     core = get_core(refs)
+    if progress or (defaults.progress and progress is None):
+        from ftray.api.progress import tracking
+
+        with tracking(core, "get", refs, progress):
+            return get(refs, timeout=timeout, progress=False)
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
         if refs._objects is not core.objects:
@@ -75,11 +102,21 @@ def get(refs: Any, *, timeout: float | None = None) -> Any:
 
 @overload
 def wait(
-    refs: Sequence[Exactly[R]], *, num_returns: int = 1, timeout: float | None = None, fetch_local: bool = True
+    refs: Sequence[Exactly[R]],
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+    progress: bool | None = None,
 ) -> tuple[list[ObjectRef[R]], list[ObjectRef[R]]]: ...
 @overload
 def wait(
-    refs: Sequence[ObjectRef[Any]], *, num_returns: int = 1, timeout: float | None = None, fetch_local: bool = True
+    refs: Sequence[ObjectRef[Any]],
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+    progress: bool | None = None,
 ) -> tuple[list[ObjectRef[Any]], list[ObjectRef[Any]]]: ...
 @overload
 def wait(
@@ -88,16 +125,30 @@ def wait(
     num_returns: int = 1,
     timeout: float | None = None,
     fetch_local: bool = True,
+    progress: bool | None = None,
 ) -> tuple[list[Any], list[Any]]: ...
 def wait(
-    refs: Sequence[Any], *, num_returns: int = 1, timeout: float | None = None, fetch_local: bool = True
+    refs: Sequence[Any],
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+    progress: bool | None = None,
 ) -> tuple[list[Any], list[Any]]:
     """Waits until `num_returns` of the references are ready, or `timeout` seconds have passed.
 
     Returns (ready, not ready), both in input order; `ready` has at most `num_returns` items. A failed task counts as
     ready. A generator is ready when its next item is available or it has ended.
     Raises TypeError unless given a list of references, ValueError for duplicates or a `num_returns` out of range.
+
+    `progress` is as in `get`. A loop that passes the not-ready list back in has one bar.
     """
+    if progress or (defaults.progress and progress is None):
+        from ftray.api.progress import tracking
+
+        with tracking(get_core(refs), "wait", refs, progress) as returned:
+            returned += wait(refs, num_returns=num_returns, timeout=timeout, fetch_local=fetch_local, progress=False)
+        return returned[0], returned[1]
     if num_returns == 1 and num_returns is not True and timeout is None and (session := process.core) is not None:
         # Fast path for a loop that waits for one result and passes the rest back in.
         found: tuple[list[Any], list[Any]] | None = session.objects.next_of_remainder(refs)

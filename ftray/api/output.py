@@ -31,6 +31,12 @@ class OutputPrinter:
         self._queue: system.SimpleQueue[LogLines | None] = system.SimpleQueue()
         self._thread: system.Thread | None = None
         self._screen = Screen()
+        self._writing = system.RLock()
+
+    def write(self, lines: Iterable[OutputLine], dropped: int = 0) -> None:
+        """Prints now, from any thread."""
+        with self._writing:
+            write(lines, dropped, self._screen)
 
     def __call__(self, message: Any) -> None:
         self._queue.put(message)
@@ -58,11 +64,11 @@ class OutputPrinter:
             while not self._queue.empty():
                 more = self._queue.get()
                 if more is None:
-                    write(lines, dropped, self._screen)
+                    self.write(lines, dropped)
                     return
                 lines += _lines(more)
                 dropped += more.dropped
-            write(lines, dropped, self._screen)
+            self.write(lines, dropped)
 
 
 def _lines(message: LogLines) -> Iterator[OutputLine]:
@@ -88,7 +94,7 @@ def fold(lines: Iterable[OutputLine]) -> Iterator[OutputLine]:
             yield line._replace(text=f"{line.text} [the same from {count} workers]")
 
 
-def _columns(target: Any) -> int:
+def columns_of(target: Any) -> int:
     """Returns the terminal width; 0 for a file, a pipe or an unknown kind of stream."""
     try:
         return (os.get_terminal_size(target.fileno()).columns or COLUMNS) if target.isatty() else 0
@@ -106,7 +112,7 @@ def write(lines: Iterable[OutputLine], dropped: int, screen: Screen) -> None:
     for number, target in ((1, sys.stdout), (2, sys.stderr)):
         if target is None:
             continue
-        columns = _columns(target)
+        columns = columns_of(target)
         colours = columns > 0 if wanted is None else wanted
         mine = [line for line in folded if abs(line.stream) == number]
         text = screen.text(mine, columns, colours) if mine else ""

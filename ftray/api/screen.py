@@ -35,6 +35,7 @@ class OutputLine(NamedTuple):
     worker: str
     """The process and, if remote, its host: `pid=7, ip=host`. Empty for the runtime's own messages."""
     name: str
+    """Empty for a line without a prefix: the driver's own progress bar, which an empty partial line removes."""
     text: str
 
 
@@ -73,6 +74,8 @@ class Screen:
             if columns:
                 if line.stream < 0:
                     self._open[source] = label
+                    if not label:
+                        del self._open[source]
                     continue
                 self._open.pop(source, None)
             elif line.stream < 0:
@@ -87,6 +90,8 @@ class Screen:
         return before + "".join(out) + self._side_by_side(columns - 1)  # a wrapped line could not be erased
 
     def _prefix(self, line: OutputLine, colours: bool) -> str:
+        if not line.name:
+            return line.text
         label, end = f"({line.name} {line.worker})" if line.worker else f"({line.name})", ""
         if colours:
             colour = self._colours.setdefault(line.worker, PALETTE[len(self._colours) % len(PALETTE)])
