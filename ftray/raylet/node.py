@@ -24,7 +24,7 @@ from ftray.config import Config, config_from
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
-from ftray.gcs.state.tables import Result
+from ftray.gcs.state.tables import Code, Result
 from ftray.ids import NODE_ID_BYTES
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
@@ -255,4 +255,7 @@ class Node:
         return "it is a head that the cluster needs, which would end with it" if needed else ""
 
     def declare_draining(self, reason: str, done: Callable[[Result], None]) -> None:
+        if self.spec.of_driver and not self.raylet.client_server.has_drivers():
+            done(Result(Code.OK, "", 0))  # Its exit is routine, and it gets no work that the GCS would have to stop.
+            return
         self.membership.drain(reason, self.hosting.voting_heads() if self.hosting is not None else (), done)

@@ -12,6 +12,8 @@ from machines import network
 
 import ftray
 from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.history import incidents, read_history
+from ftray.admin.state import ClusterState
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError
 from ftray.gcs.state.tables import JobState, NodeState, Table
@@ -34,8 +36,12 @@ def elsewhere(cluster, monkeypatch):
         yield environ
 
 
+def connect(cluster):
+    return ClusterConnection(ClusterAddress((f"tcp:{cluster.address}",), bytes.fromhex(cluster.token)))
+
+
 def read(cluster, table):
-    with ClusterConnection(ClusterAddress((f"tcp:{cluster.address}",), bytes.fromhex(cluster.token))) as connection:
+    with connect(cluster) as connection:
         return connection.read_all(table)
 
 
@@ -71,6 +77,9 @@ def test_work_runs_on_the_cluster_and_held_objects_outlive_the_program(cluster, 
     with run_driver(code, env=elsewhere) as driver:
         assert "read 500000" in driver.out and driver.err == ""
     assert exits_of_private_nodes(cluster) == {"its program has ended"}
+    with connect(cluster) as connection:
+        assert incidents(read_history(connection)) == []
+        assert len(ClusterState(connection).list("nodes")["rows"]) == 2
     with cluster.connect(namespace="team"):
         assert ftray.get(ftray.get_actor("keeper").size.remote(), timeout=20) == 3_000_000
         assert len(ftray.nodes()) == 2
