@@ -18,6 +18,8 @@ from glob import escape
 from typing import Any, NamedTuple
 
 from ftray.admin.connection import ClusterConnection
+from ftray.admin.nodes import describe_unanswered
+from ftray.admin.state import ClusterState
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 from ftray.session.log_folder import CHUNK_BYTES, check_request, list_files, read_chunk
@@ -136,8 +138,7 @@ class ClusterLogs:
             where = self._worker_of("actor", actor_id) if actor_id is not None else self._worker_of("task", task_id)
             return worker_files(*where, suffix)
         if not found:
-            silent = "".join(f"; node {x['node_id'][:12]} did not answer ({x['error']})" for x in listing.unanswered)
-            raise (FtrayError if silent else LogNotFoundError)(missing + silent)
+            raise _not_found(missing, listing.unanswered)
         return found
 
     def read(
@@ -180,9 +181,16 @@ class ClusterLogs:
                 time.sleep(interval_s)
             chunk = self.read(log, cursor=chunk.cursor)
 
-    def _worker_of(self, kind: str, identifier: str | None) -> tuple[str, int]:
+    def _worker_of(self, kind: str, identifier: Any) -> tuple[str, int]:
         """The node and pid of an actor's or task's latest worker."""
-        raise LogNotFoundError(f"no {kind} {identifier} is known")
+        answer = ClusterState(self._connection, self._timeout_s).get(f"{kind}s", identifier)
+        row = answer["row"]
+        if row is None:
+            raise _not_found(f"no {kind} {identifier!r:.80} is known", answer["unanswered"])
+        node_id, pid = row["node_id"], row["pid" if kind == "actor" else "worker_pid"]
+        if not (node_id and pid):
+            raise LogNotFoundError(f"no worker is known for {kind} {identifier!r:.80}, whose state is {row['state']}")
+        return node_id, pid
 
     def _node(self, node: str) -> NodeRecord:
         first, *others = self._nodes(node)
@@ -208,6 +216,11 @@ class ClusterLogs:
                 f"{matches[-1].hostname}, where `ftray logs --address FOLDER` reads them"
             )
         raise LogNotFoundError(f"the cluster has no node {node!r:.80}: `ftray status` lists its nodes")
+
+
+def _not_found(what: str, unanswered: list[dict[str, str]]) -> FtrayError:
+    """Its absence is certain only if all nodes have answered."""
+    return (FtrayError if unanswered else LogNotFoundError)("; ".join([what, *map(describe_unanswered, unanswered)]))
 
 
 def _names(record: NodeRecord) -> tuple[str, ...]:

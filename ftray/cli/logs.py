@@ -169,13 +169,14 @@ def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) 
     else:
         found = logs.find(actor_id=request.actor, task_id=request.task)
     shown: list[dict[str, Any]] = []
+    hosts = {row["node_id"]: row["hostname"] for row in listing.files} if listing else {}
     for log in found:
         try:
             shown += _tail(request, _Reader(log, logs.read), readers)
         except FtrayError as error:
             if isinstance(error, LogNotFoundError) or len({each.node_id for each in found}) == 1:
                 raise
-            unanswered.append({"node_id": log.node_id, "hostname": "", "error": str(error)})
+            unanswered.append({"node_id": log.node_id, "hostname": hosts[log.node_id], "error": str(error)})
     return {**answer, "logs": shown}
 
 
@@ -200,13 +201,14 @@ def _from_folder(request: _Request, session_dir: str, readers: list[_Reader]) ->
 def _select(request: _Request, files: list[dict[str, Any]], remedy: str, unanswered: list[Any]) -> list[LogFile]:
     """The requested files, on each node that has one of them."""
     from ftray.admin.logs import LogFile
+    from ftray.admin.nodes import describe_unanswered
 
     names = [request.file] if request.file is not None else [f"worker-{request.pid}.{x}" for x in ("err", "out")]
     nodes = dict.fromkeys(row.get("node_id", "") for row in files if row["file"] in names)
     if not nodes:
         what = f"there is no log file {request.file}"
         what = what if request.file is not None else f"no worker with process id {request.pid} has a log file"
-        what += "".join(f"; {_silent(each)}" for each in unanswered)
+        what += "".join(f"; {describe_unanswered(each)}" for each in unanswered)
         raise Failure(what, remedy, available=sorted({row["file"] for row in files}), unanswered=unanswered)
     return [LogFile(node_id, name, optional=request.file is None) for node_id in nodes for name in names]
 
@@ -236,16 +238,13 @@ def _warn(text: str) -> None:
     _echo(f"Warning: {text}", err=True, fg="yellow")
 
 
-def _silent(node: dict[str, str]) -> str:
-    host = f" on {node['hostname']}" if node["hostname"] else ""
-    return f"node {node['node_id'][:12]}{host} did not answer ({node['error']})"
-
-
 def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
+    from ftray.admin.nodes import describe_unanswered
+
     if "note" in answer:
         _warn(answer["note"])
     for node in answer.get("unanswered", ()):
-        _warn(_silent(node))
+        _warn(describe_unanswered(node))
     if "files" in answer:
         _show_list(answer)
         return

@@ -75,6 +75,23 @@ def test_files_of_all_nodes_are_listed_and_read(cluster, logs):
         logs.read(LogFile(there, "link"))
 
 
+def test_logs_are_found_by_actor_and_task(logs):
+    speaker = Speaker.options(name="speaker").remote()
+    ftray.get(speaker.__ray_ready__.remote())
+    assert "has printed nothing" in run("--actor", "speaker").stderr
+    say(speaker, logs, "from the actor")
+    (log,) = logs.find(actor_id="speaker", suffix="out")
+    assert logs.read(log).data == b"from the actor\n"
+    ftray.kill(speaker)
+    wait_until(lambda: not ftray.util.list_named_actors())
+    assert run("--actor", "speaker").stdout == "from the actor\n"
+    printed = ftray.remote(print).options(resources={"there": 1}).remote("from the task")
+    ftray.get(printed)
+    wait_until(lambda: "from the task\n" in run("--task", printed.hex()[:32]).stdout)
+    result = run("--task", "0" * 32)
+    assert result.exit_code == 1 and "no task" in result.stderr
+
+
 def test_a_log_is_followed_across_rotation(cluster, logs):
     speaker = Speaker.remote()
     (log,) = logs.find(pid=say(speaker, logs, "first"), suffix="out")
