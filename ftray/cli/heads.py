@@ -1,4 +1,4 @@
-"""`ftray heads`: shows and changes the heads of a replicated cluster.
+"""`ftray heads`: shows and changes the heads of a replicated cluster, and backs up and restores the GCS.
 
 Role: shell. Queries each head directly, through a given address that reaches it or else its advertised endpoint.
 Changes go to the leader, and are retried if leadership moves. A command returns when its change is complete.
@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import click
 
+from ftray import __version__
+from ftray.admin.backup import back_up, restore
+from ftray.admin.connection import ClusterConnection, locate
 from ftray.cli.find import local_session
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import addresses, json_option, session_root_option
-from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.exceptions import AuthenticationError, FtrayError, ProtocolError
+from ftray.cli.output import NOT_FOUND, USAGE, Failure, finish
+from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, GcsUnavailableError, ProtocolError
 from ftray.gcs.state.tables import Code
 from ftray.wire.messages import NO_CANDIDATE
 from ftray.wire.tool_client import ToolClient, ToolError
@@ -40,7 +44,7 @@ address_option = click.option("--address", metavar="HOST:PORT[,..]", help="Heads
 
 @click.group("heads")
 def command() -> None:
-    """Show, add, remove or replace the heads of a cluster that has several.
+    """Show, add, remove or replace the heads of a cluster, and back up or restore their state.
 
     The cluster works while a majority of its heads runs. A head's identity is on its disk: a head that lost its disk
     must be replaced, and must not rejoin as the same member.
@@ -54,6 +58,8 @@ def command() -> None:
       ftray heads remove c:6380
       ftray heads transfer                # move leadership before maintenance on the leader
       ftray heads transfer b:6380         # make b the leader
+      ftray heads backup cluster.backup   # also for a cluster with one head
+      ftray heads restore cluster.backup
 
     \b
     Exit codes:
@@ -117,6 +123,58 @@ def transfer_command(head: str, address: str | None, session_root: str | None, a
     """
     name = _name(head) if head else ""
     finish(as_json, lambda: _transfer(_Heads(address, session_root), name), _show_transfer)
+
+
+@command.command("backup")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False))
+@_common
+def backup_command(file: str, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Write a consistent snapshot of the cluster's state to FILE, while it runs.
+
+    It has the definitions of actors and placement groups, functions, packages and submitted jobs. It has no objects,
+    and nothing of what actors hold in memory.
+    """
+
+    def body() -> dict[str, Any]:
+        with _connect(address, session_root) as connection:
+            return back_up(connection, file, __version__)
+
+    finish(as_json, body, _show_backup)
+
+
+@command.command("restore")
+@click.argument("file")
+@click.option("--dry-run", is_flag=True, help="Show what would be started and stopped, and change nothing.")
+@_common
+def restore_command(file: str, dry_run: bool, address: str | None, session_root: str | None, as_json: bool) -> None:
+    """Restore the backup in FILE onto this or another running cluster.
+
+    Its detached actors and placement groups start again unless they are running. Actors and placement groups that it
+    does not know are STOPPED. If the command is interrupted, run it again.
+    """
+
+    def body() -> dict[str, Any]:
+        with _connect(address, session_root) as connection:
+            return restore(connection, file, dry_run)
+
+    finish(as_json, body, _show_restore)
+
+
+@contextmanager
+def _connect(address: str | None, root: str | None) -> Iterator[ClusterConnection]:
+    try:
+        found = locate(address, root)
+    except ValueError as error:
+        raise Failure(str(error), exit_code=USAGE) from None
+    except ClusterNotFoundError as error:
+        raise Failure(str(error), exit_code=NOT_FOUND) from None
+    with ClusterConnection(found) as connection:
+        try:
+            yield connection
+        except AuthenticationError:
+            raise Failure("the heads do not accept the token", TOKEN_REMEDY) from None
+        except GcsUnavailableError as error:
+            raise Failure(str(error), "this command needs a majority of the heads", NOT_FOUND) from None
 
 
 def _endpoint(text: str) -> str:
@@ -385,6 +443,28 @@ def _show_transfer(answer: dict[str, Any]) -> None:
     _show(answer)
     leader, former = _short(answer["leader"]), _short(answer["former"])
     click.echo(f"{leader} is now the leader instead of {former}; the transfer took {answer['took_ms']:g} ms")
+
+
+def _show_backup(answer: dict[str, Any]) -> None:
+    click.echo(
+        f"Wrote {click.format_filename(answer['file'])} ({answer['size_bytes']:,} bytes) at revision "
+        f"{answer['revision']}. Actors: {answer['actors']}, placement groups: {answer['placement_groups']}, "
+        f"keys: {answer['keys']}."
+    )
+
+
+def _show_restore(answer: dict[str, Any]) -> None:
+    for change in ("stopped", "started", "skipped"):
+        for row in answer[change]:
+            name = row["name"] or row["class_name"]
+            text = f"{change:<8} {row['kind'].replace('_', ' ')} {row['id'][:12]}" + (f" {name!r}" if name else "")
+            click.echo(text + (f": {row['reason']}" if "reason" in row else ""))
+    for warning in answer["warnings"]:
+        click.secho(f"Warning: {warning}", err=True, fg="yellow")
+    taken = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(answer["taken_s"]))
+    counts = ", ".join(f"{len(answer[change])} {change}" for change in ("started", "stopped", "kept", "skipped"))
+    outcome = "Nothing was changed. This would restore" if answer["dry_run"] else "Restored"
+    click.echo(f"{outcome} the backup of {taken}: {counts}, {answer['keys_added']} keys added.")
 
 
 def _short(endpoint: str) -> str:

@@ -53,8 +53,11 @@ class DeferredRequests(Generic[L, M]):
             taken.append((link, message))
         return taken
 
-    def forget(self, link: L) -> None:
-        """The link has closed."""
-        if self._counts.pop(link, 0):
-            self._heap = [each for each in self._heap if each[2] is not link]
-            heapq.heapify(self._heap)
+    def forget(self, link: L) -> list[M]:
+        """Removes and returns the requests of a link."""
+        if not self._counts.pop(link, 0):
+            return []
+        removed = sorted(each for each in self._heap if each[2] is link)
+        self._heap = [each for each in self._heap if each[2] is not link]
+        heapq.heapify(self._heap)
+        return [each[3] for each in removed]

@@ -94,13 +94,15 @@ class Leader:
             (actor.actor_id, actor.incarnation)
             for actor in state.store.actors_on(node_id)
             if actor.state is ActorState.ALIVE
-        ]  # assumed alive: if one had died, the raylet's report would be in flight
+        ]  # assumed alive until the raylet reports what it hosts
         self.actors.on_node_report(state, node_id, hosted)
         self.groups.on_node_connected(state, node_id)
         self._wake()
 
     def on_bundles_held(self, node_id: bytes, message: gm.BundlesHeld) -> None:
-        """A newly connected raylet reports the placement group bundles it holds."""
+        """A newly connected raylet reports the placement group bundles and the actors that it holds."""
+        if message.actors is not None:
+            self.actors.on_node_report(self._replica.state, node_id, message.actors)
         self.groups.on_node_report(self._replica.state, node_id, message.held)
         self._wake()
 

@@ -110,7 +110,7 @@ class GcsServer:
         self._links: dict[Link, None] = {}
         self._nodes: dict[bytes, Link] = {}
         self._reads: list[tuple[Link, GcsRead | None]] = []
-        """Reads to confirm. None stands for the absent keys of the link's watcher."""
+        """Reads to confirm. None stands for `ReadService.on_confirmed`."""
         self._leader: Leader | None = None
         self._iteration_due = self._iterating = False
         self._tick_timer: Timer | None = None
@@ -365,7 +365,7 @@ class GcsServer:
             if read is not None:
                 self.serving.answer(link, read)
             elif not link.closed:
-                self.watchers.notify_absent(self.replica.state, link.peer.watcher)
+                self.serving.on_confirmed(link)
         if self.heads is not None:
             self._notify_clients()
 

@@ -8,6 +8,8 @@ Rules
   watchers, reach the revision that the client has seen.
 - Only a confirmed leader (`when_confirmed`) reports a key as absent, since a follower may lack an old write. On a
   follower such a read waits until the key appears; so does the first notification for a watched key.
+- A client that is ahead of a confirmed leader has seen writes that are lost: an operator has put back old copies of the
+  heads' directories. It is served the present state, since waiting would not help.
 - A read with `seen` -1 is for an immutable record: any head that has it may reply.
 """
 
@@ -17,6 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftray.exceptions import ProtocolError
+from ftray.gcs import snapshot_reads
 from ftray.gcs.codec import encode_changes
 from ftray.gcs.deferred_requests import DEFERRED_MAX, DeferredRequests
 from ftray.gcs.replica import Replica
@@ -31,13 +34,18 @@ WhenConfirmed = Callable[[Link, "GcsRead | None"], None]
 class Client:
     """The state of one link, kept in `link.peer`."""
 
-    __slots__ = ("client_id", "leaves", "node_id", "waits", "watcher")
+    __slots__ = ("client_id", "leaves", "node_id", "rolled_back", "seen", "snapshot", "waits", "watcher")
 
     def __init__(self, link: Link, client_id: bytes, node_id: bytes) -> None:
         self.client_id = client_id
         self.node_id = node_id
         self.leaves = False
         """The node has declared itself dead. It is stopping and needs no fencing."""
+        self.seen = -1
+        """The newest revision that a held request has waited for."""
+        self.rolled_back = False
+        """The client has seen revisions that the heads have lost."""
+        self.snapshot = snapshot_reads.SnapshotReader()
         self.watcher = Watcher(link)
         self.waits: dict[Item, None] = {}
         """Keys that reads of this link wait for."""
@@ -46,8 +54,7 @@ class Client:
 class ReadService:
     """Answers reads and watches. `bytes_max` limits a reply's size.
 
-    `when_confirmed(link, read)` answers the read once leadership is confirmed; with None, it reports absent keys to the
-    link's watcher.
+    `when_confirmed(link, read)` answers the read once leadership is confirmed; with None, it calls `on_confirmed`.
     """
 
     def __init__(
@@ -93,17 +100,34 @@ class ReadService:
     def _defer(self, link: Link, seen: int, message: GcsRead | GcsWatch | GcsUnwatch) -> None:
         if not self._deferred.add(seen, link, message):
             raise ProtocolError(f"more than {DEFERRED_MAX} requests wait for this head to catch up with their client")
+        if self._replica.is_leader and seen > max(link.peer.seen, self._replica.state.revision):
+            link.peer.seen = seen
+            self._when_confirmed(link, None)
+
+    def on_confirmed(self, link: Link) -> None:
+        """This head has confirmed that it leads, after the link's requests arrived."""
+        client, state = link.peer, self._replica.state
+        if client.seen > state.revision:
+            client.rolled_back = True
+            self._answer_held([(link, message) for message in self._deferred.forget(link)])
+        self.watchers.notify_absent(state, client.watcher)
+
+    def _can_serve(self, client: Client, seen: int) -> bool:
+        return client.rolled_back or self.has_caught_up(seen)
 
     def answer_deferred(self) -> None:
         """Answers the held requests that the state has caught up with."""
         if self._deferred and self.has_caught_up(0):
-            for link, message in self._deferred.take(self._replica.state.revision):
-                if isinstance(message, GcsWatch):
-                    self.watch(link, link.peer, message)
-                elif isinstance(message, GcsUnwatch):
-                    self.unwatch(link, link.peer, message)
-                else:
-                    self.read_cached(link, link.peer, message)
+            self._answer_held(self._deferred.take(self._replica.state.revision))
+
+    def _answer_held(self, requests: Sequence[tuple[Link, GcsRead | GcsWatch | GcsUnwatch]]) -> None:
+        for link, message in requests:
+            if isinstance(message, GcsWatch):
+                self.watch(link, link.peer, message)
+            elif isinstance(message, GcsUnwatch):
+                self.unwatch(link, link.peer, message)
+            else:
+                self.read_cached(link, link.peer, message)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -112,7 +136,7 @@ class ReadService:
         tables = [table_of(name) for name in message.tables]
         keys = [(table_of(name), key) for name, key in message.keys]
         seen = max(message.seen, message.since_revision)
-        if not self.has_caught_up(seen):
+        if not self._can_serve(client, seen):
             self._defer(link, seen, message)
             return
         self.watchers.add(self._replica.state, client.watcher, tables, keys, message.since_revision)
@@ -122,7 +146,7 @@ class ReadService:
     def unwatch(self, link: Link, client: Client, message: GcsUnwatch) -> None:
         """Ends watches of keys; the watch may still be held. Raises ProtocolError."""
         keys = [(table_of(name), key) for name, key in message.keys]
-        if self.has_caught_up(message.seen):
+        if self._can_serve(client, message.seen):
             self.watchers.drop(client.watcher, keys)
         else:
             self._defer(link, message.seen, message)
@@ -130,7 +154,7 @@ class ReadService:
     def read_cached(self, link: Link, client: Client, read: GcsRead) -> None:
         """Answers a read by key, or of a whole table, without asking the other heads. Raises ProtocolError."""
         leads, table = self._replica.is_leader, table_of(read.table)
-        if read.seen >= 0 and not self.has_caught_up(read.seen):
+        if read.seen >= 0 and not self._can_serve(client, read.seen):
             self._defer(link, read.seen, read)
         elif read.all or read.key in self._replica.state.store.rows(table):
             self.reads_following += not leads
@@ -164,6 +188,8 @@ class ReadService:
             self._send_rows(link, read.request, found)
             return
         record = state.store.rows(table).get(read.key)
+        if table is Table.KV and read.key.startswith(snapshot_reads.PREFIX):
+            record = link.peer.snapshot.read(state, read.key.removeprefix(snapshot_reads.PREFIX))
         if record is None and read.wait:
             self._wait_for(link, link.peer, (table, read.key), read.request)
             return

@@ -262,8 +262,8 @@ class ActorCalls:
         if state != ALIVE:
             self.live = False
             return False
+        newer = incarnation != self.linked or worker_id != self.worker_id  # Heads that lost writes reuse incarnations.
         self.worker_id, self.node_id, self.endpoint = worker_id, node_id, endpoint
-        newer = incarnation != self.linked
         self.linked = incarnation
         return newer or (self.link is None and not self.connecting)
 

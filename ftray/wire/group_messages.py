@@ -35,6 +35,8 @@ class BundlesHeld(Message, tag=77):
     """From a raylet that has connected or reconnected: the groups and attempts for which it holds bundles."""
 
     held: tuple[tuple[bytes, int], ...]
+    actors: tuple[tuple[bytes, int], ...] | None = None
+    """The actor incarnations that it hosts, or whose end it is still reporting. None from earlier releases."""
 
 
 GroupMessage = PrepareBundles | CommitBundles | ReturnBundles | BundlesHeld

@@ -162,8 +162,8 @@ def encode_snapshot(cluster_id: bytes, revision: int, store: Store, sessions: Se
     return capture.head(len(body), zlib.crc32(body)) + body
 
 
-def decode_snapshot(data: bytes | memoryview, cluster_id: bytes) -> tuple[int, Store, Sessions]:
-    """The revision, tables and sessions in a snapshot of cluster `cluster_id`.
+def decode_snapshot(data: bytes | memoryview, cluster_id: bytes | None) -> tuple[bytes, int, Store, Sessions]:
+    """The cluster id, revision, tables and sessions in a snapshot of cluster `cluster_id` (None: of any).
 
     Raises SnapshotCorruptError, SnapshotVersionError for one of a newer version, ClusterMismatchError.
     """
@@ -187,7 +187,7 @@ def decode_snapshot(data: bytes | memoryview, cluster_id: bytes) -> tuple[int, S
         content = _decode(body)
     except msgspec.DecodeError as error:
         raise SnapshotCorruptError(f"the snapshot's checksum is right, but its content is not ({error})") from None
-    if content.cluster_id != cluster_id:
+    if cluster_id is not None and content.cluster_id != cluster_id:
         raise ClusterMismatchError(
             f"the snapshot is of cluster {content.cluster_id.hex()}, this replica belongs to {cluster_id.hex()}: "
             "check the directory that it was started with"
@@ -218,4 +218,4 @@ def decode_snapshot(data: bytes | memoryview, cluster_id: bytes) -> tuple[int, S
     for (client_id, sequence, result), checksum in zip(content.sessions, checksums):
         sessions.last[client_id] = (sequence, result, checksum)
     sessions.forgotten = dict.fromkeys(content.forgotten)
-    return content.revision, store, sessions
+    return content.cluster_id, content.revision, store, sessions

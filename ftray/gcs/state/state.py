@@ -245,13 +245,13 @@ class GcsState:
         return StateSnapshot(self.cluster_id, self.revision, self.store, self.sessions)
 
     @classmethod
-    def restore(cls, data: bytes | memoryview, cluster_id: bytes) -> GcsState:
-        """The state in a snapshot of this cluster.
+    def restore(cls, data: bytes | memoryview, cluster_id: bytes | None) -> GcsState:
+        """The state in a snapshot of this cluster, or with None of any.
 
         Raises SnapshotCorruptError, SnapshotVersionError, ClusterMismatchError.
         """
-        state = cls(cluster_id)
-        state.revision, state.store, state.sessions = decode_snapshot(data, cluster_id)
+        state = cls(b"")
+        state.cluster_id, state.revision, state.store, state.sessions = decode_snapshot(data, cluster_id)
         state._ring_floor = state.revision
         return state
 

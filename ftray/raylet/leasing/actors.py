@@ -99,6 +99,8 @@ class Actors:
         self._in_worker: dict[bytes, HostedActor] = {}
         self._awaiting_arguments: dict[bytes, HostedActor] = {}
         """By the id of the waiting worker."""
+        self._ending: dict[tuple[bytes, int], None] = {}
+        """Incarnations whose worker is gone, until the GCS has acknowledged the report."""
 
     def in_worker(self, worker_id: bytes) -> HostedActor | None:
         """The actor that this worker is or is becoming."""
@@ -106,6 +108,10 @@ class Actors:
 
     def owner_of(self, worker_id: bytes) -> bytes | None:
         return actor.owner if (actor := self._in_worker.get(worker_id)) is not None else None
+
+    def held(self) -> tuple[tuple[bytes, int], ...]:
+        """The incarnations that the GCS must not take for lost. It would otherwise record the wrong cause of death."""
+        return (*self.hosted, *self._ending)
 
     # --- from the GCS ------------------------------------------------------------------------------------------------
 
@@ -117,11 +123,12 @@ class Actors:
             if known.stage is Stage.ALIVE:
                 self._report_alive(known)  # the GCS retries because it missed the report
             return
-        for other in list(self._incarnations.get(message.actor_id, {}).values()):
-            if other.incarnation > message.incarnation:
-                return  # a delayed, stale request
-            self._kill(other, "a later life of the actor begins")
         actor = HostedActor(message, creation)
+        for other in list(self._incarnations.get(message.actor_id, {}).values()):
+            if other.incarnation > message.incarnation:  # The request is stale, or the heads' state is an old copy.
+                self._report_unplaced(actor, "a later incarnation of the actor still runs on the node")
+                return
+            self._kill(other, "a later life of the actor begins")
         environment = environment_in(creation)
         if not environment:
             self._allocate(actor)
@@ -298,6 +305,7 @@ class Actors:
         if actor is None:
             return CAUSE_WAIT_MS
         self._forget(actor)
+        self._ending[actor.token] = None
         if actor.moving and (client.exit_reason in (None, actor.moving) or client.exit_code):  # else it exited itself
             self._report_moved(actor, client)
             return CAUSE_WAIT_MS
@@ -364,7 +372,10 @@ class Actors:
     def _report_died(
         self, actor_id: bytes, incarnation: int, cause: DeathCauseRecord, may_restart: bool = True
     ) -> None:
-        self._gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), _ignored)
+        def on_result(result: Result) -> None:  # A refusal means that the GCS has newer information.
+            self._ending.pop((actor_id, incarnation), None)
+
+        self._gcs.command(ActorDied(actor_id, incarnation, cause, may_restart), on_result)
 
     def _report_moved(self, actor: HostedActor, client: Client) -> None:
         cause = self._cause(actor.class_name, actor.moving, client)
@@ -372,6 +383,8 @@ class Actors:
         def on_result(result: Result) -> None:
             if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
                 self._report_died(*actor.token, cause)
+            else:
+                self._ending.pop(actor.token, None)
 
         self._gcs.command(ActorMoved(*actor.token, cause), on_result)
 

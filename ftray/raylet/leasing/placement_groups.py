@@ -59,8 +59,9 @@ class PlacementGroups:
         self._leases.dispatch_soon()
 
     def on_gcs_connected(self) -> None:
-        """Reports the held bundles on each GCS connection."""
-        self._gcs.send(BundlesHeld(tuple((each.group_id, each.attempt) for each in self.bundles.held())))
+        """Reports the held bundles and actors on each GCS connection, so that the leader stops unknown ones."""
+        bundles = tuple((each.group_id, each.attempt) for each in self.bundles.held())
+        self._gcs.send(BundlesHeld(bundles, self._actors.held()))
 
     def on_granted(self, token: BundleToken, lease_id: int) -> None:
         """The scheduler has allocated a reservation's resources."""

@@ -66,6 +66,8 @@ INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
+RECHECK_MS = 2_000.0
+"""How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
 
 
 class ActorSubmitter:
@@ -356,6 +358,9 @@ class ActorSubmitter:
             self._on_unknown(calls)
             return
         self._placement_waits.on_actor(actor_id, record)
+        ended = calls.cause if calls.state == DEAD else None
+        if isinstance(ended, ActorRecord) and record.detached and record.incarnation > ended.incarnation:
+            calls.state, calls.cause = RESTARTING, None  # It has been restored from a backup.
         state = _STATES.get(record.state, calls.state if calls.state != ALIVE else RESTARTING)
         link = calls.link
         if link is not None and (state == DEAD or (state == ALIVE and record.incarnation > calls.linked)):
@@ -444,7 +449,34 @@ class ActorSubmitter:
                 self._liveness.lost(
                     calls.worker_id, calls.endpoint, reason, calls.node_id, again=partial(self._reconnect, calls, link)
                 )
+                self._runtime.reactor.call_later(RECHECK_MS, partial(self._recheck, calls))
         self._runtime.flush()
+
+    def _recheck(self, calls: ActorCalls) -> None:
+        """Reads the record of an unreachable actor. Heads whose directories were replaced by old copies have lost the
+        actor or its latest incarnations, and its watch does not show that."""
+        incarnation = calls.incarnation
+
+        def unexplained() -> bool:
+            same = self.calls.get(calls.actor_id) is calls and calls.incarnation == incarnation
+            return same and calls.state == ALIVE and not self._runtime.closed
+
+        def on_read(record: ActorRecord | None) -> None:
+            if not unexplained():
+                return
+            if record is None:
+                why = "the GCS no longer knows it: the heads were started from an older state"
+                self.mark_dead(
+                    calls.actor_id, ActorDiedError(why, actor_id=calls.actor_id.hex(), class_name=calls.name)
+                )
+            elif (record.incarnation, record.worker_id) != (incarnation, calls.worker_id):
+                calls.state, calls.incarnation, calls.linked = RESTARTING, -1, -1
+                self._on_record(record, calls.actor_id)
+            self._runtime.flush()
+
+        if unexplained():
+            self._gcs.actor(calls.actor_id, on_read)
+            self._runtime.flush()
 
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         """Closes the channels to the actors of a dead node, and returns their number. The GCS decides their fate."""

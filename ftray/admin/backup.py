@@ -1,0 +1,147 @@
+"""Takes a backup of a live cluster's GCS, and restores one.
+
+Role: shell. `restore_plan.py` decides what a restore does, and `backup_file.py` has the file format. Everything goes
+through the leader, so all heads agree.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from ftray.admin.backup_file import Backup, BackupError, read_backup, write_backup
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.restore_plan import RestorePlan, plan_restore
+from ftray.exceptions import GcsUnavailableError
+from ftray.gcs import snapshot_reads
+from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.errors import SnapshotCorruptError, SnapshotVersionError
+from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.store import Store
+from ftray.gcs.state.tables import ActorRecord, ActorState, Code, GroupRecord, GroupState, Table
+from ftray.ids import group_among
+from ftray.wire.placement import labels_of
+
+ATTEMPTS = 5
+"""How often a snapshot is started again when the leader changes, and a restore when the cluster does."""
+STOP_TIMEOUT_S = 10.0
+POLL_S = 0.02
+RUN_AGAIN = "The restore is incomplete: run it again to finish it"
+
+
+def read_state(connection: ClusterConnection) -> tuple[bytes, GcsState]:
+    """A consistent snapshot that includes every acknowledged write, and the state in it. Raises FtrayError."""
+    for _ in range(ATTEMPTS):
+        if (snapshot := _read_snapshot(connection)) is not None:
+            try:
+                return snapshot, GcsState.restore(snapshot, None)
+            except SnapshotCorruptError:
+                continue  # A resent read has captured the state again.
+            except SnapshotVersionError:
+                raise BackupError("the heads run a newer ftray: use their release for this command") from None
+    raise BackupError("the leader kept changing while its state was read: try again when the heads are stable")
+
+
+def _read_snapshot(connection: ClusterConnection) -> bytes | None:
+    """None if the leader or the link has changed."""
+    chunks: list[bytes] = []
+    offset = 0
+    while (value := connection.kv_get(snapshot_reads.NAMESPACE, snapshot_reads.key_at(offset))) is not None:
+        if value.startswith(snapshot_reads.HEADER):
+            return b"".join((value[1:], *chunks))
+        chunks.append(value[1:])
+        offset += len(chunks[-1])
+    if not chunks:
+        raise BackupError("the leader runs an older ftray, which has no backups: upgrade the heads first")
+    return None
+
+
+def back_up(connection: ClusterConnection, path: str, release: str) -> dict[str, Any]:
+    """Writes a backup, and describes it. Raises FtrayError."""
+    snapshot, state = read_state(connection)
+    backup, store = Backup(time.time(), release, snapshot), state.store
+    return {
+        "file": path,
+        "size_bytes": write_backup(path, backup),
+        "taken_s": backup.taken_s,
+        "revision": state.revision,
+        "actors": sum(each.state is not ActorState.DEAD for each in store.actors.values()),
+        "placement_groups": sum(each.state is not GroupState.REMOVED for each in store.placement_groups.values()),
+        "keys": len(store.kv),
+    }
+
+
+def restore(connection: ClusterConnection, path: str, dry_run: bool = False) -> dict[str, Any]:
+    """Restores a backup, and describes the changes. Restored actors may still be starting. Raises FtrayError."""
+    backup, wanted = read_backup(path)
+    plans: list[RestorePlan] = []
+    while True:
+        _, state = read_state(connection)
+        plans.append(plan_restore(wanted, state))
+        refusal = "" if dry_run else _execute(connection, plans[-1])
+        if not refusal:
+            break
+        if len(plans) == ATTEMPTS:
+            raise BackupError(f"the GCS refused a change: {refusal}. {RUN_AGAIN}")
+    started = {_id(each): each for plan in plans for each in plan.started}
+    stopped = {_id(each): each for plan in plans for each in plan.stopped}
+    warnings = [
+        f"no live node can run actor {each.name or each.class_name!r}: add one that fits, then restore again"
+        for each in started.values()
+        if isinstance(each, ActorRecord) and not _fits(each, state.store)
+    ]
+    if not dry_run and (running := _wait_until_stopped(connection, set(stopped))):
+        warnings.append(f"{running} stopped actors are on nodes that do not answer, and end when those reconnect")
+    return {
+        "file": path,
+        "taken_s": backup.taken_s,
+        "revision": wanted.revision,
+        "dry_run": dry_run,
+        "started": list(map(_row, started.values())),
+        "stopped": list(map(_row, stopped.values())),
+        "kept": [_row(each) for each in plans[-1].kept if _id(each) not in started],
+        "skipped": [{**_row(each), "reason": reason} for each, reason in plans[-1].skipped],
+        "keys_added": plans[0].keys_added,
+        "warnings": warnings,
+    }
+
+
+def _execute(connection: ClusterConnection, plan: RestorePlan) -> str:
+    """Returns the first refusal, which means that the cluster has changed since it was planned."""
+    for command in plan.commands:
+        try:
+            result = connection.command(command)
+        except GcsUnavailableError as error:
+            raise BackupError(f"{error}. {RUN_AGAIN}") from None
+        if not result.ok and not (isinstance(command, KvPut) and result.code is Code.EXISTS):
+            return result.message or result.code.value
+    return ""
+
+
+def _wait_until_stopped(connection: ClusterConnection, actor_ids: set[bytes]) -> int:
+    """Returns how many of these actors may still have a process."""
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    while actor_ids and time.monotonic() < deadline:
+        actors = connection.read_all(Table.ACTORS)
+        if actor_ids := {each for each in actor_ids if each in actors and actors[each].leftover is not None}:
+            time.sleep(POLL_S)
+    return len(actor_ids)
+
+
+def _fits(actor: ActorRecord, store: Store) -> bool:
+    return group_among(actor.resources) is not None or any(
+        all(node.resources.get(name, 0.0) >= amount for name, amount in actor.resources.items())
+        and (actor.where is None or actor.where.allows(node.node_id, labels_of(node.node_id, node.labels)))
+        for node in store.nodes.values()
+        if store.node_alive(node.node_id)
+    )
+
+
+def _id(record: ActorRecord | GroupRecord) -> bytes:
+    return record.actor_id if isinstance(record, ActorRecord) else record.group_id
+
+
+def _row(record: ActorRecord | GroupRecord) -> dict[str, Any]:
+    kind, class_name = ("actor", record.class_name) if isinstance(record, ActorRecord) else ("placement_group", "")
+    names = {"name": record.name, "namespace": record.namespace, "class_name": class_name}
+    return {"kind": kind, "id": _id(record).hex(), **names}
