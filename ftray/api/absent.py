@@ -18,7 +18,6 @@ _LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray
 
 ABSENT = {
     "ftray.util.state": _STATE,
-    "ftray.util.metrics": "use a library for metrics in your tasks, such as prometheus_client",
     "ftray.util.collective": "use torch.distributed or MPI between your actors",
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
     "ftray.util.rpdb": "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it",

@@ -17,12 +17,12 @@ import click
 
 from ftray import __version__
 from ftray.admin.backup import back_up, restore
-from ftray.admin.connection import ClusterConnection, locate
-from ftray.cli.find import local_session
+from ftray.admin.connection import ClusterConnection
+from ftray.cli.find import connect, local_session
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import addresses, json_option, session_root_option
-from ftray.cli.output import NOT_FOUND, USAGE, Failure, finish
-from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, GcsUnavailableError, ProtocolError
+from ftray.cli.output import NOT_FOUND, Failure, finish
+from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError
 from ftray.gcs.state.tables import Code
 from ftray.wire.messages import NO_CANDIDATE
 from ftray.wire.tool_client import ToolClient, ToolError
@@ -162,13 +162,7 @@ def restore_command(file: str, dry_run: bool, address: str | None, session_root:
 
 @contextmanager
 def _connect(address: str | None, root: str | None) -> Iterator[ClusterConnection]:
-    try:
-        found = locate(address, root)
-    except ValueError as error:
-        raise Failure(str(error), exit_code=USAGE) from None
-    except ClusterNotFoundError as error:
-        raise Failure(str(error), exit_code=NOT_FOUND) from None
-    with ClusterConnection(found) as connection:
+    with connect(root, address) as connection:
         try:
             yield connection
         except AuthenticationError:

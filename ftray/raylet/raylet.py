@@ -17,6 +17,7 @@ from ftray.ids import lease_base
 from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
+from ftray.raylet.admin.metrics import NodeMetrics
 from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.query_relay import on_relay
@@ -135,6 +136,7 @@ class Raylet:
         self.task_store = TaskStore(config.task_events_max, clients.by_id)
         self.worker_queries = WorkerQueries(reactor, self.task_store)
         self.task_queries = TaskQueries(clients, actors, self.worker_queries, self.task_store)
+        self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, self.worker_queries)
         self.query_server = self._query_server(control)
 
         self._route_clients()
@@ -204,7 +206,7 @@ class Raylet:
         local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))
         local.register(m.SuccessorReady, self.successors.on_inherited)
         local.register(m.TraceEvents, self.traces.on_worker_events)
-        local.register_with_payload(m.ClientReply, self.worker_queries.on_reply)
+        local.register_with_payload(m.ClientReply, self.metrics.on_client_reply)
         remote.register(m.LeaseDemand, leases.demand)
         remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
         remote.register(PrefetchObjects, pulls.prefetch)
@@ -261,6 +263,8 @@ class Raylet:
                 "record_history": self.history.on_query,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
+                "metrics": self.metrics.on_query,
+                "utilization": self.metrics.utilization.on_query,
                 "memory": processes.on_memory,
                 "pending": processes.on_pending,
                 "tasks": self.task_queries.on_tasks,
@@ -304,7 +308,7 @@ class Raylet:
             lambda client: leases.dispatch_soon(),
             successors.on_worker_registered,
         )
-        self.client_server.on_client_gone.subscribe(self._on_client_died)
+        self.client_server.on_client_gone.subscribe(self._on_client_died, self.metrics.on_client_gone)
         self.processes.on_exit.subscribe(self.supervisor.on_process_exit)
         self.processes.on_fork_failed.subscribe(self.supervisor.on_fork_failed)
         self.processes.on_restarted.subscribe(leases.dispatch_soon)
@@ -411,6 +415,7 @@ class Raylet:
         """Expires idle workers and unconfirmed reservations. Call it about once a second."""
         self.leases.tidy(self.reactor.now_ms())
         self.groups.tidy(self.reactor.now_ms())
+        self.metrics.utilization.tick()
 
     def close(self) -> None:
         """Ends all workers. Call it without the lock, when the reactor no longer runs."""

@@ -25,8 +25,8 @@ _WHERE = {
     "deregister_serializer": "ftray.util.serialization",
 }
 _MODULES = (
-    "accelerators", "actor_pool", "completion", "dask", "executor", "joblib", "multiprocessing", "prefetching",
-    "queue", "scheduling_strategies", "serialization", "state",
+    "accelerators", "actor_pool", "completion", "dask", "executor", "joblib", "metrics", "multiprocessing",
+    "prefetching", "queue", "scheduling_strategies", "serialization", "state",
 )  # fmt: skip
 
 __all__ = [*_WHERE]

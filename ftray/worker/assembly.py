@@ -10,11 +10,13 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
+from ftray.wire import metrics
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core
 from ftray.worker.rpc import recent_exports
 from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.runtime.metrics import Reporter, send_report
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.assembly import Submission
 
@@ -31,6 +33,7 @@ def assemble(runtime: Runtime, session_dir: str) -> Core:
     add_submission(core)
     for router in (core.raylet.router, core.peers.router):
         router.register_raw(ClientQuery, partial(_on_query, core))
+    Reporter(runtime, lambda: core.raylet.link if core.raylet.registered.message is not None else None)
     set_default_ref_loader(core.objects.ref_loader(None))
     return core
 
@@ -38,6 +41,10 @@ def assemble(runtime: Runtime, session_dir: str) -> Core:
 def _on_query(core: Core, link: Link, message: ClientQuery, payload: bytes | bytearray) -> None:
     if message.what == recent_exports.QUESTION:
         core.functions.on_query(link, message)
+        return
+    if message.what == metrics.QUERY:
+        send_report(core.raylet.link)
+        link.send(ClientReply(message.request), b"{}")
         return
     try:
         payload = msgspec.json.encode(introspector(core).answer(message.what, message.arguments))

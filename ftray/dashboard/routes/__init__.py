@@ -6,4 +6,5 @@ ROUTE_MODULES = (
     "health",
     "jobs",
     "login",
+    "metrics",
 )

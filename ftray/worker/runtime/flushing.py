@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING
 
+from ftray.worker.runtime.metrics import send_report
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
@@ -44,7 +45,7 @@ def flush_links(
 
 
 def flush_before_exit(runtime: Runtime, raylet: Link | None) -> None:
-    """Writes what is queued for the raylet, other processes and the GCS. Not under the lock."""
+    """Writes the last metrics, and what is queued for the raylet, other processes and the GCS. Not under the lock."""
     reactor = runtime.reactor
 
     def poll() -> None:
@@ -53,5 +54,7 @@ def flush_before_exit(runtime: Runtime, raylet: Link | None) -> None:
     def raylet_link() -> list[Link]:
         return [] if raylet is None or raylet.closed else [raylet]
 
+    with runtime.lock:
+        send_report(raylet)
     flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if runtime.is_driver else inf)
     flush_links(reactor, reactor.links.values, poll, PEER_STALL_MS)

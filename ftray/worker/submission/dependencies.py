@@ -16,8 +16,10 @@ from ftray.serialization.errors import error_payload
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, PushTask, Value, decode, encode
+from ftray.wire.metrics import RETRIES
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
+from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
@@ -97,6 +99,8 @@ class DependencyResolver:
         if task.frame and task.attempt == 0:
             return task.frame
         task.pushed = True
+        if task.attempt and not task.rerun:
+            recorder.count(RETRIES)
         if task.frame:
             header_len, _ = PREFIX.unpack_from(task.frame)
             message: Any = decode(task.frame[8 : 8 + header_len])

@@ -6,6 +6,8 @@ Role: shell, under the core's lock. `Resubmitter` implements `ownership.recovery
 from __future__ import annotations
 
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire.metrics import RECONSTRUCTIONS
+from ftray.worker.runtime.metrics import recorder
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.streams import StreamManager
@@ -37,6 +39,7 @@ class Resubmitter:
         return self._tasks.will_yield(task, object_id)
 
     def resubmit(self, task: TaskRecord) -> None:
+        recorder.count(RECONSTRUCTIONS)
         submitter = self._submitter
         if task.actor is not None:
             self._actors.resubmit(task)

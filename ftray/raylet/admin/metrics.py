@@ -1,0 +1,78 @@
+"""Receives the metrics of this node's processes, and answers the query for all of the node's metrics.
+
+Role: shell, under the reactor's lock. The node's own figures are read from its components when asked. The processes
+that have reported before are asked for their latest changes first.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import msgspec
+
+from ftray.exceptions import ProtocolError
+from ftray.raylet.admin.local_status import node_resources
+from ftray.raylet.admin.metric_store import MetricStore
+from ftray.raylet.admin.utilization import Utilization
+from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.raylet.objects.pull_manager import PullManager
+from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.workers.pool import State
+from ftray.wire.messages import ClientReply
+from ftray.wire.metrics import QUERY, REPORT, decode_report
+from ftray.wire.reactor import Reactor
+
+REPLY_MS = 300.0
+
+
+class NodeMetrics:
+    def __init__(
+        self, reactor: Reactor, clients: Clients, store: StoreService, pulls: PullManager, leases: Leases,
+        memory: MemoryMonitor, queries: WorkerQueries,
+    ) -> None:  # fmt: skip
+        self._reactor, self._clients, self._store, self._pulls = reactor, clients, store, pulls
+        self._leases, self._memory, self._queries = leases, memory, queries
+        self._reported = MetricStore()
+        self.utilization = Utilization(leases.scheduler, store, memory)
+
+    def on_client_reply(self, client: Client, message: ClientReply, payload: bytes) -> None:
+        """Takes a report, and passes any other reply on."""
+        if message.request != REPORT:
+            self._queries.on_reply(client, message, payload)
+            return
+        try:
+            report = decode_report(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise ProtocolError(f"a malformed report of metrics: {error}") from None
+        self._reported.add(client.worker_id, report, self._reactor.now_ms())
+
+    def on_client_gone(self, client: Client, reason: str) -> None:
+        self._reported.on_process_gone(client.worker_id, self._reactor.now_ms())
+
+    def on_query(self, query: Query) -> None:
+        sample = self.utilization.current()
+
+        def reply(replies: list[Reply]) -> None:
+            query.reply({**self._describe(), "utilization": sample._asdict()})
+
+        clients = [client for client in self._clients.by_id.values() if client.worker_id in self._reported.reporters]
+        self._queries.ask(clients, QUERY, {}, REPLY_MS, reply)
+
+    def _describe(self) -> dict[str, Any]:
+        scheduler = self._leases.scheduler
+        workers = Counter(worker.state for worker in self._leases.pool.workers.values())
+        return {
+            "resources_total": node_resources(scheduler.total),
+            "resources_available": node_resources(scheduler.available),
+            "store": self._store.usage(),
+            "transfers": self._pulls.usage(),
+            "workers": {state.name: workers[state] for state in State},
+            "drivers": sum(client.driver for client in self._clients.by_id.values()),
+            "oom_kills": self._memory.kills,
+            **self._reported.describe(self._reactor.now_ms()),
+        }

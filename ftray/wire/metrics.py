@@ -1,0 +1,83 @@
+"""Metric series, as processes report them to their raylet and raylets to admin clients.
+
+Role: pure data. A report is a `ClientReply` with the request number `REPORT`, whose payload is a list of `Series`.
+Raylets of earlier releases ignore it as a late reply.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+REPORT = -2
+QUERY = "metrics"
+"""The name of the query that a raylet answers with its metrics, and a driver or worker with a report."""
+SAMPLE_INTERVAL_S = 5.0
+"""How often a raylet samples its utilization."""
+
+SAMPLES_MAX = 50_000
+"""The samples that a process, and a node, keeps. A series has one, or for a histogram one per bucket and its sum."""
+METRIC_SAMPLES_MAX = 10_000
+"""The same for one metric, so that one with too many tag values leaves room for the others."""
+
+Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
+Labels: TypeAlias = tuple[tuple[str, str], ...]
+
+
+class Descriptor(NamedTuple):
+    """A metric. `boundaries` are the finite upper bounds of a histogram's buckets, ascending."""
+
+    name: str
+    kind: Kind
+    description: str = ""
+    boundaries: tuple[float, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The number of values in a series."""
+        return len(self.boundaries) + 2 if self.kind == "histogram" else 1
+
+
+class Series(msgspec.Struct, array_like=True):
+    """A histogram's `values` are the count of each bucket, that of larger values, and the sum. In a process's report,
+    counters and histograms are increments since its previous report."""
+
+    metric: Descriptor
+    labels: Labels
+    values: list[float]
+
+
+class SampleBudget:
+    """Enforces `SAMPLES_MAX` and `METRIC_SAMPLES_MAX`."""
+
+    def __init__(self) -> None:
+        self._total = 0
+        self._by_name: dict[str, int] = {}
+
+    def take(self, metric: Descriptor) -> bool:
+        """Accounts for a new series. False if it does not fit."""
+        used = self._by_name.get(metric.name, 0) + metric.size
+        if used > METRIC_SAMPLES_MAX or self._total + metric.size > SAMPLES_MAX:
+            return False
+        self._by_name[metric.name] = used
+        self._total += metric.size
+        return True
+
+    def release(self, metric: Descriptor) -> None:
+        self._total -= metric.size
+        self._by_name[metric.name] -= metric.size
+        if not self._by_name[metric.name]:
+            del self._by_name[metric.name]
+
+
+RETRIES = Descriptor("node_task_retries", "counter", "Tasks and actor calls sent again by the node's processes.")
+RECONSTRUCTIONS = Descriptor(
+    "node_task_reconstructions", "counter", "Finished tasks that the node's processes ran again for lost results."
+)
+DROPPED = Descriptor("node_dropped_metric_updates", "counter", "Updates of application metrics over the series limit.")
+RUNTIME_COUNTERS = (RETRIES, RECONSTRUCTIONS, DROPPED)
+"""The runtime's own counters. They have no labels, and are exempt from the limits."""
+
+encode_report = msgspec.msgpack.Encoder().encode
+decode_report = msgspec.msgpack.Decoder(list[Series]).decode
