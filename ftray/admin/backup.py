@@ -9,13 +9,13 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from ftray.admin.backup_file import Backup, BackupError, read_backup, write_backup
+from ftray.admin.backup_file import Backup, read_backup, write_backup
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.restore_plan import RestorePlan, plan_restore
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs import snapshot_reads
 from ftray.gcs.state.commands import KvPut
-from ftray.gcs.state.errors import SnapshotCorruptError, SnapshotVersionError
+from ftray.gcs.state.errors import BackupError, SnapshotCorruptError, SnapshotVersionError
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, GroupRecord, GroupState, Table

@@ -17,18 +17,13 @@ from struct import Struct
 
 import msgspec
 
-from ftray.exceptions import FtrayError
-from ftray.gcs.state.errors import GcsError, SnapshotVersionError
+from ftray.gcs.state.errors import BackupError, GcsError, SnapshotVersionError
 from ftray.gcs.state.state import GcsState
 
 MAGIC = b"FTRYBKUP"
 VERSION = 1
 _HEADER = Struct("<8sIQ32s")
 _SUMMED = Struct("<IQ")
-
-
-class BackupError(FtrayError):
-    """A backup could not be taken, read or restored."""
 
 
 class Backup(msgspec.Struct, array_like=True):

@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ftray.admin.backup_file import BackupError
 from ftray.gcs.state import commands as c
+from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.gcs.state.state import GcsState

@@ -10,10 +10,11 @@ import pytest
 
 from ftray.admin import backup_file
 from ftray.admin.backup import read_state
-from ftray.admin.backup_file import Backup, BackupError, read_backup, write_backup
+from ftray.admin.backup_file import Backup, read_backup, write_backup
 from ftray.admin.restore_plan import plan_restore
 from ftray.gcs import snapshot_reads
 from ftray.gcs.state import commands as c
+from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.gcs.state.state import GcsState

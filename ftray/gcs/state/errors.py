@@ -88,3 +88,7 @@ class JournalFailedError(JournalError):
 
 class JournalClosedError(JournalError):
     """The journal is closed, or has not been replayed yet."""
+
+
+class BackupError(FtrayError):
+    """A backup could not be taken, read or restored."""
