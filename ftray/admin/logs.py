@@ -89,7 +89,7 @@ class ClusterLogs:
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
         self._connection, self._timeout_s = connection, timeout_s
         session = connection.address.session or {}
-        self._local_id: str = session.get("node_id", "")
+        self._local_id: str = session.get("node_id", "") if session.get("session_dir") else ""
         self._local_folder = os.path.join(session.get("session_dir", ""), "logs")
         self._live: dict[str, NodeRecord] = {}
         """From the last look at the GCS, so that following a log needs no head."""

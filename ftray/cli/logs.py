@@ -282,6 +282,7 @@ def _follow(prefixes: dict[_Reader, str]) -> None:
     """Prints new lines until all logs are gone. A node that does not answer is reported once, and asked again."""
     from ftray.admin.logs import FOLLOW_S, LogNotFoundError
 
+    gone: set[str] = set()
     while prefixes:
         time.sleep(FOLLOW_S)
         for reader, prefix in list(prefixes.items()):
@@ -290,7 +291,9 @@ def _follow(prefixes: dict[_Reader, str]) -> None:
                     _echo(prefix + line)
                 reader.error = ""
             except LogNotFoundError as error:
-                _warn(str(error))
+                if str(error) not in gone:
+                    gone.add(str(error))
+                    _warn(str(error))
                 del prefixes[reader]
             except FtrayError as error:
                 if not reader.error:

@@ -17,8 +17,10 @@ from integration.harness import freeze, run_driver, wait_until
 import ftray
 from ftray.admin.connection import ClusterConnection, locate
 from ftray.admin.logs import ClusterLogs, LogFile, LogNotFoundError
+from ftray.api.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
+from ftray.worker.core import get_core
 
 FILE_BYTES = 2_000
 
@@ -82,6 +84,9 @@ def test_logs_are_found_by_actor_and_task(logs):
     say(speaker, logs, "from the actor")
     (log,) = logs.find(actor_id="speaker", suffix="out")
     assert logs.read(log).data == b"from the actor\n"
+    with session_connection(get_core()) as own:  # It knows its node, but not that node's folder.
+        assert ClusterLogs(own).read(log).data == b"from the actor\n"
+        assert len(ClusterLogs(own).find(file="raylet.log")) == 3
     ftray.kill(speaker)
     wait_until(lambda: not ftray.util.list_named_actors())
     assert run("--actor", "speaker").stdout == "from the actor\n"
