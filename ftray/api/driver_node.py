@@ -64,7 +64,6 @@ def driver_node_spec(address: str, environ: Mapping[str, str]) -> dict[str, Any]
 def join_error(address: str, error: NotStartedError) -> Exception:
     """What `init` raises if the node has not joined."""
     remedy = {
-        AuthenticationError.__name__: TOKEN_REMEDY,
         "EADDRINUSE": "each program needs a free port of its own in FTRAY_NODE_PORT",
         "EADDRNOTAVAIL": "FTRAY_NODE_HOST must be an address of this machine",
     }.get(error.kind)

@@ -137,12 +137,12 @@ class Joiner:
         final = all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in errors)
         if errors and final:
             return errors[0]
-        if (
-            self._spec.of_driver
-            and self._info.cluster_id == ANY_CLUSTER
-            and all(map(self._is_absent, self._gcs.endpoints))
-        ):
-            return self._no_head(ClusterNotFoundError)  # A program does not wait for its cluster to start.
+        if not self._spec.of_driver or self._info.cluster_id != ANY_CLUSTER:
+            return None
+        # A program does not wait for heads to start.
+        present = [self._gcs.errors.get(each) for each in self._gcs.endpoints if not self._is_absent(each)]
+        if all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in present):
+            return present[0] if present else self._no_head(ClusterNotFoundError)
         return None
 
     def _is_absent(self, endpoint: str) -> bool:

@@ -121,6 +121,14 @@ def test_errors_say_what_to_change(elsewhere, monkeypatch, name, value, kind, te
 
 
 @pytest.mark.slow
+def test_a_wrong_token_is_named_also_while_a_head_is_down(cluster, elsewhere, monkeypatch):
+    monkeypatch.setenv("FTRAY_TOKEN", "00" * 32)
+    with socket.socket() as down, pytest.raises(AuthenticationError):
+        down.bind(("127.0.0.1", 0))
+        ftray.init(f"127.0.0.1:{down.getsockname()[1]},{cluster.address}")
+
+
+@pytest.mark.slow
 def test_another_python_is_refused(elsewhere, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("from ftray.wire import handshake\nhandshake.PYTHON_MINOR = 99\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
