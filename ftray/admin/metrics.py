@@ -10,6 +10,7 @@ import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from statistics import fmean
 from typing import Any
 
 import msgspec
@@ -23,7 +24,6 @@ from ftray.wire.metrics import QUERY, SAMPLE_INTERVAL_S
 
 TIMEOUT_S = 3.0
 _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
-_SUMMED = ("memory_used_bytes", "memory_total_bytes", "store_used_bytes", "store_total_bytes")
 _SINGLE_HEAD = {"role": "leader", "term": 0, "commit_index": 0, "applied_index": 0, "disk_full": False}
 
 
@@ -64,31 +64,38 @@ def utilization(connection: ClusterConnection, since_s: float = 0.0) -> dict[str
             continue
         samples = reply.json()["samples"]
         skew_s = samples[-1]["time_s"] - now_s
-        rows.append({"node_id": node.node_id.hex(), "samples": [x | {"time_s": x["time_s"] - skew_s} for x in samples]})
-    cluster = sum_samples([row["samples"] for row in rows], now_s)
+        samples = [each | {"time_s": each["time_s"] - skew_s} for each in samples]
+        rows.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "samples": samples})
+    cluster = sum_samples(rows, now_s)
     return {"interval_s": SAMPLE_INTERVAL_S, "nodes": rows, "cluster": cluster, "unreachable": unreachable}
 
 
-def sum_samples(nodes: Sequence[Sequence[dict[str, Any]]], now_s: float) -> list[dict[str, Any]]:
-    """Sums the nodes' samples at each interval before `now_s`. A sample stands for the time since the one before it."""
-    times = [[sample["time_s"] for sample in samples] for samples in nodes]
+def sum_samples(nodes: Sequence[dict[str, Any]], now_s: float) -> list[dict[str, Any]]:
+    """Sums the nodes' samples at each interval before `now_s`. A sample stands for the time since the one before it.
+
+    Nodes on one machine share its CPU and memory, which count once.
+    """
+    times = [[sample["time_s"] for sample in node["samples"]] for node in nodes]
     sums = []
-    for step in range(max(map(len, nodes), default=0) + 1):
+    for step in range(max(map(len, times), default=0) + 1):
         time_s = now_s - step * SAMPLE_INTERVAL_S
         parts = [
-            samples[min(bisect_left(at, time_s), len(at) - 1)]
-            for samples, at in zip(nodes, times)
+            node["samples"][min(bisect_left(at, time_s), len(at) - 1)] | {"hostname": node["hostname"]}
+            for node, at in zip(nodes, times)
             if at[0] - SAMPLE_INTERVAL_S < time_s
         ]
         if not parts:
             break
-        total: dict[str, Any] = {name: sum(part[name] for part in parts) for name in _SUMMED}
+        machines = {(part["hostname"], part["memory_total_bytes"]): part for part in parts}.values()
+        total: dict[str, Any] = {"time_s": time_s, "cpu_percent": fmean(each["cpu_percent"] for each in machines)}
+        total |= {name: sum(each[name] for each in machines) for name in ("memory_used_bytes", "memory_total_bytes")}
+        total |= {name: sum(each[name] for each in parts) for name in ("store_used_bytes", "store_total_bytes")}
         for name in ("resources_used", "resources_total"):
             amounts: Counter[str] = Counter()
             for part in parts:
                 amounts.update(part[name])
             total[name] = dict(amounts)
-        sums.append({"time_s": time_s, "cpu_percent": sum(x["cpu_percent"] for x in parts) / len(parts), **total})
+        sums.append(total)
     return sums[::-1]
 
 

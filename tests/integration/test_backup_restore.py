@@ -9,11 +9,12 @@ import subprocess
 import sys
 
 import pytest
-from integration.harness import is_running, wait_until
+from integration.harness import is_running, wait_for_text, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import ActorDiedError, ActorError
+from ftray.job_submission import JobSubmissionClient
 from ftray.util import get_placement_group, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -104,6 +105,44 @@ def test_a_backup_is_restored_onto_the_same_and_onto_a_new_cluster(tmp_path):
         assert call("kept", "run_task") == "ran"
         assert get_placement_group("group").wait(30)
         assert len(ftray.nodes()) == 1
+
+
+@pytest.mark.slow
+def test_submitted_jobs_are_restored_and_later_ones_stopped(tmp_path, monkeypatch):
+    file, gate = tmp_path / "cluster.backup", tmp_path / "gate"
+    waits = f"echo started; until test -e {gate}; do sleep 0.1; done; cat data.txt"
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / "data.txt").write_text("packaged")
+
+    def client_of(cluster):
+        monkeypatch.setenv("FTRAY_TOKEN", cluster.token)
+        return JobSubmissionClient(cluster.dashboard_urls[0])
+
+    def wait_for(client, **statuses):
+        wait_until(lambda: all(client.get_job_status(x) == status for x, status in statuses.items()), 30, str(statuses))
+
+    with Cluster(heads=1, nodes=0, fsync=False, include_dashboard=True) as cluster:
+        client = client_of(cluster)
+        client.submit_job(entrypoint="echo finished", submission_id="done")
+        client.submit_job(entrypoint=waits, submission_id="once")
+        environment = {"working_dir": str(tmp_path / "project")}
+        client.submit_job(entrypoint=waits, submission_id="again", max_restarts=1, runtime_env=environment)
+        wait_for(client, done="SUCCEEDED", once="RUNNING", again="RUNNING")
+        heads(cluster, "backup", file)
+        client.delete_job("done")
+        client.submit_job(entrypoint=f"echo $$ > {tmp_path}/pid; {waits}", submission_id="later")
+        pid = int(wait_for_text(tmp_path / "pid"))
+        heads(cluster, "restore", file)
+        wait_for(client, done="SUCCEEDED", once="RUNNING", again="RUNNING")
+        wait_until(lambda: client.get_job_status("later").is_terminal() and not is_running(pid), 30)
+
+    with Cluster(heads=1, nodes=0, fsync=False, include_dashboard=True) as cluster:
+        gate.touch()
+        heads(cluster, "restore", file)
+        client = client_of(cluster)
+        wait_for(client, done="SUCCEEDED", once="FAILED", again="SUCCEEDED")
+        assert "finished" in client.get_job_logs("done")
+        assert "packaged" in client.get_job_logs("again")
 
 
 @pytest.mark.slow

@@ -186,7 +186,11 @@ def test_the_cluster_s_samples_are_summed_on_one_grid():
         )
         return {"time_s": time_s, "cpu_percent": used, "resources_used": {"CPU": used}, "resources_total": {}, **sizes}
 
-    sums = sum_samples([[sample(91, 1), sample(96, 2), sample(100, 3)], [sample(97, 10), sample(100, 20)]], 100)
+    old = {"hostname": "a", "samples": [sample(91, 1), sample(96, 2), sample(100, 3)]}
+    new = {"hostname": "b", "samples": [sample(97, 10), sample(100, 20)]}
+    shared = sum_samples([old, old, new], 100)[-1]
+    assert (shared["memory_total_bytes"], shared["store_total_bytes"]) == (23, 26)
+    sums = sum_samples([old, new], 100)
     assert [(x["time_s"], x["resources_used"]["CPU"], x["cpu_percent"]) for x in sums] == [
         (90, 1, 1), (95, 12, 6), (100, 23, 11.5),
     ]  # fmt: skip

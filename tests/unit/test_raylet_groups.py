@@ -24,7 +24,8 @@ class Node:
             node_id=b"n" * 16, send=self.sent.append, command=lambda x, done: self.sent.append(x)
         )
         reactor: Any = SimpleNamespace(now_ms=lambda: 0.0)
-        self.groups = PlacementGroups(reactor, NodeStatus(), gcs, Clients(), leases, actors=None)  # type: ignore[arg-type]
+        actors: Any = SimpleNamespace(held=tuple)
+        self.groups = PlacementGroups(reactor, NodeStatus(), gcs, Clients(), leases, actors)
 
 
 def test_a_rejoined_node_reports_its_bundles_because_it_ignored_requests_while_fenced() -> None:
@@ -36,6 +37,6 @@ def test_a_rejoined_node_reports_its_bundles_because_it_ignored_requests_while_f
     node.groups.on_request(ReturnBundles(GROUP, 1, "removed by request"))  # registered, and does not know it yet
     assert node.sent == []
     node.groups.on_registered()
-    assert node.sent == [BundlesHeld(())]
+    assert node.sent == [BundlesHeld((), actors=())]
     node.groups.on_request(ReturnBundles(GROUP, 1, "removed by request"))
     assert [type(each).__name__ for each in node.sent[1:]] == ["BundlesReturned"]
