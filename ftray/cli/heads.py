@@ -18,6 +18,7 @@ import click
 from ftray import __version__
 from ftray.admin.backup import back_up, restore
 from ftray.admin.connection import ClusterConnection
+from ftray.admin.heads import heads_report, members_of
 from ftray.cli.find import connect, local_session
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import addresses, json_option, session_root_option
@@ -37,7 +38,6 @@ CANDIDATE_TIMEOUT_S = 5.0
 POLL_S = 0.05
 _LEGACY_CODES = {"(not_leader)": Code.NOT_LEADER, "under way": Code.UNAVAILABLE, "waits to be added": NO_CANDIDATE}
 """Heads of releases before `ToolReply.code` send only these texts. The CLI meets them during a rolling upgrade."""
-_SHOWN = ("role", "term", "last_index", "commit_index", "applied_index", "pid")
 
 address_option = click.option("--address", metavar="HOST:PORT[,..]", help="Heads of the cluster.  [default: local]")
 
@@ -318,31 +318,12 @@ class _Heads:
             time.sleep(POLL_S)
 
 
-def _members(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The members according to the leader, or else the head with the highest commit index."""
-    best = max(statuses.values(), key=lambda status: (status["role"] == "leader", status["commit_index"]))
-    members: list[dict[str, Any]] = best["members"]
-    return members
-
-
-def _rows(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The members or, while the cluster is forming and has none, the heads in the startup list."""
-    members = _members(statuses)
-    if members:
-        return members
-    endpoints = dict.fromkeys(endpoint for status in statuses.values() for endpoint in status["heads"])
-    return [
-        {"endpoint": endpoint, "replica": statuses.get(endpoint, {}).get("replica", ""), "voter": True}
-        for endpoint in endpoints
-    ]
-
-
 def _add(heads: _Heads, endpoint: str, replaces: str) -> dict[str, Any]:
-    before = {each["replica"]: each["endpoint"] for each in _members(heads.statuses())}
+    before = {each["replica"]: each["endpoint"] for each in members_of(heads.statuses())}
     heads.ask_leader("add", endpoint=endpoint, replaces=replaces)
 
     def done(statuses: dict[str, dict[str, Any]]) -> bool:
-        members = _members(statuses)
+        members = members_of(statuses)
         votes = any(
             each["endpoint"] == endpoint and each["voter"] and each["replica"] not in before for each in members
         )
@@ -353,7 +334,7 @@ def _add(heads: _Heads, endpoint: str, replaces: str) -> dict[str, Any]:
 
 
 def _remove(heads: _Heads, name: str) -> dict[str, Any]:
-    members = _members(heads.statuses())
+    members = members_of(heads.statuses())
     found = [each for each in members if each["endpoint"] == name or each["replica"].startswith(name)]
     if len(found) != 1:
         known = ", ".join(_short(each["endpoint"]) for each in members)
@@ -362,7 +343,7 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
     heads.ask_leader("remove", endpoint=replica)
 
     def done(statuses: dict[str, dict[str, Any]]) -> bool:
-        return all(each["replica"] != replica for each in _members(statuses))
+        return all(each["replica"] != replica for each in members_of(statuses))
 
     heads.until(done, f"{_short(name)} was not removed")
     return _report(heads)
@@ -384,29 +365,7 @@ def _transfer(heads: _Heads, name: str) -> dict[str, Any]:
 
 def _report(heads: _Heads) -> dict[str, Any]:
     statuses = heads.statuses()
-    newest = max(status["commit_index"] for status in statuses.values())
-    rows = []
-    for member in _rows(statuses):
-        endpoint = member["endpoint"]
-        status = statuses.get(endpoint)
-        if status is not None and status["replica"] != member["replica"]:
-            status = None
-        row = {"endpoint": endpoint, "replica": member["replica"], "voter": member["voter"]}
-        if status is None:
-            why = heads.failures.get(endpoint, "another replica runs there: its disk was lost or changed")
-            row |= {"role": "away", "why": why, **dict.fromkeys((*_SHOWN[1:], "lag", "disk_full"))}
-        else:
-            row |= {name: status[name] for name in _SHOWN}
-            row |= {"lag": max(0, newest - status["applied_index"]), "disk_full": status["disk_full"]}
-        rows.append(row)
-    guests = {guest["replica"]: guest["endpoint"] for status in statuses.values() for guest in status["guests"]}
-    why = next((status["why_no_leader"] for status in statuses.values() if status["why_no_leader"]), "")
-    leads = any(row["role"] == "leader" for row in rows)
-    return {
-        "heads": rows,
-        "waiting": [{"replica": replica, "endpoint": endpoint} for replica, endpoint in sorted(guests.items())],
-        "problem": "" if leads else why or "the cluster has no leader at this moment",
-    }
+    return heads_report(statuses, heads.failures)
 
 
 def _show(answer: dict[str, Any]) -> None:

@@ -6,6 +6,7 @@ Role: shell. Invalid input raises Starlette's `HTTPException`, which the client 
 from __future__ import annotations
 
 import enum
+import functools
 import json
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -14,6 +15,8 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
+
+from ftray.exceptions import FtrayError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -46,6 +49,23 @@ def _mark(name: str, value: object) -> Callable[[F], F]:
     return mark
 
 
+def user_errors(endpoint: Callable[[Request], Response]) -> Callable[[Request], Response]:
+    """For a blocking endpoint that passes its input to `ftray.admin`: bad arguments become 400, unknown ids 404."""
+
+    @functools.wraps(endpoint)
+    def call(request: Request) -> Response:
+        try:
+            return endpoint(request)
+        except ValueError as error:
+            raise HTTPException(400, str(error)) from None
+        except FtrayError as error:
+            if isinstance(error, LookupError):
+                raise HTTPException(404, str(error)) from None
+            raise
+
+    return call
+
+
 def json_reply(data: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
     try:
         body = msgspec.json.encode(data)
@@ -67,6 +87,13 @@ async def json_body(request: Request) -> dict[str, Any]:
     if not isinstance(body, dict):
         raise HTTPException(400, "the request's body must be a JSON object")
     return body
+
+
+def flag_param(request: HTTPConnection, name: str) -> bool:
+    text = request.query_params.get(name, "false")
+    if text.lower() not in ("true", "false", "1", "0"):
+        raise HTTPException(400, f"{name} must be true or false, not {text[:40]!r}")
+    return text.lower() in ("true", "1")
 
 
 def int_param(request: HTTPConnection, name: str, default: int, low: int, high: int) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, drains, gcs, jobs, machines, nodes
+from ftray.perf import broadcasts, dashboard, drains, gcs, jobs, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -163,5 +163,13 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     ),
     of_heads("gcs-idle-leader", "idle head that leads, of a core", "%", gcs.idle_leader, False, 2.5),
     of_heads("gcs-idle", "idle head that follows, of a core", "%", gcs.idle_follower, False, 1.5),
+    Benchmark(
+        "dashboard-idle", "unwatched dashboard, of a core", "%", dashboard.idle, False, 0.5, rounds=3, session=None,
+        ours_alone=True,
+    ),
+    Benchmark(
+        "dashboard-memory", "dashboard's memory over 1,000 jobs", "MB", dashboard.memory, False, 80, rounds=4,
+        session=None, timeout_s=600.0, ours_alone=True,
+    ),
 )  # fmt: skip
 """In the order in which they are run and shown."""

@@ -149,7 +149,7 @@ def test_amounts_objects_and_addresses() -> None:
 def options(**given: Any) -> dict[str, Any]:
     names = (
         "head", "address", "heads", "gcs_dir", "port", "num_cpus", "num_gpus", "memory", "resources", "labels",
-        "object_store_memory", "advertise",
+        "object_store_memory", "advertise", "include_dashboard", "dashboard_host", "dashboard_port",
     )  # fmt: skip
     return {**dict.fromkeys(names), "host": "127.0.0.1", "session_root": None, "block": False, **given}
 
@@ -161,6 +161,16 @@ def test_the_spec_of_a_head_and_of_a_node_that_joins() -> None:
     node = _spec(options(head=False, address="h1:1,h2:2", block=True))
     assert (node["head"], node["address"], node["lifeline"]) == (False, "tcp:h1:1,tcp:h2:2", True)
     assert _spec(options(head=True, port=0))["port"] == 0
+
+
+def test_a_head_has_a_dashboard_unless_it_is_turned_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    def included(**given: Any) -> bool:
+        return bool(_spec(options(head=True, **given)).get("include_dashboard"))
+
+    monkeypatch.delenv("FTRAY_INCLUDE_DASHBOARD", raising=False)
+    assert included() and not included(include_dashboard=False, dashboard_port=1)
+    monkeypatch.setenv("FTRAY_INCLUDE_DASHBOARD", "0")
+    assert not included() and included(include_dashboard=True) and included(dashboard_port=0)
 
 
 def test_the_spec_of_one_of_several_heads(tmp_path: Path) -> None:

@@ -217,7 +217,7 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
 def test_a_started_head_reports_its_role(more: dict[str, Any], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     answer = {
         "head": True, "new_cluster": False, "waits_as": "", "node_id": "ab" * 16, "pid": 7, "address": "a:1",
-        "session_root": "/r", "token_file": "/r/t", "session_dir": "/r/s",
+        "session_root": "/r", "token_file": "/r/t", "session_dir": "/r/s", "dashboard_url": "",
     }  # fmt: skip
     start_cli._show({**answer, **more}, blocking=False)
     assert said in click.unstyle(capsys.readouterr().out)

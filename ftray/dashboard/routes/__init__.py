@@ -4,7 +4,11 @@ from __future__ import annotations
 
 ROUTE_MODULES = (
     "health",
+    "history",
     "jobs",
     "login",
+    "logs",
     "metrics",
+    "pages",
+    "state",
 )

@@ -1,0 +1,59 @@
+// Follows a growing log.
+import { h } from "./dom.js";
+import { absent, card, empty } from "./parts.js";
+import { store } from "./store.js";
+
+const CHARACTERS_MAX = 1_000_000;
+const READS_MAX = 8;
+
+/** A source of `{parts, trimmed, done}`. `read(cursor)` returns `{text, cursor, more, done}`; the first cursor is "". */
+export function follower(read) {
+  const log = { parts: [], trimmed: false, done: false };
+  let [cursor, size, serial] = ["", 0, 0];
+  async function load() {
+    for (let reads = 0, more = !log.done; more && reads < READS_MAX; reads++) {
+      const chunk = await read(cursor);
+      [cursor, more, log.done] = [chunk.cursor, chunk.more, chunk.done];
+      log.trimmed ||= chunk.trimmed;
+      // Each part is an element that never changes, so that new output leaves a selection alone.
+      const text = chunk.text.replace(/\r\n?/g, "\n");
+      if (text) log.parts.push({ text, element: h("span", { key: serial++ }, text) });
+      size += text.length;
+      while (size > CHARACTERS_MAX && log.parts.length > 1) {
+        size -= log.parts.shift().text.length;
+        log.trimmed = true;
+      }
+    }
+    return log;
+  }
+  return Object.assign(load, { periodMs: 700 });
+}
+
+/** `command` prints the whole log. */
+export function logView(title, log, command) {
+  const { local } = store;
+  const term = (local.search ?? "").toLowerCase();
+  const set = (name, value) => {
+    local[name] = value;
+    store.onchange();
+  };
+  const controls = h("div.controls",
+    h("label.check", h("input", { type: "checkbox", checked: !local.detached, onchange: (event) => set("detached", !event.target.checked) }), "Follow"),
+    h("input", { type: "search", placeholder: "Filter lines", "aria-label": "Filter lines", oninput: (event) => set("search", event.target.value) }));
+  if (!log?.parts.length) {
+    return card(title, absent(log) ?? empty("No output", log.done ? "" : "New lines appear here as they are written."));
+  }
+  const matches = () => log.parts.map((part) => part.text).join("").split("\n").filter((line) => line.toLowerCase().includes(term));
+  const text = h("pre.log", {
+    tabindex: "0", role: "log", "aria-live": "off", "aria-label": title,
+    rendered: (element) => {
+      if (!local.detached) element.scrollTop = element.scrollHeight;
+      local.scrollTop = element.scrollTop;
+    },
+    onscroll: ({ target }) => {
+      const atEnd = target.scrollHeight - target.scrollTop - target.clientHeight < 8;
+      if (Math.abs(target.scrollTop - local.scrollTop) > 1 && atEnd === Boolean(local.detached)) set("detached", !atEnd);
+    },
+  }, term ? matches().join("\n") || "No line matches the filter." : log.parts.map((part) => part.element));
+  return card(title, [text, log.trimmed && h("footer.quiet", h("span", "This is the end of the log. For all of it, run ", h("code", command)))], controls);
+}

@@ -1,0 +1,70 @@
+import { list, one, post } from "../api.js";
+import { h } from "../dom.js";
+import { number, resources } from "../format.js";
+import { action, badge, card, choice, facts, heading, idLink, missing, notice, scope, stateLabel } from "../parts.js";
+import { href, navigate, store } from "../store.js";
+import { clamped, column, idColumn, table } from "../table.js";
+import { workerLogs } from "./logs.js";
+import { taskTable } from "./tasks.js";
+
+const STATES = ["ALIVE", "PENDING_CREATION", "RESTARTING", "DEAD"];
+
+export default {
+  title: "Actors",
+  sources() {
+    const { state, job_id, node_id } = store.params;
+    return { actors: list("actors", { state, job_id, node_id }) };
+  },
+  view({ actors }) {
+    const states = [["", "All"], ...STATES.map((state) => [state, stateLabel(state)])];
+    return [
+      heading("Actors", "Stateful workers, with their restarts and the causes of their deaths.", scope("job_id", "node_id")),
+      actorTable(actors, choice("State", store.params.state ?? "", states, (state) => navigate({ state }))),
+    ];
+  },
+  detail: {
+    sources: () => ({ actor: one("actors", store.id), calls: list("tasks", { actor_id: store.id }) }),
+    view: ({ actor, calls }) => missing(actor, "actor", store.id) ?? [details(actor.row), taskTable(calls)],
+  },
+};
+
+export function actorTable(data, controls) {
+  return table({
+    title: "Actors",
+    data,
+    controls,
+    key: (row) => row.actor_id,
+    none: ["No actors", "Actors appear here when a program calls `.remote()` on a class, unless a selection excludes them."],
+    columns: [
+      column("Class", "class_name", (name, row) => h("a", { href: href("actors", row.actor_id) }, clamped(name)), "name"),
+      column("Name", "name", clamped, "text minor"),
+      idColumn("Id", "actors", "actor_id"),
+      column("State", "state", (state) => badge(state)),
+      column("Restarts", "num_restarts", number, "number"),
+      idColumn("Node", "nodes", "node_id"),
+      idColumn("Job", "jobs", "job_id"),
+      column("Reason", "reason", clamped, "text minor"),
+    ],
+  });
+}
+
+function details(actor) {
+  const kill = action("Kill the actor", "Its process will be killed, and its state will be lost.",
+    ({ restart }) => post(`api/v0/actors/${actor.actor_id}/kill`, { restart }), actor.max_restarts ? { restart: "Let it restart" } : {});
+  return [
+    heading(actor.class_name, actor.name ? `Actor named ${actor.name}` : "Actor", badge(actor.state), actor.state !== "DEAD" && kill),
+    actor.reason && notice(actor.state === "DEAD" ? "bad" : "warn", actor.reason),
+    card("Details", facts({
+      Id: h("code", actor.actor_id),
+      Restarts: `${actor.num_restarts} of ${actor.max_restarts < 0 ? "unlimited" : actor.max_restarts}`,
+      Lifetime: actor.is_detached ? "detached" : "ends with its owner",
+      Namespace: actor.ray_namespace,
+      Job: idLink("jobs", actor.job_id),
+      "Placement group": idLink("groups", actor.placement_group_id),
+      Resources: resources(actor.required_resources),
+      Node: idLink("nodes", actor.node_id),
+      Process: actor.pid || null,
+      Logs: workerLogs(actor.node_id, actor.pid),
+    })),
+  ];
+}

@@ -1,0 +1,91 @@
+import { get, list, one, post, source, summary } from "../api.js";
+import { h } from "../dom.js";
+import { follower, logView } from "../follow.js";
+import { clock, duration, elapsed, pairs, words } from "../format.js";
+import { action, badge, block, card, facts, heading, idLink, missing } from "../parts.js";
+import { href, store } from "../store.js";
+import { clamped, column, table } from "../table.js";
+import { relatedFaults } from "./faults.js";
+import { progressTable } from "./tasks.js";
+
+const idOf = (job) => job.submission_id || job.job_id;
+const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
+const runTime = (job) => (job.end_time || isActive(job) ? elapsed(job.start_time, job.end_time) : null);
+const path = (job, rest) => `api/jobs/${encodeURIComponent(job.submission_id)}/${rest}`;
+
+export default {
+  title: "Jobs",
+  sources: () => ({ jobs: list("jobs") }),
+  view: ({ jobs }) => [
+    heading("Jobs", "Submitted jobs, and programs that joined the cluster."),
+    table({
+      title: "Jobs",
+      data: jobs,
+      key: idOf,
+      none: ["No jobs yet", 'Use `ftray job submit -- python program.py`, or run a program with `ftray.init(address="auto")`.'],
+      columns: [
+        column("Job", idOf, (id) => idLink("jobs", id)),
+        column("Status", "status", (status) => badge(status)),
+        column("Entrypoint", "entrypoint", (text) => text && h("code", clamped(text)), "text minor"),
+        column("Started", "start_time", clock, "minor"),
+        column("Duration", runTime, duration, "number"),
+        column("Message", (row) => (row.status === "SUCCEEDED" ? "" : row.message), clamped, "text minor"),
+      ],
+    }),
+  ],
+  detail: { sources: detailSources, view: (data) => missing(data.job, "job", store.id) ?? details(data.job.row, data) },
+};
+
+function detailSources() {
+  // The other sources need the job's ids, so they wait for its first row.
+  const load = one("jobs", store.id);
+  let latest;
+  const job = async () => {
+    const answer = await (latest = load());
+    latest = answer;
+    return answer;
+  };
+  const withJob = (make) => async () => {
+    const { row } = await latest;
+    return row && make(row)?.();
+  };
+  const output = follower(async (cursor) => {
+    const chunk = await get(path((await latest).row, "logs/read"), { cursor: cursor || "tail" });
+    return { ...chunk, trimmed: !cursor && chunk.text.length > 60_000 };
+  });
+  return {
+    job,
+    tasks: withJob((row) => (row.job_id ? summary("tasks", row.job_id) : () => ({ summary: {} }))),
+    faults: withJob((row) => (row.job_id ? source("api/incidents", { job_id: row.job_ids ?? row.job_id, limit: 5 }) : null)),
+    output: Object.assign(withJob((row) => (row.submission_id ? output : null)), { periodMs: output.periodMs }),
+  };
+}
+
+function details(job, { tasks, faults, output }) {
+  const environment = { ...job.runtime_env };
+  if (environment.env_vars) environment.env_vars = Object.keys(environment.env_vars); // The values may be secrets.
+  const stop = action("Stop the job", "Its driver, tasks and actors will be ended. This cannot be undone.", () => post(path(job, "stop")));
+  return [
+    heading(`Job ${idOf(job)}`, job.entrypoint && h("code", job.entrypoint), badge(job.status), job.submission_id && isActive(job) && stop),
+    job.status === "FAILED" && card("Error", block(job.message || job.error_type, "Error")),
+    card("Details", facts({
+      Type: words(job.type),
+      Message: job.status !== "FAILED" && job.message,
+      "Job id": job.job_id && h("code", job.job_id),
+      Started: clock(job.start_time),
+      Ended: clock(job.end_time),
+      Duration: duration(runTime(job)),
+      "Exit code": job.driver_exit_code,
+      Restarts: job.max_restarts ? `${job.restarts} of ${job.max_restarts < 0 ? "unlimited" : job.max_restarts}` : null,
+      Node: idLink("nodes", job.node_id),
+      Process: job.pid || null,
+      Namespace: job.namespace,
+      Metadata: pairs(job.metadata),
+      "Runtime environment": Object.keys(environment).length > 0 && h("code", JSON.stringify(environment)),
+      "See also": job.job_id && ["tasks", "actors"].map((page) => h("a.spaced", { href: href(page, "", { job_id: job.job_id }) }, words(page))),
+    })),
+    job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
+    progressTable(tasks, job.job_id),
+    relatedFaults(faults),
+  ];
+}

@@ -1,0 +1,104 @@
+import { list, one, post, summary } from "../api.js";
+import { h } from "../dom.js";
+import { clock, duration, elapsed, number, resources, words } from "../format.js";
+import { action, badge, block, card, choice, facts, heading, idLink, missing, notice, progress, scope, stateLabel, tally } from "../parts.js";
+import { href, navigate, store } from "../store.js";
+import { clamped, column, idColumn, table } from "../table.js";
+import { workerLogs } from "./logs.js";
+
+const STATES = ["RUNNING", "PENDING_ARGS_AVAIL", "PENDING_NODE_ASSIGNMENT", "SUBMITTED_TO_WORKER", "FINISHED", "FAILED"];
+const NO_TASKS = ["No tasks", "Tasks appear here when a program calls `.remote()`."];
+
+const hasEnded = (task) => ["FINISHED", "FAILED"].includes(task.state);
+const runTime = (task) => (task.end_time_ms || !hasEnded(task) ? elapsed(task.start_time_ms, task.end_time_ms) : null);
+const error = (task) => task.error_message?.trim().split("\n").at(-1) || task.exception_type || task.error_type;
+
+export default {
+  title: "Tasks",
+  sources() {
+    const { state, name, job_id, node_id } = store.params;
+    return { progress: summary("tasks", job_id), tasks: list("tasks", { state, func_or_class_name: name, job_id, node_id }) };
+  },
+  view(data) {
+    const states = [["", "All"], ...STATES.map((state) => [state, stateLabel(state)])];
+    return [
+      heading("Tasks", "Progress by function, and the latest tasks and actor calls.", scope("name", "job_id", "node_id")),
+      !store.params.name && !store.params.node_id && progressTable(data.progress, store.params.job_id),
+      taskTable(data.tasks, choice("State", store.params.state ?? "", states, (state) => navigate({ state }))),
+    ];
+  },
+  detail: {
+    sources: () => ({ task: one("tasks", store.id) }),
+    view: ({ task }) => missing(task, "task", store.id) ?? details(task.row),
+  },
+};
+
+/** Unfinished functions come first, then those with failures, then the most called. */
+export function byAttention(a, b) {
+  const rank = (each) => (each.running + each.pending > 0 ? 2 : Math.sign(each.failed));
+  return rank(b) - rank(a) || b.total - a.total;
+}
+
+export function progressTable(data, job_id) {
+  const rows = Object.entries(data?.summary ?? {}).map(([name, each]) => ({ name, ...tally(each.state_counts) }));
+  const done = (row) => (row.finished + row.failed) / row.total;
+  return table({
+    title: "Progress",
+    data: data && { rows: rows.sort(byAttention) },
+    key: (row) => row.name,
+    none: NO_TASKS,
+    step: 5,
+    columns: [
+      column("Function", "name", (name) => h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)), "name"),
+      column("Progress", done, (_, row) => progress(row), "wide"),
+      column("Total", "total", number, "number minor"),
+    ],
+  });
+}
+
+export function taskTable(data, controls) {
+  return table({
+    title: "Tasks",
+    data,
+    controls,
+    key: (row) => row.task_id,
+    none: Object.keys(store.params).length ? ["No task matches", "Choose another state, or remove a selection above."] : NO_TASKS,
+    columns: [
+      column("Name", "name", (name, row) => h("a", { href: href("tasks", row.task_id) }, clamped(name)), "name"),
+      idColumn("Id", "tasks", "task_id"),
+      column("State", "state", (state) => badge(state)),
+      column("Attempt", (row) => row.attempt_number + 1, number, "number minor"),
+      idColumn("Node", "nodes", "node_id"),
+      column("Started", "start_time_ms", clock, "minor"),
+      column("Duration", runTime, duration, "number"),
+      column("Reason or error", (row) => row.reason || error(row), clamped, "text minor"),
+    ],
+  });
+}
+
+function details(task) {
+  const cancel = action("Cancel the task", "Its results will raise TaskCancelledError, and it will not be retried.",
+    ({ force }) => post(`api/v0/tasks/${task.task_id}/cancel`, { force }), task.actor_id ? {} : { force: "Kill its worker instead of interrupting it" });
+  return [
+    heading(task.name, words(task.type), badge(task.state), !hasEnded(task) && task.type !== "ACTOR_CREATION_TASK" && cancel),
+    task.reason && notice("warn", task.reason),
+    task.state === "FAILED" && card("Error", block(task.error_message || error(task), "Error"), h("code.quiet", task.exception_type || task.error_type)),
+    card("Details", facts({
+      Id: h("code", task.task_id),
+      Attempt: task.attempt_number + 1,
+      Submitted: clock(task.creation_time_ms),
+      Started: clock(task.start_time_ms),
+      Ended: clock(task.end_time_ms),
+      Duration: duration(runTime(task)),
+      Job: idLink("jobs", task.job_id),
+      Actor: idLink("actors", task.actor_id),
+      Parent: idLink("tasks", task.parent_task_id),
+      "Placement group": idLink("groups", task.placement_group_id),
+      Resources: resources(task.required_resources),
+      Node: idLink("nodes", task.node_id),
+      Process: task.worker_pid || null,
+      Logs: workerLogs(task.node_id, task.worker_pid),
+      Owner: task.owner_pid && [`process ${task.owner_pid} on `, idLink("nodes", task.owner_node_id)],
+    })),
+  ];
+}

@@ -1,0 +1,86 @@
+// A table that filters and sorts its rows. Its state is in the URL's parameters.
+import { h } from "./dom.js";
+import { NONE, number } from "./format.js";
+import { absent, card, empty, idLink, stateLabel } from "./parts.js";
+import { setParams, store } from "./store.js";
+
+const ROWS_STEP = 25;
+const collator = new Intl.Collator("en", { numeric: true });
+
+/**
+ * A column sorts and filters by `value(row)`, or the field of that name, and displays `show(value, row)`.
+ * Classes: "minor" is hidden on phones, "number" is right-aligned, "text" wraps, and "name" wraps only if it is long.
+ */
+export function column(label, value, show = (each) => each, classes = "") {
+  return { label, value: typeof value === "string" ? (row) => row[value] : value, show, classes };
+}
+
+export function idColumn(label, page, field, classes = "minor") {
+  return column(label, field, (id) => idLink(page, id), classes);
+}
+
+export function clamped(text) {
+  return text && h("span.clamp", { title: text.slice(0, 1000) }, text.slice(0, 1000));
+}
+
+/** `data` is a source's `{rows, total}`. `none` is the title and the advice to show without rows. */
+export function table({ title, data, columns, key, none, controls = [], step = ROWS_STEP }) {
+  const name = title.toLowerCase().replace(/\W+/g, "-");
+  const text = store.params[`${name}.filter`] ?? "";
+  const filter = h("input", {
+    type: "search", value: text, placeholder: "Filter", "aria-label": `Filter ${title.toLowerCase()}`,
+    oninput: (event) => setParams({ [`${name}.filter`]: event.target.value }),
+  });
+  const body = absent(data) ?? (data.rows.length ? contents(name, title, data, columns, key, text, step) : empty(...none));
+  return card(title, body, h("div.controls", controls, data?.rows.length > 0 && filter));
+}
+
+function contents(name, title, data, columns, key, text, step) {
+  const [, descending, label] = (store.params[`${name}.sort`] ?? "").match(/^(-?)(.*)$/s);
+  const sorted = columns.find((each) => each.label === label);
+  const rows = matching(data.rows, columns, text);
+  if (sorted) rows.sort((a, b) => compare(sorted.value(a), sorted.value(b), descending ? -1 : 1));
+  const shown = rows.slice(0, store.local[name] ?? step);
+
+  const header = (each) => h("th",
+    { scope: "col", class: each.classes, "aria-sort": each === sorted && (descending ? "descending" : "ascending") },
+    h("button", { onclick: () => setParams({ [`${name}.sort`]: (each === sorted && !descending ? "-" : "") + each.label }) }, each.label));
+  const cell = (each, row) => {
+    const content = each.show(each.value(row), row);
+    return h("td", { class: each.classes }, content || content === 0 ? content : h("span.quiet", NONE));
+  };
+  const more = () => {
+    store.local[name] = shown.length + 4 * ROWS_STEP;
+    store.onchange();
+  };
+  const partial = data.total > data.rows.length;
+  return [
+    rows.length === 0
+      ? empty("No row matches the filter", "Change or clear the filter.")
+      : h("div.scroll", { tabindex: "0", role: "group", "aria-label": `Table of ${title.toLowerCase()}` },
+        h("table",
+          h("thead", h("tr", columns.map(header))),
+          h("tbody", shown.map((row) => h("tr", { key: key(row) }, columns.map((each) => cell(each, row))))))),
+    (shown.length < data.rows.length || partial) && h("footer",
+      h("span.quiet", `${number(shown.length)} of ${number(data.total ?? data.rows.length)} shown`,
+        partial && `. Filtering and sorting cover the first ${number(data.rows.length)}.`),
+      shown.length < rows.length && h("button", { onclick: more }, "Show more")),
+  ];
+}
+
+function matching(rows, columns, text) {
+  const terms = text.toLowerCase().split(/\s+/).filter(Boolean);
+  if (!terms.length) return [...rows];
+  return rows.filter((row) => {
+    const values = columns.map((each) => each.value(row)).filter((value) => typeof value === "string");
+    const all = [...values, stateLabel(row.state), row.pid, row.worker_pid].join(" ").toLowerCase();
+    return terms.every((term) => all.includes(term));
+  });
+}
+
+/** Rows without a value come last in both directions. */
+function compare(a, b, direction) {
+  const [noA, noB] = [a == null || a === "", b == null || b === ""];
+  if (noA || noB) return noA - noB;
+  return direction * (typeof a === "number" ? a - b : collator.compare(a, b));
+}

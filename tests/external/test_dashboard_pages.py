@@ -1,0 +1,309 @@
+"""Every page of the dashboard, in headless Chromium. With FTRAY_SCREENSHOTS=FOLDER each is saved there as an image."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import threading
+import time
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+from external.dashboard_scene import MARKUP, Cache, featurize, play
+from integration.harness import freeze
+
+import ftray
+from ftray.cluster_utils import Cluster
+from ftray.dashboard.credentials import Credentials
+
+sync_api = pytest.importorskip("playwright.sync_api")
+expect = sync_api.expect
+expect.set_options(timeout=20_000)
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+pytestmark = [pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"), pytest.mark.timeout(240)]
+
+LOOKS = {
+    "light": {"color_scheme": "light", "viewport": {"width": 1280, "height": 800}},
+    "dark": {"color_scheme": "dark", "viewport": {"width": 1280, "height": 800}},
+    "phone": {"color_scheme": "light", "viewport": {"width": 390, "height": 844}, "is_mobile": True, "has_touch": True},
+}
+PAGES = {
+    "overview": ("CPUs reserved", None),
+    "faults": ("12 reconstructed", "4 retried and finished"),
+    "nodes": ("Leader", "Processes"),
+    "jobs": ("nightly-report", "step 1 loss"),
+    "tasks": ("Waiting for a node", "the validation set is empty"),
+    "actors": ("ParameterServer", "2 of 2"),
+    "objects": ("1.9 MiB", "Result of task"),
+    "groups": ("large-model", "0.2 spot"),
+    "logs": ("raylet.log", "saved <img"),
+}
+"""Text that each page and its detail page must show."""
+
+AUDIT = """() => {
+  const problems = [];
+  const channels = (colour) => colour.match(/[\\d.]+/g).map(Number);
+  const luminance = (rgb) => [0.2126, 0.7152, 0.0722].reduce((total, weight, index) => {
+    const value = rgb[index] / 255;
+    return total + weight * (value <= 0.04045 ? value / 12.92 : ((value + 0.055) / 1.055) ** 2.4);
+  }, 0.05);
+  const ground = (element) => {
+    const colour = channels(getComputedStyle(element).backgroundColor);
+    return colour[3] === 0 ? ground(element.parentElement) : colour;
+  };
+  for (const element of document.querySelectorAll("body *")) {
+    if (!element.checkVisibility()) continue;
+    if ([...element.childNodes].some((node) => node.nodeType === Node.TEXT_NODE && node.data.trim())) {
+      const ratio = luminance(channels(getComputedStyle(element).color)) / luminance(ground(element));
+      if (Math.max(ratio, 1 / ratio) < 4.5) problems.push(`low contrast: ${element.textContent}`);
+    }
+    const named = element.ariaLabel || element.labels?.length || element.textContent.trim();
+    if (element.matches("a, button, input, select, [role=img]") && !named) problems.push(element.outerHTML);
+  }
+  const junk = document.body.innerText.match(/.*(undefined|NaN|\\bnull\\b|\\[object|Infinity).*/);
+  if (junk) problems.push(`junk: ${junk[0]}`);
+  if (document.documentElement.scrollWidth > document.documentElement.clientWidth) problems.push("too wide");
+  if (document.querySelectorAll("h1").length !== 1) problems.push("not one h1");
+  return problems;
+}"""
+
+
+@pytest.fixture(scope="module")
+def scene():
+    with Cluster(heads=3, nodes=1, include_dashboard=True, fsync=False) as cluster:
+        played = play(cluster)
+        with played.connection:
+            yield played
+
+
+@pytest.fixture(scope="module")
+def browser(scene):
+    with sync_api.sync_playwright() as playwright:
+        arguments = ["--disable-background-networking", "--disable-component-update", "--no-proxy-server"]
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
+
+
+@contextmanager
+def opened(browser, url, token, look="light"):
+    """A page that has followed a login link. It must throw nothing, and ask only its dashboard, without the token."""
+    with browser.new_context(**LOOKS[look]) as context:
+        page, problems = context.new_page(), []
+        page.on("pageerror", lambda error: problems.append(error.stack))
+        page.on("console", lambda line: "Content Security" in line.text and problems.append(line.text))
+        page.on("request", lambda r: (not r.url.startswith(url) or token in r.url) and problems.append(r.url))
+        page.goto(f"{url}/login#ticket={Credentials(bytes.fromhex(token)).ticket(time.time())}")
+        try:
+            expect(page.locator("h1")).to_have_text("Overview")
+            yield page
+        finally:
+            assert not problems
+
+
+@pytest.fixture
+def page(browser, scene):
+    with opened(browser, scene.url, scene.cluster.token) as page:
+        yield page
+
+
+def visit(page, route):
+    page.evaluate(
+        "route => new Promise(done => { addEventListener('hashchange', () => done()); location.hash = route })",
+        f"#/{route}",
+    )
+    expect(page.locator("main")).to_have_attribute("aria-busy", "false")
+
+
+def inspect(page, name):
+    if folder := os.environ.get("FTRAY_SCREENSHOTS"):
+        page.screenshot(path=f"{folder}/{name}.png", full_page=True)
+    return [f"{name}: {problem}" for problem in page.evaluate(AUDIT)]
+
+
+@pytest.mark.parametrize("look", LOOKS)
+def test_every_page_shows_the_cluster_and_is_legible(browser, scene, look):
+    problems = []
+    with opened(browser, scene.url, scene.cluster.token, look) as page:
+        for name, texts in PAGES.items():
+            for suffix, route, text in zip(("", "-detail"), (name, f"{name}/{scene.ids.get(name)}"), texts):
+                if text is not None:
+                    visit(page, route)
+                    problems += inspect(page, f"{look}-{name}{suffix}")
+                    problems += page.locator(".notices .bad").all_inner_texts()
+                    if text not in page.locator("main").inner_text():
+                        problems.append(f"{route} lacks {text!r}")
+    assert not problems
+
+
+def test_the_login_takes_the_token_and_returns_to_the_page_that_was_asked_for(browser, scene):
+    with browser.new_context(**LOOKS["light"]) as context:
+        page = context.new_page()
+        page.goto(f"{scene.url}/login#ticket=1.00")
+        expect(page.get_by_role("alert")).to_contain_text("run `ftray dashboard` again")
+        page.goto(f"{scene.url}/#/actors")
+        page.get_by_label("Token").fill("wrong")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text("not the cluster's token")
+        assert not inspect(page, "light-login")
+        page.get_by_label("Token").fill(scene.cluster.token)
+        page.keyboard.press("Enter")
+        expect(page.locator("h1")).to_have_text("Actors")
+        assert scene.cluster.token not in str(context.storage_state()) and page.evaluate("document.cookie") == ""
+        page.get_by_role("button", name="Log out").click()
+        expect(page.get_by_label("Token")).to_be_visible()
+        page.goto(scene.url)
+        expect(page.get_by_label("Token")).to_be_visible()
+
+
+def test_a_page_on_another_port_can_do_nothing(browser, scene):
+    class Blank(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("content-type", "text/html")
+            self.end_headers()
+
+    with opened(browser, scene.url, scene.cluster.token) as own, HTTPServer(("127.0.0.1", 0), Blank) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        page = own.context.new_page()
+        page.goto(f"http://127.0.0.1:{server.server_port}")
+        outcomes = page.evaluate(
+            """async (url) => {
+              const settled = (promise) => promise.then(() => "allowed", () => "refused");
+              const blindly = { method: "POST", mode: "no-cors", credentials: "include" };
+              const socket = new WebSocket(url.replace("http", "ws") + "/api/jobs/train-model/logs/tail");
+              const frame = document.body.appendChild(Object.assign(document.createElement("iframe"), { src: url }));
+              return Promise.all([
+                settled(fetch(`${url}/api/jobs/`, { credentials: "include" })),
+                settled(fetch(`${url}/api/jobs/train-model/stop`, blindly)),
+                settled(new Promise((open, fail) => Object.assign(socket, { onopen: open, onerror: fail }))),
+                new Promise((done) => { frame.onload = () => done("loaded") }),
+              ]);
+            }""",
+            scene.url,
+        )
+        assert outcomes[:3] == ["refused"] * 3 and not page.frames[1].url.startswith(scene.url)
+        page.close()
+        server.shutdown()
+        visit(own, "jobs/train-model")
+        expect(own.locator(".heading .badge")).to_have_text("Running")
+
+
+def test_markup_and_terminal_codes_stay_text(page, scene):
+    actor = ftray.remote(num_cpus=0)(Cache).options(name=MARKUP).remote()
+    ftray.get([actor.pid.remote(), ftray.remote(num_cpus=0)(featurize).options(name=MARKUP).remote(0)])
+    for route in ("actors", "tasks?state=FINISHED", f"logs/{scene.ids['logs']}"):
+        visit(page, route)
+        expect(page.locator("main")).to_contain_text(MARKUP.replace("\x1b", r"\x1b"))
+        assert page.locator("main img, main b").count() == 0 and page.evaluate("window.hacked") is None
+
+
+def test_tables_filter_and_sort_and_refreshing_keeps_focus_and_scroll_position(page):
+    visit(page, "tasks")
+    tasks = page.get_by_role("region", name="Tasks")
+    durations = tasks.locator("tbody td:nth-child(7)")
+    tasks.get_by_role("button", name="Duration").click()
+    tasks.get_by_role("button", name="Duration").click()
+    expect(tasks.locator("th[aria-sort=descending]")).to_have_text("Duration")
+    expect(tasks.locator("tbody tr").first).to_contain_text("Running")
+    tasks.get_by_role("searchbox").press_sequentially("featurize")
+    page.evaluate("scrollTo(0, 300)")
+    expect(durations.first).not_to_have_text(durations.first.inner_text())
+    expect(tasks.get_by_role("searchbox")).to_be_focused()
+    assert page.evaluate("scrollY") == 300
+    tasks.get_by_role("searchbox").fill("validation")
+    expect(durations).to_have_count(1)
+    page.reload()
+    expect(durations).to_have_count(1)
+    tasks.get_by_role("searchbox").fill("nothing like it")
+    expect(tasks).to_contain_text("No row matches")
+    tasks.get_by_role("searchbox").fill("")
+    tasks.get_by_label("State").select_option("FAILED")
+    expect(tasks.locator("tbody .badge:not(.bad)")).to_have_count(0)
+
+
+def test_a_hidden_tab_asks_for_nothing(page):
+    hide = "hidden => { Object.defineProperty(document, 'hidden', { value: hidden, configurable: true }); document.dispatchEvent(new Event('visibilitychange')) }"  # noqa: E501
+    page.clock.install()
+    page.evaluate(hide, True)
+    visit(page, "groups")
+    page.evaluate("() => { const real = fetch; window.asked = 0; fetch = (...all) => (asked++, real(...all)) }")
+    page.clock.run_for(60_000)
+    assert page.evaluate("asked") == 0
+    page.evaluate(hide, False)
+    assert page.evaluate("asked") == 1
+
+
+def test_logs_are_followed_until_the_reader_scrolls_up(page, scene):
+    visit(page, f"logs/{scene.ids['logs']}")
+    log = page.get_by_role("log")
+    ftray.get(scene.speaker.say.remote("é line\n" * 200 + "the end"))
+    expect(log).to_contain_text("the end")
+    assert log.evaluate("log => log.scrollTop") > 0
+    log.evaluate("log => { log.scrollTop = 0 }")
+    expect(page.get_by_label("Follow")).not_to_be_checked()
+    ftray.get(scene.speaker.say.remote("one more"))
+    expect(log).to_contain_text("one more")
+    assert log.evaluate("log => log.scrollTop") == 0 and log.inner_text().count("é line") == 200
+    page.get_by_label("Filter lines").fill("ONE more")
+    expect(log).to_have_text("one more")
+
+
+def test_the_keyboard_alone_finds_and_kills_an_actor(page):
+    def press_on(text):
+        for _ in range(80):
+            page.keyboard.press("Tab")
+            if page.evaluate("document.activeElement.innerText").strip() == text:
+                return page.keyboard.press("Enter")
+        raise AssertionError(f"the Tab key does not reach {text!r}")
+
+    actor = ftray.remote(num_cpus=0)(type("Victim", (Cache,), {})).remote()
+    ftray.get(actor.pid.remote())
+    press_on("Actors")
+    expect(page.get_by_role("link", name="Victim")).to_be_visible()
+    press_on("Victim")
+    expect(page.locator("h1")).to_have_text("Victim")
+    press_on("Kill the actor")
+    expect(page.get_by_role("button", name="Go back")).to_be_focused()
+    assert not inspect(page, "light-dialog")
+    press_on("Kill the actor")
+    expect(page.locator(".heading .badge")).to_have_text("Dead")
+
+
+def test_a_task_is_cancelled_and_a_job_is_stopped(page):
+    task = ftray.remote(num_cpus=0)(featurize).remote(3600)
+    for route, button, state in (
+        (f"tasks/{task.hex()[:32]}", "Cancel the task", "Failed"),
+        ("jobs/train-model", "Stop the job", "Stopped"),
+    ):
+        visit(page, route)
+        page.get_by_role("button", name=button).click()
+        page.get_by_role("dialog").get_by_role("button", name=button).click()
+        expect(page.locator(".heading .badge")).to_have_text(state)
+    with pytest.raises(ftray.exceptions.TaskCancelledError):
+        ftray.get(task)
+
+
+def test_empty_pages_silent_nodes_and_a_dead_head_are_explained(browser):
+    config = {"heartbeat_timeout_ms": 600_000}
+    with Cluster(heads=1, include_dashboard=True, fsync=False, config=config) as cluster:
+        with opened(browser, cluster.dashboard_urls[0], cluster.token) as page:
+            for name in PAGES:
+                visit(page, name)
+                assert not inspect(page, f"empty-{name}")
+                assert name in ("nodes", "logs") or page.locator(".empty").count()
+            for name in PAGES:
+                visit(page, f"{name}/0123")
+                assert not page.evaluate(AUDIT)
+            visit(page, "nowhere")
+            expect(page.locator("main")).to_contain_text("There is no such page")
+
+            node = cluster.add_node()
+            freeze(node.pid)
+            visit(page, "tasks")
+            expect(page.locator(".notices")).to_contain_text(re.compile(f"did not answer.*{node.node_id[:8]}"))
+            cluster.remove_node(node, allow_graceful=False)
+            cluster.kill_head(0)
+            expect(page.locator(".notices")).to_contain_text("The dashboard does not answer")
+            assert not inspect(page, "light-trouble")
