@@ -7,11 +7,10 @@ exception may still be caught, so it is reported at exit, and only if it was not
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from ftray import system
 from ftray.exceptions import FtrayError
@@ -22,6 +21,14 @@ from ftray.worker.runtime.state import Runtime
 
 TRACEBACK_CHARS_MAX = 4_000
 REPORT_TIMEOUT_S = 1.0
+
+
+class _Pending:
+    report: Callable[[], None] | None = None
+    """Of the last session: only its exception can end the program."""
+
+
+_pending = system.process_local(_Pending)
 
 
 def uncaught_exception() -> BaseException | None:
@@ -48,9 +55,15 @@ def job_failed(runtime: Runtime, failure: BaseException) -> Event:
 
 def report_if_uncaught(runtime: Runtime, heads: Sequence[str]) -> None:
     """If an exception is in flight, reports it at exit unless it was caught: to the driver's node, or else a head."""
-    atexit.unregister(_report)
     if (error := sys.exception()) is not None:
-        atexit.register(_report, runtime, (runtime.raylet_endpoint, *heads), id(error), os.getpid())
+        _pending.report = partial(_report, runtime, (runtime.raylet_endpoint, *heads), id(error), system.getpid())
+        system.cancel_at_exit(_report_pending)
+        system.at_exit(_report_pending)
+
+
+def _report_pending() -> None:
+    if _pending.report is not None:
+        _pending.report()
 
 
 def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int) -> None:
@@ -61,7 +74,7 @@ def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int)
     while link is not None and id(link) not in chain:
         chain.add(id(link))
         link = link.__context__
-    if error is None or error_id not in chain or os.getpid() != pid:
+    if error is None or error_id not in chain or system.getpid() != pid:
         return
     batch = encode_batch(Batch(VERSION, events=[job_failed(runtime, error)]))
     for endpoint in endpoints:

@@ -11,6 +11,7 @@ from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.lifecycle import ON_NODE
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.gcs.state.submissions import RECORDS, STOP, SUPERVISED
 from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
@@ -20,9 +21,11 @@ from ftray.gcs.state.tables import (
     GroupState,
     JobRecord,
     JobState,
+    KvRecord,
     NodeRecord,
     NodeState,
     Table,
+    kv_key,
 )
 from ftray.history.events import (
     NAME_CHARS_MAX,
@@ -40,6 +43,9 @@ from ftray.ids import short
 from ftray.wire.placement import is_driver_node
 
 REASON_CHARS_MAX = 1_000
+_SUPERVISED, _RECORDS = kv_key(SUPERVISED, b""), kv_key(RECORDS, b"")
+KEY_PREFIXES = _SUPERVISED, _RECORDS
+"""Of the key-value table, only these keys matter here."""
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
 
 
@@ -53,6 +59,12 @@ class ClusterEvents:
         self.nodes = dict(store.nodes)
         self._actors = {key: each for key, each in store.actors.items() if each.state is not ActorState.DEAD}
         self._jobs = {key for key, each in store.jobs.items() if each.state is JobState.RUNNING}
+        self._supervisors: dict[bytes, bytes] = {}
+        """Of the running drivers of submitted jobs, by job id."""
+        self._stopped: set[bytes] = set()
+        """The supervisors of the submitted jobs that have a stop request."""
+        for key, record in store.kv.items():
+            self._on_key(key, record)
         self._lost_actors = Losses("actors_interrupted", self._report)
         self._lost_drivers = Losses("drivers_lost", self._report)
         self._lost_groups = Losses("groups_interrupted", self._report)
@@ -75,15 +87,17 @@ class ClusterEvents:
     def on_command(self, changes: Sequence[Change], now_s: float) -> list[Event]:
         """The events of one command's changes."""
         nodes = {each.key: each.record for each in changes if each.table is Table.NODES}
-        supervisors = 0
         for change in changes:
             if isinstance(change.record, ActorRecord):
-                supervisors += self._on_actor(change.record, now_s) and change.record.namespace == SUBMISSIONS
+                self._on_actor(change.record, now_s)
             elif isinstance(change.record, GroupRecord):
                 self._on_group(change.record, nodes, now_s)
         for change in changes:
             if isinstance(change.record, JobRecord) and change.record.namespace != SUBMISSIONS:
-                supervisors -= self._on_job(change.record, now_s, is_counted=supervisors > 0)
+                self._on_job(change.record, now_s)
+        for change in changes:  # The end of a job deletes its keys.
+            if change.table is Table.KV:
+                self._on_key(change.key, change.record if isinstance(change.record, KvRecord) else None)
         for node_id, record in nodes.items():  # Last: the rest belongs to the incarnation that a node had before.
             if isinstance(record, NodeRecord):
                 self._on_node(self.nodes.get(node_id), record, now_s)
@@ -95,6 +109,15 @@ class ClusterEvents:
 
     def _report(self, now_s: float, kind: str, fault: str, example: Example) -> None:
         self._events.append(Event(now_s, kind, fault=fault, examples=(example,)))
+
+    def _on_key(self, key: bytes, record: KvRecord | None) -> None:
+        if key.startswith(_SUPERVISED):
+            if record is not None:
+                self._supervisors[record.key] = record.value
+            else:
+                self._supervisors.pop(key.removeprefix(_SUPERVISED), None)
+        elif key.startswith(_RECORDS) and (rest := key.removeprefix(_RECORDS).partition(b"\0")[2]).startswith(STOP):
+            (self._stopped.discard if record is None else self._stopped.add)(rest.removeprefix(STOP))
 
     def _on_node(self, old: NodeRecord | None, node: NodeRecord, now_s: float) -> None:
         if old is None:
@@ -114,9 +137,7 @@ class ClusterEvents:
             events.append(("node_rejoined", f"has rejoined as incarnation {node.incarnation}"))
         self._events[:0] = [self.node_event(now_s, kind, old, what) for kind, what in events]
 
-    def _on_job(self, job: JobRecord, now_s: float, is_counted: bool) -> bool:
-        """Returns whether its driver has died. `is_counted`: as the driver of a submitted job."""
-
+    def _on_job(self, job: JobRecord, now_s: float) -> None:
         def add(kind: str, what: str, fault: str = "") -> None:
             example = Example(job.job_id, clip(job.entrypoint, NAME_CHARS_MAX))
             ids = job.node_id, job.driver_worker_id, job.job_id
@@ -128,32 +149,30 @@ class ClusterEvents:
             add("job_started", f"{name} started")
         elif job.job_id in self._jobs:
             self._jobs.remove(job.job_id)
-            if cause is None:
-                add("job_finished", f"{name} ended")
-                return False
+            supervisor = self._supervisors.get(job.job_id)
+            if cause is None or supervisor in self._stopped:
+                add("job_finished", f"{name} ended" if cause is None else f"{name} was stopped")
+                return
             on_node = cause.what == "node"
             fault = self.fault_of(job.node_id) if on_node else worker_fault(job.driver_worker_id)
             how = f"died with its node: {cause.reason}" if on_node else f"died: {_describe_cause(cause)}"
             add("driver_died", f"the driver of {name}, pid {job.driver_pid}, {how}", fault)
             add("job_failed", f"{name} failed: its driver {how}")
-            if not is_counted:
+            if not (on_node and supervisor):  # Else its supervisor has died too, and is counted.
                 self._lost_drivers.lose(job.job_id, job.entrypoint, fault, now_s, job.node_id)
                 self._lost_drivers.settle(job.job_id, "drivers_failed", now_s)
-            return True
-        return False
 
     def _losses_of(self, actor: ActorRecord) -> tuple[Losses, str]:
         """The supervisor of a submitted job stands for its driver."""
         return (self._lost_drivers, "drivers") if actor.namespace == SUBMISSIONS else (self._lost_actors, "actors")
 
-    def _on_actor(self, actor: ActorRecord, now_s: float) -> bool:
-        """Returns whether a fault has hit it."""
+    def _on_actor(self, actor: ActorRecord, now_s: float) -> None:
         actor_id, dead = actor.actor_id, actor.state is ActorState.DEAD
         old = self._actors.pop(actor_id, None)
         if not dead:
             self._actors[actor_id] = actor
         if old is None:
-            return False
+            return
         losses, subject = self._losses_of(actor)
         ended = dead or (old.state in ON_NODE and actor.state is ActorState.RESTARTING)
         fault = actor_fault(actor, self.fault_of) if ended else ""
@@ -169,7 +188,6 @@ class ClusterEvents:
             losses.settle(actor_id, f"{subject}_failed" if fault else f"{subject}_released", now_s)
         elif actor.state is ActorState.ALIVE:
             losses.settle(actor_id, f"{subject}_restarted", now_s, actor.node_id)
-        return bool(fault)
 
     def _on_group(self, group: GroupRecord, changed_nodes: Collection[bytes], now_s: float) -> None:
         if group.state is GroupState.CREATED:

@@ -22,7 +22,7 @@ from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, Code, KvRecord, NodeRecord, NodeState, Result, Table, kv_key
 from ftray.history import storage
 from ftray.history.buffer import Buffer, WriteRate
-from ftray.history.cluster_events import ClusterEvents
+from ftray.history.cluster_events import KEY_PREFIXES, ClusterEvents
 from ftray.history.events import ENDS_OF_NODES, Event
 from ftray.history.storage import NAMESPACE, NODES, Retention
 
@@ -75,7 +75,7 @@ class HeadHistory:
         for change in changes:
             if change.revision <= self._revision:
                 continue  # An installed snapshot included it.
-            if change.table is not Table.KV:
+            if change.table is not Table.KV or change.key.startswith(KEY_PREFIXES):
                 others.append(change)
             elif change.key.startswith(_PREFIX):
                 self._derive(others)

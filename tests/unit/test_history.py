@@ -7,9 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftray.admin import job_records
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.gcs.state.submissions import SUPERVISED
 from ftray.history import buffer, storage
 from ftray.history.buffer import Buffer, WriteRate
 from ftray.history.cluster_events import ClusterEvents
@@ -121,8 +123,7 @@ class Head:
             self.events += self.tables.on_command(self.state.take_changes(), self.state.revision)
 
 
-@pytest.mark.parametrize("from_snapshot", [False, True])
-def test_the_driver_of_a_submitted_job_is_lost_once_and_restarted(from_snapshot):
+def head_with_a_submitted_job():
     head = Head()
     head.apply(
         *(c.RegisterNode(each, "", {}, {}, 1, "host", 1) for each in (NODE, OTHER)),
@@ -134,8 +135,25 @@ def test_the_driver_of_a_submitted_job_is_lost_once_and_restarted(from_snapshot)
         c.ActorPlacing(ACTOR, 0, NODE),
         c.ActorAlive(ACTOR, 0, WORKER, "", NODE, 1),
         c.AddJob(b"job1", b"d" * 16, 2, NODE, "train.py", "default"),
-        c.MarkNodeDead(NODE, 1, c.DeathCauseRecord(NODE.hex(), what="node", reason="no power")),
+        c.JobKvPut(b"job1", SUPERVISED, b"job1", ACTOR, True),
     )  # fmt: skip
+    return head
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_a_job_that_is_stopped_by_request_has_not_failed(from_snapshot):
+    head, submission = head_with_a_submitted_job(), job_records.Submission("nightly", ACTOR, 0, None)
+    head.apply(c.KvPut(job_records.RECORDS, job_records.key_of(submission, job_records.STOP), b""))
+    if from_snapshot:
+        head.restart()
+    head.apply(c.FinishJob(b"job1", c.DeathCauseRecord(reason="its connection was closed")))
+    assert [each.kind for each in head.events] == ["job_started", "job_finished"]
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_the_driver_of_a_submitted_job_is_lost_once_and_restarted(from_snapshot):
+    head = head_with_a_submitted_job()
+    head.apply(c.MarkNodeDead(NODE, 1, c.DeathCauseRecord(NODE.hex(), what="node", reason="no power")))
     if from_snapshot:
         head.restart()
     head.apply(c.ActorPlacing(ACTOR, 1, OTHER), c.ActorAlive(ACTOR, 1, b"w" * 16, "", OTHER, 1))

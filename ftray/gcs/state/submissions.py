@@ -16,6 +16,10 @@ SUPERVISOR = "JobSupervisor"
 """The class name of supervisors."""
 SUPERVISED = "job-supervised-v1"
 """The key-value namespace that maps a running driver's job id to its supervisor's actor id."""
+RECORDS = "job-submissions-v1"
+"""The key-value namespace of the submissions' records."""
+STOP = b"x"
+"""In the key of a stop request, between the submission id with its NUL and the supervisor's actor id."""
 
 
 def is_restartable(store: Store, job: JobRecord) -> bool:
