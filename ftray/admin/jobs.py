@@ -14,6 +14,7 @@ import msgspec
 
 from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterConnection
+from ftray.admin.history import job_outcomes
 from ftray.admin.job_records import RECORDS, TAILS, Job, Outcome, Submission, key_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
@@ -57,15 +58,14 @@ class JobTable:
         rows = self.submissions()
         submitted = {job_id for row in rows for job_id in row["job_ids"]}
         drivers: dict[bytes, JobRecord] = self._connection.read_all(Table.JOBS)
-        nodes = self._connection.read_all(Table.NODES)
         others = (each for key, each in drivers.items() if each.namespace != NAMESPACE and key.hex() not in submitted)
-        return rows + [_driver_details(each, nodes.get(each.node_id)) for each in others]
+        return rows + self._drivers(list(others))
 
     def find(self, job_id: str) -> dict[str, Any] | None:
         if (job := self._lookup(job_id)) is not None:
             return records.details_of(*self._settled(job))
         driver = self._driver(job_id)
-        return _driver_details(driver, self._connection.read(Table.NODES, driver.node_id)) if driver else None
+        return self._drivers([driver])[0] if driver else None
 
     def get(self, job_id: str) -> Job:
         """The records of a submission."""
@@ -95,6 +95,12 @@ class JobTable:
         key = _job_key(job_id)
         record: JobRecord | None = self._connection.read(Table.JOBS, key) if key else None
         return record if record is not None and record.namespace != NAMESPACE else None
+
+    def _drivers(self, jobs: list[JobRecord]) -> list[dict[str, Any]]:
+        if not jobs:
+            return []
+        nodes, outcomes = self._connection.read_all(Table.NODES), job_outcomes(self._connection)
+        return [_driver_details(job, nodes.get(job.node_id), outcomes.get(job.job_id.hex(), {})) for job in jobs]
 
     def _settled(self, job: Job) -> tuple[Job, ActorRecord | None]:
         """Gives a job whose supervisor is dead its outcome. Also returns an unfinished job's supervisor."""
@@ -185,9 +191,11 @@ def _job_key(job_id: str) -> bytes:
         return b""
 
 
-def _driver_details(job: JobRecord, node: NodeRecord | None) -> dict[str, Any]:
-    ended = records.SUCCEEDED if job.cause is None else records.FAILED
-    absent = ("submission_id", "error_type", "start_time", "end_time", "driver_agent_http_address")
+def _driver_details(job: JobRecord, node: NodeRecord | None, outcome: dict[str, Any]) -> dict[str, Any]:
+    """`outcome` is from the history, which may lack it."""
+    ended = records.FAILED if job.cause is not None or outcome.get("failed") else records.SUCCEEDED
+    start_s, end_s = outcome.get("start_s"), outcome.get("end_s")
+    absent = ("submission_id", "error_type", "driver_agent_http_address")
     return {
         **dict.fromkeys(absent),
         "type": "DRIVER",
@@ -195,7 +203,9 @@ def _driver_details(job: JobRecord, node: NodeRecord | None) -> dict[str, Any]:
         "driver_info": records.driver_info(job.job_id, records.host_of(node.endpoint) if node else "", job.driver_pid),
         "status": records.RUNNING if job.state is JobState.RUNNING else ended,
         "entrypoint": job.entrypoint,
-        "message": job.cause and job.cause.reason,
+        "message": outcome.get("reason") or (job.cause and job.cause.reason),
+        "start_time": int(start_s * 1000) if start_s else None,
+        "end_time": int(end_s * 1000) if end_s else None,
         "metadata": {},
         "runtime_env": {},
         "driver_node_id": job.node_id.hex(),

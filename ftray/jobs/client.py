@@ -17,11 +17,13 @@ from ftray.config import Config
 from ftray.ids import content_hash
 from ftray.jobs.details import JobDetails, JobStatus
 from ftray.jobs.servers import find_servers
-from ftray.jobs.transport import Transport, refused
+from ftray.jobs.transport import REPLY_TIMEOUT_S, Transport, refused
 from ftray.runtime_env import RuntimeEnv
 
 FOLLOW_WAIT_S = 2
 """The length of a long poll. It also bounds how long a cancelled `tail_job_logs` keeps its thread."""
+FOLLOW_TIMEOUT_S = 8.0
+"""After this silence a follower turns to another head."""
 UPLOAD_BYTES_PER_S = 1 << 20
 """The least rate at which a head is expected to replicate a package."""
 
@@ -170,7 +172,7 @@ class JobSubmissionClient:
 
     def _read_logs(self, job_id: str, cursor: str) -> tuple[str, str, bool]:
         query = {"cursor": cursor, "wait": FOLLOW_WAIT_S}
-        reply = self._transport.json("GET", _path(job_id) + "/logs/read", params=query, wait_s=FOLLOW_WAIT_S)
+        reply = self._transport.json("GET", _path(job_id) + "/logs/read", params=query, timeout_s=FOLLOW_TIMEOUT_S)
         return reply["text"], reply["cursor"], reply["done"]
 
 
@@ -188,7 +190,7 @@ class _Uploader:
         name = f"ftray_pkg_{content_hash(data).hex()}.{suffix}"
         path = f"/api/packages/gcs/{name}"
         if self._transport.request("GET", path, allowed=404).status_code == 404:
-            self._transport.request("PUT", path, content=data, wait_s=len(data) / UPLOAD_BYTES_PER_S)
+            self._transport.request("PUT", path, content=data, timeout_s=REPLY_TIMEOUT_S + len(data) / UPLOAD_BYTES_PER_S)
         return f"gcs://{name}"
 
 

@@ -74,11 +74,11 @@ class Transport:
             raise ClusterNotFoundError(f"the server at {self.url} is not a dashboard: its reply is not JSON") from None
 
     def request(
-        self, method: str, path: str, wait_s: float = 0.0, allowed: int = 200, **options: Any
+        self, method: str, path: str, timeout_s: float = REPLY_TIMEOUT_S, allowed: int = 200, **options: Any
     ) -> httpx.Response:
         """Raises AuthenticationError, ClusterNotFoundError if no head responds, and JobRequestError for a status other
         than 200 and `allowed`."""
-        timeout = httpx.Timeout(REPLY_TIMEOUT_S + wait_s, connect=CONNECT_TIMEOUT_S)
+        timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
         deadline = None
         while True:
             failures, servers, refusal = [], self._servers, None

@@ -20,6 +20,8 @@ import httpx
 import psutil
 import pytest
 
+from package_index import build_wheel
+
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.job_records import RECORDS, TAILS, JobRequest
 from ftray.admin.jobs import JobTable
@@ -211,12 +213,40 @@ def test_a_job_waits_for_resources_and_can_be_stopped_meanwhile(client: JobSubmi
     second, third = (client.submit_job(entrypoint="echo ran", entrypoint_num_cpus=2) for _ in range(2))
     never = client.submit_job(entrypoint="true", entrypoint_resources={"absent": 1})
     assert "absent" in str(finished(client, never)[0].message)
+    assert finished(client, client.submit_job(entrypoint="echo ran", entrypoint_num_cpus=1))[1] == "ran\n", "on the head"
     assert client.get_job_status(second) is JobStatus.PENDING
     client.stop_job(second)
     client.stop_job(first)
     assert [(job.status, logs) for job, logs in (finished(client, second), finished(client, third))] == [
         (JobStatus.STOPPED, ""), (JobStatus.SUCCEEDED, "ran\n"),
     ]  # fmt: skip
+
+
+@slow
+def test_requirements_apply_to_the_entrypoint_and_its_tasks(client: JobSubmissionClient, tmp_path: Path) -> None:
+    build_wheel(tmp_path / "wheels", "only_here", "1.5")
+    (tmp_path / "requirements.txt").write_text("--no-index\n--find-links wheels\nonly_here\n")
+    (tmp_path / "main.py").write_text(
+        "import ftray, only_here\n"
+        "print(only_here.VERSION, ftray.get(ftray.remote(lambda: __import__('only_here').VERSION).remote()))"
+    )
+    env = {"working_dir": tmp_path, "pip": str(tmp_path / "requirements.txt")}
+    job, logs = finished(client, client.submit_job(entrypoint="only_here; python main.py", runtime_env=env))
+    assert logs == "1.5\n1.5 1.5\n", job.message
+    (tmp_path / "requirements.txt").write_text("--no-index\nnowhere\n")
+    job, _ = finished(client, client.submit_job(entrypoint="true", runtime_env=env))
+    assert (job.error_type, "nowhere" in str(job.message)) == ("RUNTIME_ENV_SETUP_FAILURE", True)
+
+
+@slow
+def test_a_follower_outlasts_its_dashboard(cluster: Cluster, client: JobSubmissionClient, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "go")
+    texts = client.follow_job_logs(client.submit_job(entrypoint=f"echo one; cat {tmp_path}/go"))
+    assert next(texts) == "one\n"
+    (dashboard,) = (each for each in psutil.Process(cluster.list_all_nodes()[0].pid).children() if "dash" in each.name())
+    dashboard.kill()
+    (tmp_path / "go").write_text("two\n")
+    assert list(texts) == ["two\n"]
 
 
 def test_a_failed_environment_fails_the_job(client: JobSubmissionClient) -> None:
@@ -365,6 +395,28 @@ def test_jobs_whose_node_dies_restart_or_fail_and_keep_their_logs() -> None:
         eventually(lambda: all(is_gone(int(text.split()[1])) for text in seen))
         assert [client.get_job_logs(each) for each in (fails, restarts)] == [seen[0], seen[1] + again]
         assert client.get_job_logs(done) == whole
+
+
+@slow
+def test_a_job_on_a_fenced_node_is_killed_when_it_restarts_elsewhere() -> None:
+    config = {"heartbeat_timeout_ms": 3_000}
+    with Cluster(heads=1, nodes=1, include_dashboard=True, fsync=False, config=config) as cluster:
+        client = client_of(cluster)
+        job_id = client.submit_job(entrypoint="echo $$ ready; sleep 600", max_restarts=-1)
+        texts = client.follow_job_logs(job_id)
+        first = int(read_until(texts, "ready").split()[0])
+        frozen = psutil.Process(first).parents()[1:4]  # Supervisor to raylet.
+        assert frozen[-1].pid == cluster.nodes[0].pid
+        try:
+            for process in frozen:
+                process.suspend()
+            read_until(texts, "ready")
+        finally:
+            for process in frozen:
+                process.resume()
+        eventually(lambda: is_gone(first))
+        job = client.get_job_info(job_id)
+        assert (job.status, job.restarts) == (JobStatus.RUNNING, 1)
 
 
 @slow

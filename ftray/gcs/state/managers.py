@@ -21,6 +21,7 @@ from ftray.gcs.state.lifecycle import ON_NODE, WAITING
 from ftray.gcs.state.lost_resources import LostResources, never_fitted
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
 from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
@@ -321,6 +322,9 @@ class ActorManager:
         if shape not in no_room:
             crashed_on = actor.cause.node_id if actor.cause is not None and actor.kind is DeathKind.WORKER_DIED else ""
             node_id = self._placement.choose(asked, actor.owner_node_id, actor.where, crashed_on)
+            if node_id is None and actor.namespace == SUBMISSIONS and actor.where is not None:
+                # A submitted job prefers the nodes that are no heads, but does not wait for them.
+                node_id = self._placement.choose(asked, actor.owner_node_id, Where(hard=actor.where.hard), crashed_on)
         if node_id is not None:
             tracked.proposed = actor.incarnation
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
