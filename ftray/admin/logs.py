@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import builtins
 import os
-import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -31,7 +30,6 @@ FOLLOW_S = 0.2
 GLOB_CHARS_MAX = 255
 START = "0-0-0"
 """The cursor before a log's first file."""
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
 class LogNotFoundError(FtrayError, LookupError):
@@ -53,11 +51,6 @@ class LogListing(NamedTuple):
     """With `node_id`, `hostname` and `error`."""
     directories: dict[str, str]
     """The folder of each node that answered."""
-
-
-def plain(text: str) -> str:
-    """Escapes what would control a terminal; newlines and tabs stay."""
-    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
 
 
 def worker_files(node_id: str, pid: int, suffix: str | None = None) -> list[LogFile]:

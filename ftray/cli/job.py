@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ftray.admin.logs import plain
 from ftray.cli import EXIT_CODES
 from ftray.cli.options import Amount, ByteSize, JsonObject, json_option, session_root_option
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, finish
 from ftray.cli.tables import Rows, console
 from ftray.exceptions import ClusterNotFoundError
-from ftray.wire.text import visible
+from ftray.wire.text import plain, visible
 
 if TYPE_CHECKING:
     from ftray.job_submission import JobDetails, JobSubmissionClient

@@ -228,7 +228,7 @@ def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[di
 
 def _echo(text: str, **style: Any) -> None:
     """A terminal gets control codes as text."""
-    from ftray.admin.logs import plain
+    from ftray.wire.text import plain
 
     text = plain(text) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
     click.secho(text, **style) if style else click.echo(text)

@@ -190,7 +190,9 @@ class _Uploader:
         name = f"ftray_pkg_{content_hash(data).hex()}.{suffix}"
         path = f"/api/packages/gcs/{name}"
         if self._transport.request("GET", path, allowed=404).status_code == 404:
-            self._transport.request("PUT", path, content=data, timeout_s=REPLY_TIMEOUT_S + len(data) / UPLOAD_BYTES_PER_S)
+            self._transport.request(
+                "PUT", path, content=data, timeout_s=REPLY_TIMEOUT_S + len(data) / UPLOAD_BYTES_PER_S
+            )
         return f"gcs://{name}"
 
 

@@ -5,7 +5,10 @@ Role: pure.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
 def visible(text: str, chars_max: int = 0) -> str:
@@ -15,6 +18,11 @@ def visible(text: str, chars_max: int = 0) -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
+def plain(text: str) -> str:
+    """Escapes what would control a terminal; newlines and tabs stay."""
+    return _CONTROL.sub(lambda match: ascii(match[0])[1:-1], text.replace("\r\n", "\n"))
 
 
 def colours_wanted(environment: Mapping[str, str]) -> bool | None:

@@ -19,7 +19,6 @@ from typing import Any
 import httpx
 import psutil
 import pytest
-
 from package_index import build_wheel
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
@@ -213,7 +212,9 @@ def test_a_job_waits_for_resources_and_can_be_stopped_meanwhile(client: JobSubmi
     second, third = (client.submit_job(entrypoint="echo ran", entrypoint_num_cpus=2) for _ in range(2))
     never = client.submit_job(entrypoint="true", entrypoint_resources={"absent": 1})
     assert "absent" in str(finished(client, never)[0].message)
-    assert finished(client, client.submit_job(entrypoint="echo ran", entrypoint_num_cpus=1))[1] == "ran\n", "on the head"
+    assert finished(client, client.submit_job(entrypoint="echo ran", entrypoint_num_cpus=1))[1] == "ran\n", (
+        "on the head"
+    )
     assert client.get_job_status(second) is JobStatus.PENDING
     client.stop_job(second)
     client.stop_job(first)
@@ -243,7 +244,9 @@ def test_a_follower_outlasts_its_dashboard(cluster: Cluster, client: JobSubmissi
     os.mkfifo(tmp_path / "go")
     texts = client.follow_job_logs(client.submit_job(entrypoint=f"echo one; cat {tmp_path}/go"))
     assert next(texts) == "one\n"
-    (dashboard,) = (each for each in psutil.Process(cluster.list_all_nodes()[0].pid).children() if "dash" in each.name())
+    (dashboard,) = (
+        each for each in psutil.Process(cluster.list_all_nodes()[0].pid).children() if "dash" in each.name()
+    )
     dashboard.kill()
     (tmp_path / "go").write_text("two\n")
     assert list(texts) == ["two\n"]

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.admin.logs import plain
 from ftray.raylet.base.log_files import RotatedFile
 from ftray.session.log_folder import CHUNK_BYTES_MAX, list_files, read_chunk
+from ftray.wire.text import plain
 
 
 @pytest.mark.parametrize("end", [b"", b"\n"])
