@@ -144,6 +144,7 @@ def test_a_job_runs_with_its_files_on_a_node_that_is_no_head(
     assert client.get_job_logs(job_id) == logs
 
 
+@slow
 def test_the_cli_passes_on_the_exit_code_and_keeps_terminal_codes_as_text(cluster: Cluster) -> None:
     name = "<b>a/b</b>\x1b[2J"
     done = cli(cluster, "submit", "--submission-id", name, "--", r"printf 'out\033[31m\n'; echo --json >&2; exit 7")

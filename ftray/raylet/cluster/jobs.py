@@ -12,6 +12,7 @@ from functools import partial
 import msgspec
 
 from ftray.gcs.client import GcsClient
+from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
 from ftray.gcs.state.tables import Code, JobRecord, JobState, KvRecord, Record, Result, Table, kv_key
 from ftray.ids import JOB_ID_BYTES
@@ -129,7 +130,9 @@ class Jobs:
                 settings = msgspec.msgpack.decode(record.value, type=JobSettings)
             driver = job.driver_worker_id
             self._clients.add_job(Job(job_id, driver, job.namespace, settings.sys_path, settings.cwd))
-            if job.node_id != self._info.node_id and job.state is JobState.RUNNING:
+            if job.namespace == submissions.NAMESPACE:  # It has no driver, and its end may have been announced already.
+                self._clients.jobs[job_id].ended = True
+            elif job.node_id != self._info.node_id and job.state is JobState.RUNNING:
                 link = ProxyLink(self._peers, job.node_id, driver)
                 self._logs.forward(job_id, link)
                 if settings.trace:

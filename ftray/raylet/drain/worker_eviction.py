@@ -88,6 +88,7 @@ class WorkerEviction:
         why = self._why = f"its node is drained ({progress.reason})"
         hosted = self._actors.hosted.values()
         ending = {each.token for each in effects if isinstance(each, d.MoveActor | d.EndActor)}
+        supervisors = {actor.token for actor in hosted if _is_supervisor(actor)}
         progress.not_moved += [text for actor in hosted if actor.token in ending and (text := _obstacle(actor, here))]
         for effect in effects:
             match effect:
@@ -101,7 +102,7 @@ class WorkerEviction:
                     else:
                         client.link.send(ExitWorker(why, moves=True))
                 case d.EndActor(token):
-                    reason = f"{why}, and it may not be restarted"
+                    reason = why if token in supervisors else f"{why}, and it may not be restarted"
                     if client := self._actors.begin_move(token, reason):
                         self._interrupt(client, reason)
                 case d.ReturnBundles(bundles):
@@ -169,9 +170,11 @@ class WorkerEviction:
 
 def _is_movable(actor: HostedActor) -> bool:
     """A submitted job would start from its beginning, so it gets until the deadline to finish."""
-    if not actor.owner:
-        return not actor.worker_id or actor.class_name != SUPERVISOR
-    return actor.restartable or not actor.worker_id
+    return not actor.worker_id or ((actor.restartable or not actor.owner) and not _is_supervisor(actor))
+
+
+def _is_supervisor(actor: HostedActor) -> bool:
+    return not actor.owner and actor.class_name == SUPERVISOR
 
 
 def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
@@ -179,7 +182,7 @@ def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
     movable = here.actors.get(actor.token)
     if movable is None or (movable and actor.token not in here.unschedulable):
         return ""
-    if not actor.owner and actor.class_name == SUPERVISOR:
+    if _is_supervisor(actor):
         return "a submitted job that has not finished"
     why = "no other node could host" if movable else "may not be restarted"
     return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"
