@@ -34,6 +34,21 @@ RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
 """The precomputed index parts of the first returns."""
 
 
+class Id(str):
+    """An id in hexadecimal, with the methods of Ray's ids."""
+
+    __slots__ = ()
+
+    def hex(self) -> str:
+        return str(self)
+
+    def binary(self) -> bytes:
+        return bytes.fromhex(self)
+
+    def is_nil(self) -> bool:
+        return not self
+
+
 def children_prefix(task_id: bytes, attempt: int) -> bytes:
     """The 12-byte prefix of all tasks, actors and puts created by one attempt of the task `task_id`.
 

@@ -15,6 +15,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KillActor, MarkNodeDead
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.gcs.state.tables import Table
+from ftray.wire.filters import LIMIT_MAX
 from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED
 
 
@@ -74,11 +75,15 @@ def kill_actor(connection: ClusterConnection, actor: str, restart: bool = False)
 
 
 def kill_node(connection: ClusterConnection, node: str) -> dict[str, Any]:
-    """Declares a node dead without waiting for its timeout. If it still runs, it stops.
+    """Declares the node with this id, host or address dead, without waiting for its timeout. If it runs, it stops.
 
     Refuses a head without which the GCS would have no majority. `killed` is false if the node was already dead.
     """
-    row = find(connection, "nodes", node)["row"]
+    live = ClusterState(connection).list("nodes", [("state", "=", "ALIVE")], LIMIT_MAX)["rows"]
+    named = [x for x in live if node in (x["hostname"], x["node_ip"], x["endpoint"].removeprefix("tcp:"))]
+    if len(named) > 1:
+        raise ValueError(f"{node!r} matches {len(named)} nodes: give the id of one, from `ftray list nodes`")
+    row = named[0] if named else find(connection, "nodes", node)["row"]
     result = {"node_id": row["node_id"], "hostname": row["hostname"], "killed": row["state"] != "DEAD"}
     if result["killed"]:
         if row["is_head_node"]:

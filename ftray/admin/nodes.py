@@ -13,6 +13,7 @@ import msgspec
 
 from ftray.admin.connection import ClusterConnection, Tables
 from ftray.exceptions import FtrayError, GcsUnavailableError
+from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 
 HEADS_WAIT_S = 3.0
@@ -30,7 +31,8 @@ class ClusterView:
     unanswered: list[dict[str, str]] = field(default_factory=list)
 
     def records(self, table: Table) -> list[Any]:
-        return list(self.tables.get(table, {}).values())
+        """Without those that are ftray's own business."""
+        return list(filter(is_listed, self.tables.get(table, {}).values()))
 
     def caveats(self) -> dict[str, Any]:
         """The keys that every answer has."""

@@ -22,6 +22,7 @@ from ftray.gcs.state.tables import (
     NodeRecord,
     WorkerFailureRecord,
 )
+from ftray.runtime_env import redacted
 from ftray.wire.task_reports import site_of
 
 Row = dict[str, Any]
@@ -139,6 +140,7 @@ def jobs(
         blank = {"state": state, "namespace": "", "pid": 0, "worker_id": "", "reason": reason, "error": None}
         key = each["job_id"] if each["job_id"] in rows else f"submission {each['submission_id']}"
         rows[key] = rows.get(key, blank | {"node_id": each["driver_node_id"] or ""}) | each
+        rows[key]["runtime_env"] = redacted(each["runtime_env"] or {})
     return list(rows.values())
 
 

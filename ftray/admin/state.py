@@ -19,12 +19,12 @@ from ftray import system
 from ftray.admin import memory_report, rows, task_rows
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.history import failed_tasks, job_outcomes, read_history
+from ftray.admin.jobs import JobTable
 from ftray.admin.kinds import kind_of
 from ftray.admin.nodes import ClusterView, Nodes
 from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
-from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import NodeRecord, Table
 from ftray.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
 from ftray.wire.task_reports import PENDING_ARGS_AVAIL, PENDING_NODE_ASSIGNMENT, SUBMITTED_TO_WORKER, TaskQuery, TaskRow
@@ -151,15 +151,15 @@ class ClusterState:
 
     def _jobs(self) -> tuple[ClusterView, Rows]:
         view = self._nodes.view(Table.JOBS)
-        records = [each for each in view.records(Table.JOBS) if is_listed(each)]
-        submitted: Rows = []
+        records = view.records(Table.JOBS)
+        submitted = [] if view.note else JobTable(self._connection).submissions()  # they need a leader
         found = rows.jobs(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
         return view, sorted(found, key=lambda row: (row["state"] == "FINISHED", -(row["start_time"] or 0)))
 
     def _node_rows(self) -> tuple[ClusterView, Rows]:
         view = self._nodes.view(Table.NODES)
         heads, peers = self._nodes.head_view(view)
-        found = [rows.node(record, heads, peers) for record in view.records(Table.NODES) if is_listed(record)]
+        found = [rows.node(record, heads, peers) for record in view.records(Table.NODES)]
         return view, sorted(found, key=lambda row: row["state"] == "DEAD")
 
     def _placement_groups(self) -> tuple[ClusterView, Rows]:

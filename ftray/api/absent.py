@@ -11,13 +11,11 @@ import sys
 from typing import Any, NoReturn
 
 _RESOURCES = "say what tasks and actors need (`num_cpus`, `resources={...}`) and let ftray place them"
-_STATE = "use `ftray list KIND --json` and `ftray.nodes()`"
 _CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
 _CALLS = "pass the references that `.remote()` returns on as arguments of other calls"
 _LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray Core alone"
 
 ABSENT = {
-    "ftray.util.state": _STATE,
     "ftray.util.collective": "use torch.distributed or MPI between your actors",
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
     "ftray.util.rpdb": "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it",

@@ -25,7 +25,7 @@ from ftray.api.options import (
 )
 from ftray.api.signatures import arity_from, text_of
 from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
-from ftray.ids import return_ids
+from ftray.ids import Id, return_ids
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none
@@ -124,8 +124,6 @@ class ActorHandle(Of[T_co]):
 
     @property
     def _actor_id(self) -> str:
-        from ftray.api.context import Id
-
         return Id(self._ftray_ref._id[:16].hex())
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:

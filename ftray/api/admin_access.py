@@ -21,7 +21,8 @@ def session_connection(core: Core, timeout_s: float = TIMEOUT_S) -> ClusterConne
     if isinstance(core, LocalCore):
         return _LocalConnection(core)
     runtime = core.runtime
-    node = {"node_id": runtime.node_id.hex(), "raylet_endpoint": runtime.raylet_endpoint}
+    session_dir = runtime.raylet_endpoint.removeprefix("unix:").rpartition("/sockets/")[0]
+    node = {"node_id": runtime.node_id.hex(), "raylet_endpoint": runtime.raylet_endpoint, "session_dir": session_dir}
     with runtime.lock:
         heads = tuple(core.gcs.client.endpoints)
     return ClusterConnection(ClusterAddress(heads, runtime.token, node), timeout_s)

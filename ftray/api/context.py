@@ -14,7 +14,7 @@ from ftray.api.actor import current_actor as current_actor_of
 from ftray.api.entry import get_core, running_core
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete
-from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource, plain_resource
+from ftray.ids import BUNDLE, GROUP_ID_BYTES, Id, group_resource, plain_resource
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
@@ -27,21 +27,6 @@ from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.waiting import Answer, block
 
 FLUSH_TIMEOUT_S = 1.0
-
-
-class Id(str):
-    """An id in hexadecimal, with the methods of Ray's ids."""
-
-    __slots__ = ()
-
-    def hex(self) -> str:
-        return str(self)
-
-    def binary(self) -> bytes:
-        return bytes.fromhex(self)
-
-    def is_nil(self) -> bool:
-        return not self
 
 
 class RuntimeContext:

@@ -18,7 +18,7 @@ from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemo
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
-from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, actor_group_id
+from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, Id, actor_group_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.serialization.codec import serialize
@@ -46,8 +46,6 @@ class PlacementGroup:
     @property
     def id(self) -> Any:
         """The group's id, with `hex()` and `binary()`."""
-        from ftray.api.context import Id
-
         return Id(self._id.hex())
 
     def binary(self) -> bytes:

@@ -17,7 +17,7 @@ from ftray.wire.text import visible
 @session_root_option
 @json_option
 def command(node: str, address: str | None, session_root: str | None, as_json: bool) -> None:
-    """Declare NODE dead: its id, or a unique prefix.
+    """Declare NODE dead: its id or a unique prefix, its host name, or its address.
 
     Its tasks are retried and its actors restarted elsewhere at once. If the node still runs, it stops. Use this for a
     machine that is known to be gone; `ftray drain` retires a healthy node without losing work. A head that the cluster

@@ -136,6 +136,8 @@ def _task_keys(row: dict[str, Any]) -> dict[str, Any]:
     keys["pid"] = row["worker_pid"]
     if row["end_time_ms"] is None:
         return keys | {"waits": row["reason"] or (f"running on worker pid {row['worker_pid']}" * (state == "RUNNING"))}
+    if is_call and row["name"] == row["func_or_class_name"]:  # `name` of an ended call has always lacked the class
+        keys["name"] = row["name"].rpartition(".")[2]
     keys["duration_us"] = row["duration_us"] or 0
     keys["start_us"] = (row["start_time_ms"] or row["end_time_ms"]) * 1000
     return keys
@@ -229,9 +231,7 @@ def _table_of(kind: str) -> Callable[[dict[str, Any]], None]:
             return
         columns = _COLUMNS.get(kind, ())
         rows = Rows(*[_HEADINGS.get(column, column) for column in columns])
-        for row in answer["rows"]:
-            if kind == "tasks":
-                row["detail"] = row["reason"] or _last_line(row["error_message"] or "")
+        for row in map(_shown_task, answer["rows"]) if kind == "tasks" else answer["rows"]:
             rows.add(*[_cell(column, row.get(column, "")) for column in columns])
         out.print(rows)
         if answer["total"] > len(answer["rows"]):
@@ -241,5 +241,11 @@ def _table_of(kind: str) -> Callable[[dict[str, Any]], None]:
     return show
 
 
-def _last_line(text: str) -> str:
-    return visible(text.strip().rpartition("\n")[2], DETAIL_CHARS_MAX)
+def _shown_task(row: dict[str, Any]) -> dict[str, Any]:
+    """An exception is the last line of its traceback; the runtime's own errors start with the cause."""
+    lines = (row["error_message"] or "").strip().split("\n")
+    error = lines[-1] if lines[0].startswith("Traceback") else lines[0]
+    shown = row | {"detail": visible(row["reason"] or error, DETAIL_CHARS_MAX)}
+    if row["func_or_class_name"].endswith(f".{row['name']}"):
+        shown["name"] = row["func_or_class_name"]
+    return shown if row["start_time_ms"] else shown | {"duration_us": None}

@@ -17,7 +17,7 @@ from ftray.wire.text import visible
 
 _FILE = re.compile(r'(?: *File ")?(.*?)[:"]')
 """Matches the file name of a frame, in a process's answer or a signal dump."""
-_OURS = re.compile(r".*/ftray/(api|raylet|serialization|session|util|wire|worker)/[a-z_/]+\.py")
+_OURS = re.compile(r".*/ftray/(system|(api|raylet|serialization|session|util|wire|worker)/[a-z_/]+)\.py")
 _CALLERS = re.compile(r".*/((asyncio|trio|concurrent/futures)/[a-z_/]+|threading|selectors|socket|cmd|bdb|pdb)\.py")
 """Library modules that call user code in threads and event loops, or in which it blocks."""
 _START = "<string>"

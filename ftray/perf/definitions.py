@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, dashboard, drains, gcs, jobs, machines, nodes
+from ftray.perf import broadcasts, dashboard, drains, gcs, jobs, listing, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -114,6 +114,7 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         "job-first-output", "job's submission to its first output", "ms", jobs.first_output, False, 1_000, ray(3),
         session=None,
     ),
+    Benchmark("list-tasks", "listing of 10,000 tasks", "ms", listing.list_tasks, False, 300, session=None),
     of_nodes("nodes-tasks", "tasks over four nodes", "/s", nodes.tasks, True, None, ray(10)),
     of_nodes(
         "nodes-balanced", "10,000 tasks of 1 to 100 ms over four nodes, of the ideal", "×", nodes.balanced, False, 1.1,

@@ -269,6 +269,7 @@ class Raylet:
                 "pending": processes.on_pending,
                 "tasks": self.task_queries.on_tasks,
                 "cancel": processes.on_cancel,
+                "runtime_envs": lambda query: query.reply({"runtime_envs": self.environments.rows()}),
                 "peers": state.on_peers,
                 "relay": lambda query: on_relay(reactor, self.info.address, self.peers, query),
                 "stack": processes.on_stack,

@@ -52,6 +52,8 @@ _ERROR_TYPES = {
 }
 """Ray's `error_type` for the runtime's own errors."""
 
+FINISHED_FACTOR = 5
+"""A node keeps `task_events_max` failed tasks, and this many times as many finished ones."""
 NAMES_MAX = 1_000
 OTHER_NAMES = "(other)"
 """Counts the tasks of all functions beyond the first `NAMES_MAX`."""

@@ -117,7 +117,7 @@ class Actor:
 
 def sleep_at_once(reactor: Any) -> None:
     """Looking for events before it sleeps takes as many system calls as the machine manages in that time."""
-    reactor.spinner._left = 1 << 60
+    reactor.busy_poller._left = 1 << 60
 
 
 def steady(call: Callable[[], Any]) -> None:

@@ -18,10 +18,10 @@ from ftray.wire.placement import is_driver_node
 
 
 def is_listed(record: Record) -> bool:
-    """False for the private node of a driver that has ended, and for the placeholder job of a submission."""
+    """False for the private node of a driver that has ended, and for the job record and supervisor of a submission."""
     if isinstance(record, NodeRecord):
         return record.state is NodeState.ALIVE or not is_driver_node(record.labels)
-    return not isinstance(record, JobRecord) or record.namespace != submissions.NAMESPACE
+    return not isinstance(record, JobRecord | ActorRecord) or record.namespace != submissions.NAMESPACE
 
 
 def node_row(node: NodeRecord, suspect: bool, avoided: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from collections.abc import Container
 import msgspec
 
 from ftray.wire.task_reports import (
+    FINISHED_FACTOR,
     CountRows,
     Counts,
     FinishedTasks,
@@ -22,8 +23,6 @@ from ftray.wire.task_reports import (
     add_count,
 )
 
-FINISHED_FACTOR = 5
-"""How many more finished tasks are kept than failed ones."""
 OWNERS_MAX = 2_000
 """Beyond this, the counts of the oldest exited owners are merged, and no longer belong to a job."""
 _decode_report = msgspec.msgpack.Decoder(TaskReport).decode
@@ -60,7 +59,7 @@ class TaskStore:
     def select(self, query: TaskQuery) -> tuple[list[TaskRow], int]:
         """The newest `query.limit` matching failed tasks, as many finished ones, and the number of all that match."""
         failed, finished = Selection(query), Selection(query)
-        if not query.limit and not query.filters:
+        if not query.limit and finished.takes_all:
             return [], len(self._failed) + self._finished_count
         failed.add_rows(reversed(self._failed))
         for count, encoded in reversed(self._finished):

@@ -8,17 +8,20 @@ of `FTRAY_ADDRESS` or the newest local node. Rows always have all fields, so `de
 from __future__ import annotations
 
 import math
+import os
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import LIMIT, ClusterState
 from ftray.api.admin_access import session_connection
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
 from ftray.ids import TASK_ID_BYTES
+from ftray.session.folders import default_root, find_sessions
+from ftray.session.spec import endpoints_of
 from ftray.util.state.common import (
     ActorState,
     JobState,
@@ -49,13 +52,7 @@ def connect(address: str | None, timeout_s: float) -> Iterator[ClusterConnection
             raise ValueError(f"timeout must be a positive number of seconds, not {timeout_s!r:.100}")
         if not isinstance(address, str | None):
             raise ValueError(f"address must be a head's HOST:PORT or None, not {address!r:.100}")
-        if address and address.startswith(("http://", "https://")):
-            raise ValueError(f"address must be a head's HOST:PORT, not a dashboard's URL such as {address!r:.100}")
-        core = core_or_none()
-        own = core is not None and (not address or address == "auto")
-        with (
-            session_connection(core, timeout_s) if core and own else ClusterConnection(locate(address), timeout_s)
-        ) as connection:
+        with _open(address, timeout_s) as connection:
             yield connection
     except RayStateApiException:
         raise
@@ -65,6 +62,30 @@ def connect(address: str | None, timeout_s: float) -> Iterator[ClusterConnection
         raise InvalidQueryError(str(error)) from None
     except FtrayError as error:
         raise RayStateApiException(str(error)) from None
+
+
+def _open(address: str | None, timeout_s: float) -> ClusterConnection:
+    core = core_or_none()
+    if core is not None and (not address or address == "auto"):
+        return session_connection(core, timeout_s)
+    if address and address.startswith(("http://", "https://")):
+        address = _session_serving(address)
+    try:
+        return ClusterConnection(locate(address), timeout_s)
+    except ClusterNotFoundError:
+        if core is None or not address or os.sep in address.removeprefix("ftray://"):
+            raise
+        heads = tuple(endpoints_of(address.removeprefix("ftray://")))  # probably this session's own
+        return ClusterConnection(ClusterAddress(heads, core.runtime.token), timeout_s)
+
+
+def _session_serving(url: str) -> str:
+    """The folder of the local session with this dashboard, since Ray's state API takes such a URL too."""
+    wanted = url.rstrip("/").replace("//localhost:", "//127.0.0.1:")
+    for session in find_sessions(default_root()):
+        if session.get("dashboard_url") == wanted:
+            return str(session["session_dir"])
+    raise ValueError(f"no dashboard at {url!r:.100} runs on this machine: give a head's HOST:PORT as the address")
 
 
 def _checked(answer: dict[str, Any], raise_on_missing_output: bool) -> dict[str, Any]:

@@ -74,6 +74,15 @@ class ActorState(StateSchema):
 
 
 @dataclass
+class DriverInfo(StateSchema):
+    """Where a job's driver runs."""
+
+    id: str
+    node_ip_address: str
+    pid: str
+
+
+@dataclass
 class JobState(StateSchema):
     """A driver, or a submitted job. Times are milliseconds since the epoch."""
 
@@ -84,7 +93,7 @@ class JobState(StateSchema):
     entrypoint: str
     message: str | None
     error_type: str | None
-    driver_info: dict[str, Any] | None
+    driver_info: DriverInfo | None
     start_time: int | None
     end_time: int | None
     metadata: dict[str, Any] | None
@@ -95,6 +104,10 @@ class JobState(StateSchema):
 
     namespace: str
     error: dict[str, Any] | None
+
+    @classmethod
+    def of(cls, row: dict[str, Any]) -> Self:
+        return super().of(row | {"driver_info": row["driver_info"] and DriverInfo.of(row["driver_info"])})
 
 
 @dataclass

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
+from ftray import system
 from ftray.admin.connection import ClusterConnection
-from ftray.admin.logs import ClusterLogs
+from ftray.admin.job_logs import JobLogs
+from ftray.admin.logs import FOLLOW_S, ClusterLogs
 from ftray.admin.nodes import describe_unanswered
 from ftray.util.state.api import TIMEOUT_S, connect
 from ftray.util.state.exception import RayStateApiException
@@ -72,4 +75,17 @@ def get_log(
 
 
 def _job_output(connection: ClusterConnection, submission_id: str, lines: int | None, follow: bool) -> Iterator[bytes]:
-    raise ValueError("this release has no submitted jobs")
+    logs, cursor = JobLogs(connection), ""
+    last_lines: deque[str] | None = None if lines is None else deque(maxlen=lines)
+    while True:
+        chunk = logs.read(submission_id, cursor, follow)
+        text, cursor = chunk.text, chunk.cursor
+        if last_lines is not None:  # only the end of the output so far is wanted
+            last_lines.extend(((last_lines.pop() if last_lines else "") + text).splitlines(keepends=True))
+            text, last_lines = ("", last_lines) if chunk.more else ("".join(last_lines), None)
+        if text:
+            yield text.encode()
+        if not chunk.more:
+            if chunk.done or not follow:
+                return
+            system.sleep(FOLLOW_S)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from ftray.exceptions import ForeignRefError
+from ftray.ids import Id
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
@@ -78,9 +79,9 @@ class ObjectRef(Generic[R_co]):
         """The object's id in hexadecimal."""
         return self._id.hex()
 
-    def task_id(self) -> str:
+    def task_id(self) -> Id:
         """The id of the task that produces the object, in hexadecimal."""
-        return self._id[:16].hex()
+        return Id(self._id[:16].hex())
 
     def is_nil(self) -> bool:
         return False

@@ -14,13 +14,14 @@ import msgspec
 
 from ftray import system
 from ftray.ownership.dispatch import Lease
-from ftray.ownership.tasks import TaskRecord
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.errors import describe_error
 from ftray.wire.messages import ClientReply
 from ftray.wire.task_reports import (
     ACTOR_TASK,
     FAILED,
     FINISHED,
+    FINISHED_FACTOR,
     NORMAL_TASK,
     RAISED,
     REPORT_REQUEST,
@@ -36,13 +37,12 @@ from ftray.wire.task_reports import (
     site_of,
     task_row,
 )
-from ftray.wire.text import shown
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
 REPORT_MS = 200.0
 MESSAGE_CHARS_MAX = 2_000
-_COLUMNS = 8
+_COLUMNS = 6
 
 
 def lease_site(lease: Lease) -> Site:
@@ -64,6 +64,10 @@ class TaskLog:
         self._raylet = raylet
         self.counts: Counts = Counter()
         self._finished: list[Any] = []
+        self._runs: list[tuple[int, FunctionInfo, Lease | Site]] = []
+        """Where in `_finished` each run of tasks with the same function and site starts."""
+        self._function: FunctionInfo | None = None
+        self._where: Lease | Site | None = None
         self._failed: deque[TaskRow] = deque()
         self._changed = False
         self._scheduled = False
@@ -75,14 +79,13 @@ class TaskLog:
 
     def on_finished(self, task: TaskRecord, where: Lease | Site, work_us: int) -> None:
         """A hot path."""
-        self._finished += (
-            task.function, where, task.task_id, task.attempt, task.parent_id, task.created_s, system.wall_time(),
-            work_us,
-        )  # fmt: skip
+        if where is not self._where or task.function is not self._function:
+            self._function, self._where = task.function, where
+            self._runs.append((len(self._finished), task.function, where))
+            self._report_soon()
+        self._finished += (task.task_id, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us)
         if task.rerun:
             add_count(self.counts, task.function.own_name, _type_of(task), FINISHED, -1)
-        if not self._changed:
-            self._report_soon()
 
     def on_failed(self, task: TaskRecord, error: object) -> None:
         """`error` is an exception, or a packed one."""
@@ -98,7 +101,7 @@ class TaskLog:
         if len(text) > MESSAGE_CHARS_MAX:
             text = f"{text[: MESSAGE_CHARS_MAX // 2]}\n[...]\n{text[-MESSAGE_CHARS_MAX // 2 :]}"
         row.error_message = text.encode(errors="replace").decode()
-        row.exception_type = shown(row.exception_type)
+        row.exception_type = row.exception_type.encode(errors="replace").decode()
         self.add_failed(row, counted=task.rerun)
 
     def add_failed(self, row: TaskRow, counted: bool) -> None:
@@ -125,24 +128,31 @@ class TaskLog:
         if not self._changed:
             return
         self._changed = False
-        flat, self._finished = self._finished, []
-        failed, self._failed = list(self._failed), deque()
-        kinds = list(zip(flat[0::_COLUMNS], flat[1::_COLUMNS]))
-        described: list[tuple[str, str, Site]] = []
-        indices = {}
-        for (function, where), count in Counter(kinds).items():
-            site = lease_site(where) if isinstance(where, Lease) else where
-            add_count(self.counts, function.own_name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, count)
-            indices[function, where] = len(described)
-            described.append((function.name, function.own_name, site))
-        dropped = max(0, len(kinds) - self._runtime.config.task_events_max)
-        owner, start = self.owner(), dropped * _COLUMNS
-        columns = [flat[start + column :: _COLUMNS] for column in range(2, _COLUMNS)]
-        finished = FinishedTasks(owner, described, list(map(indices.__getitem__, kinds[dropped:])), *columns)
+        finished, failed, self._failed = self._take_finished(), list(self._failed), deque()
         encode = msgspec.msgpack.encode
-        report = TaskReport(owner.job_id, count_rows(self.counts), len(kinds) - dropped, encode(finished), failed)
+        report = TaskReport(
+            finished.owner.job_id, count_rows(self.counts), len(finished.task_ids), encode(finished), failed
+        )
         if self._raylet.link is not None:
             self._raylet.link.send(ClientReply(REPORT_REQUEST), encode(report))
+
+    def _take_finished(self) -> FinishedTasks:
+        """Counts the finished tasks, and returns the newest."""
+        flat, runs = self._finished, self._runs
+        self._finished, self._runs, self._function, self._where = [], [], None, None
+        numbers: dict[tuple[FunctionInfo, Lease | Site], int] = {}
+        indices: list[int] = []
+        counts: Counter[int] = Counter()
+        for (start, function, where), end in zip(runs, [*(run[0] for run in runs[1:]), len(flat)]):
+            number, length = numbers.setdefault((function, where), len(numbers)), (end - start) // _COLUMNS
+            indices += [number] * length
+            counts[number] += length
+        kinds = [(x.name, x.own_name, lease_site(where) if isinstance(where, Lease) else where) for x, where in numbers]
+        for number, (_, name, site) in enumerate(kinds):
+            add_count(self.counts, name, ACTOR_TASK if site.actor_id else NORMAL_TASK, FINISHED, counts[number])
+        dropped = max(0, len(indices) - self._runtime.config.task_events_max * FINISHED_FACTOR)
+        columns = [flat[dropped * _COLUMNS + column :: _COLUMNS] for column in range(_COLUMNS)]
+        return FinishedTasks(self.owner(), kinds, indices[dropped:], *columns)
 
 
 def _type_of(task: TaskRecord) -> str:
