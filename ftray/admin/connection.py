@@ -236,6 +236,11 @@ class ClusterConnection:
         stored = msgspec.msgpack.decode(record.value)[1] if record is not None else {}
         return config_from({}, settings_of_cluster(stored))
 
+    def suggest_heads(self, endpoints: Sequence[str]) -> None:
+        """For a connection that was idle while the heads were replaced. Ignored while it has a leader."""
+        with self._reactor.lock:
+            self._gcs.set_relayed_heads(endpoints)
+
     @property
     def head_endpoints(self) -> tuple[str, ...]:
         """The heads' endpoints, with their aliases."""

@@ -22,14 +22,15 @@ from typing import Any
 
 import msgspec
 
+from ftray.gcs.state.submissions import RECORDS as RECORDS
+from ftray.gcs.state.submissions import STOP as STOP
 from ftray.gcs.state.tables import ActorRecord, DeathKind
 from ftray.runtime_env import SETUP, redacted
 
-RECORDS = "job-submissions-v1"
 TAILS = "job-log-tails-v1"
 """The `LogTail` of each finished job, by supervisor. Lists do not read this namespace."""
 
-SUBMISSION, ATTEMPT, DRIVER, STOP, OUTCOME = b"s", b"a", b"d", b"x", b"o"
+SUBMISSION, ATTEMPT, DRIVER, OUTCOME = b"s", b"a", b"d", b"o"
 PENDING, RUNNING, STOPPED, SUCCEEDED, FAILED = "PENDING", "RUNNING", "STOPPED", "SUCCEEDED", "FAILED"
 STOPPED_MESSAGE = "The job was stopped by request."
 

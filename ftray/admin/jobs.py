@@ -103,12 +103,14 @@ class JobTable:
         return [_driver_details(job, nodes.get(job.node_id), outcomes.get(job.job_id.hex(), {})) for job in jobs]
 
     def _settled(self, job: Job) -> tuple[Job, ActorRecord | None]:
-        """Gives a job whose supervisor is dead its outcome. Also returns an unfinished job's supervisor."""
+        """Records an outcome that the supervisor cannot record. Also returns an unfinished job's supervisor."""
         if job.outcome is not None:
             return job, None
         supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
         if supervisor is not None and supervisor.state is not ActorState.DEAD:
-            return job, supervisor
+            if supervisor.state is ActorState.ALIVE or not job.stop_requested:
+                return job, supervisor
+            self._connection.command(KillActor(supervisor.actor_id, True, "its job was stopped"))  # It is not running.
         latest = self._again(job)  # The supervisor may have written more since the first read.
         if latest is not None and latest.outcome is None:
             self.finish(job.submission, records.outcome_without(latest, supervisor, now_ms()))
@@ -141,9 +143,8 @@ class JobTable:
         if job.outcome is not None:
             return False
         self._connection.kv_put(RECORDS, key_of(job.submission, records.STOP), b"")
-        supervisor: ActorRecord | None = self._connection.read(Table.ACTORS, job.submission.supervisor)
-        if supervisor is not None and supervisor.state is not ActorState.ALIVE:  # It cannot see the request.
-            self._connection.command(KillActor(supervisor.actor_id, True, "its job was stopped"))
+        job.stop_requested = True
+        self._settled(job)
         return True
 
     def delete(self, job_id: str) -> None:

@@ -60,15 +60,6 @@ class JobSupervisor:
         threading.Thread(target=supervision.main, name="ftray-job", daemon=True).start()
 
 
-def patiently(call: Callable[[], T]) -> T:
-    """Repeats an idempotent request until the GCS has a leader."""
-    while True:
-        try:
-            return call()
-        except GcsUnavailableError:
-            continue
-
-
 def outcome_of(exit_code: int, stopped: bool, tail: bytes) -> Outcome:
     if stopped:
         return Outcome(records.STOPPED, records.STOPPED_MESSAGE, now_ms(), exit_code=exit_code)
@@ -115,14 +106,23 @@ class _Supervision:
             self._runtime.flush()
         while self._actor is None or self._actor.state is not ActorState.ALIVE:
             self._wait(None)
-        job = patiently(lambda: self._table.stored(submission.submission_id) or self._table.claim(submission))
+        job = self._patiently(lambda: self._table.stored(submission.submission_id) or self._table.claim(submission))
         if job is None or job.submission.supervisor != submission.supervisor or job.outcome is not None:
             return
         if job.stop_requested or not job.may_start:
             outcome = records.outcome_without(job, self._actor, now_ms())
         else:
             outcome = self._attempt(job)
-        patiently(partial(self._table.finish, submission, outcome))
+        self._patiently(partial(self._table.finish, submission, outcome))
+
+    def _patiently(self, call: Callable[[], T]) -> T:
+        """Repeats an idempotent request until the GCS has a leader."""
+        while True:
+            self._connection.suggest_heads(tuple(self._gcs.endpoints))
+            try:
+                return call()
+            except GcsUnavailableError:
+                continue
 
     def _on_change(self, change: Change) -> None:
         """From the worker's loop."""
@@ -144,7 +144,7 @@ class _Supervision:
         copies: list[NodeRecord] = []
         name = job.log_name(self._incarnation)
         writer = OutputWriter(self._connection, name, self._runtime.raylet_endpoint, copies, self._on_copy_lost)
-        attempt = patiently(partial(self._record_attempt, None, copies))
+        attempt = self._patiently(partial(self._record_attempt, None, copies))
         if job.attempts:
             note = f"\n[ftray: restart {len(job.attempts)} of the job, because {records.loss_of(self._actor)}]\n"
             writer.write(note.encode())
@@ -181,7 +181,9 @@ class _Supervision:
         self._exit_if_replaced()
         if writer.tail:
             tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)
-            patiently(partial(self._connection.kv_put, TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail)))
+            self._patiently(
+                partial(self._connection.kv_put, TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail))
+            )
         return outcome_of(exit_code, stopped, writer.tail)
 
     def _variables(self) -> dict[str, str]:
@@ -225,7 +227,7 @@ class _Supervision:
             _abandon()
 
     def _exit_if_replaced(self) -> None:
-        actor = patiently(partial(self._connection.read, Table.ACTORS, self._submission.supervisor))
+        actor = self._patiently(partial(self._connection.read, Table.ACTORS, self._submission.supervisor))
         if actor is None or actor.incarnation != self._incarnation:
             _abandon()
 

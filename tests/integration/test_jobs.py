@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import zipfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from typing import Any
 import httpx
 import psutil
 import pytest
+from integration.harness import freeze, wait_until
 from package_index import build_wheel
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
@@ -80,10 +80,7 @@ def read_until(texts: Iterator[str], wanted: str) -> str:
 
 
 def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_until(condition, 30.0)
 
 
 def is_gone(pid: int) -> bool:
@@ -413,7 +410,7 @@ def test_a_job_on_a_fenced_node_is_killed_when_it_restarts_elsewhere() -> None:
         assert frozen[-1].pid == cluster.nodes[0].pid
         try:
             for process in frozen:
-                process.suspend()
+                freeze(process.pid)
             read_until(texts, "ready")
         finally:
             for process in frozen:
@@ -421,6 +418,18 @@ def test_a_job_on_a_fenced_node_is_killed_when_it_restarts_elsewhere() -> None:
         eventually(lambda: is_gone(first))
         job = client.get_job_info(job_id)
         assert (job.status, job.restarts) == (JobStatus.RUNNING, 1)
+
+
+@slow
+def test_a_stop_request_ends_a_job_that_cannot_be_placed_again() -> None:
+    with Cluster(heads=1, nodes=0, include_dashboard=True, fsync=False) as cluster:
+        client, node = client_of(cluster), cluster.add_node(resources={"only": 1})
+        job_id = client.submit_job(entrypoint="echo $$; sleep 600", entrypoint_resources={"only": 1}, max_restarts=1)
+        supervisor = psutil.Process(int(read_until(client.follow_job_logs(job_id), "\n"))).parents()[1]
+        freeze(supervisor.pid)
+        assert client.stop_job(job_id)
+        cluster.remove_node(node, allow_graceful=False)
+        assert finished(client, job_id)[0].status is JobStatus.STOPPED
 
 
 @slow
