@@ -101,6 +101,12 @@ def overlap_max(spans: Iterable[tuple[float, float]]) -> int:
     return most
 
 
+def environ_without_settings() -> dict[str, str]:
+    """Without ftray's variables, except the one with which the test suite turns dashboards off."""
+    kept = "FTRAY_INCLUDE_DASHBOARD"
+    return {name: value for name, value in os.environ.items() if not name.startswith("FTRAY_") or name == kept}
+
+
 def environ_where_the_folder_is_gone() -> dict[str, str]:
     """What Python needs there: from 3.13.0 to 3.13.2 it can't import its own modules, if it looks for others in the
     current folder."""
@@ -175,7 +181,8 @@ class Driver:
         self.mark = uuid.uuid4().hex
         self._out = tempfile.TemporaryFile()
         self._err = tempfile.TemporaryFile()
-        environ = {name: value for name, value in os.environ.items() if not name.startswith(("FTRAY_", "FORCE_COLOR"))}
+        environ = environ_without_settings()
+        environ.pop("FORCE_COLOR", None)
         environ |= {MARK: self.mark, "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}", **(env or {})}
         self.process = subprocess.Popen(
             [*under, sys.executable, *flags, "-c", PRELUDE + textwrap.dedent(code)],

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
-from integration.harness import environ_where_the_folder_is_gone, freeze
+from integration.harness import environ_where_the_folder_is_gone, environ_without_settings, freeze
 
 from ftray.session.dir_lock import start_ticks
 from ftray.session.folders import find_sessions
@@ -28,7 +28,7 @@ class Shell:
 
     def __init__(self, root: str) -> None:
         self.root = root
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("FTRAY_")}
+        kept = environ_without_settings()
         self.environ = {**kept, "FTRAY_SESSION_ROOT": root, "COLUMNS": "150"}
 
     def command(self, *arguments: str) -> list[str]:

@@ -16,7 +16,7 @@ from operator import ge
 from typing import Any
 
 import pytest
-from integration.harness import ROOT, freeze, wait_until
+from integration.harness import ROOT, environ_without_settings, freeze, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
@@ -378,7 +378,7 @@ def test_heads_are_started_and_stopped_by_command() -> None:
     with tempfile.TemporaryDirectory(prefix="ft-", dir="/tmp") as root:
         ports = free_ports(3)
         listed = ",".join(f"127.0.0.1:{port}" for port in ports)
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("FTRAY_")}
+        kept = environ_without_settings()
         environ = {**kept, "FTRAY_SESSION_ROOT": root, "FTRAY_TOKEN": "ab" * 32, "PYTHONPATH": str(ROOT)}
 
         def begin(*arguments: str) -> subprocess.Popen[str]:
