@@ -58,7 +58,7 @@ function details(actor) {
       Id: h("code", actor.actor_id),
       Restarts: `${actor.num_restarts} of ${actor.max_restarts < 0 ? "unlimited" : actor.max_restarts}`,
       Lifetime: actor.is_detached ? "detached" : "ends with its owner",
-      Namespace: actor.ray_namespace,
+      Namespace: actor.name && actor.ray_namespace,
       Job: idLink("jobs", actor.job_id),
       "Placement group": idLink("groups", actor.placement_group_id),
       Resources: resources(actor.required_resources),

@@ -165,8 +165,8 @@ function incidentCard(incident, nowS, detailed = false) {
     h("header",
       h("span.marker", icon("faults")),
       h("div.what",
-        h("h2", detailed ? h("span", title) : h("a", { href: href("faults", incident.id) }, title), cause && h("span.cause", ` ${cause}`)),
-        h("span.quiet.small", clock(start * 1000),
+        h("h2", detailed ? title : h("a", { href: href("faults", incident.id) }, title)),
+        h("span.quiet.small", clock(start * 1000), cause && ` · ${cause}`,
           incident.node_id && [" · node ", idLink("nodes", incident.node_id)],
           incident.job_ids.slice(0, 3).map((id) => [" · job ", idLink("jobs", id)]))),
       outcomeBadge(incident)),
@@ -186,7 +186,7 @@ function examples({ subject, examples: all, lost }, detailed) {
     return h("div.small.examples", distinct.slice(0, 3).map((each, index) => [index > 0 && ", ", link(each)]));
   }
   return h("ul.small.examples",
-    all.map((each) => h("li", link(each),
+    all.map((each) => h("li", link(each), each.name && subject !== "drivers" && h("code.quiet", ` ${shortId(page, each.id)}`),
       each.outcome && h("span.quiet", ` ${each.outcome.split("_")[1]}`, each.node_id && [" on ", idLink("nodes", each.node_id)]))),
     lost > all.length && all.length > 0 && h("li.quiet", `and ${count(lost - all.length, "other")}`));
 }

@@ -3,7 +3,7 @@ import { h } from "../dom.js";
 import { clock, count, number } from "../format.js";
 import { absent, badge, card, empty, heading, progress, resourceMeters, tally, tile } from "../parts.js";
 import { utilization, utilizationSource } from "../plot.js";
-import { href } from "../store.js";
+import { href, store } from "../store.js";
 import { headline, outcomeBadge } from "./faults.js";
 import { byAttention } from "./tasks.js";
 
@@ -33,6 +33,7 @@ export default {
 };
 
 function health({ heads, cluster }) {
+  if (store.errors.heads || store.errors.cluster) return badge("", "Unknown", "idle");
   if (heads?.problem) return badge("", "No leader", "bad");
   if (!heads || !cluster) return null;
   const away = heads.heads.filter((head) => head.role === "away").length;
